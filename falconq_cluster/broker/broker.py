@@ -42,7 +42,7 @@ from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.forwards import BLOCKS_FLOWS, Forwarding
+from falconq_cluster.broker.delivery.forwards import Forwarding
 from falconq_cluster.broker.delivery.lease_ids import read_lease_id
 from falconq_cluster.broker.delivery.results import known_topic, partition_statuses, peeked, replayed, topic_info
 from falconq_cluster.broker.delivery.settling import Settler
@@ -273,12 +273,7 @@ class Broker:
             if self._engine.topic_config(forward.final_batch.topic) is None:
                 await self._waits.confirm()
             forward.final = self._plan_final(forward.final_batch)
-        try:
-            result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
-        except FalconQError as error:
-            if forward.blocks_flows(error, account):
-                error.details = error.details | {BLOCKS_FLOWS: True}
-            raise
+        result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
             self._engine.metrics.count_acked(request.topic, len(forward.leases))
             if forward.final_batch is not None and account is not None and account.usage is not None:

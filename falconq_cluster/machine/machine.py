@@ -387,7 +387,7 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return ack_and_append(tx, operation)
         case UseReserve():
             percent = min(max(operation.percent, 0), RESERVE_PERCENT_MAX)
-            tx.claim = Claim(percent, operation.source, operation.is_circular)
+            tx.claim = Claim(percent, operation.source, operation.is_circular, is_awaited=operation.is_awaited)
         case RetryJobs():
             return act_on_jobs(tx, operation)
         case ChangeMessage():

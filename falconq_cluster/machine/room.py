@@ -13,7 +13,8 @@ such as a forward. If it were refused like new work, a full cluster could never 
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
 - A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
-  back further flows. They never hold back a flow whose final job already waits, since only its end frees them.
+  back further flows. Only the end of their flow frees them, so they never hold back a topic whose jobs an open flow
+  may be waiting for. That topic refuses new work instead (machine/operations/later_stages.py).
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
 
@@ -34,8 +35,8 @@ NEARLY_EMPTY_SHARE = 16
 OVERRUN_FACTOR_MAX = 4
 """The multiple of a limit at which the exceptions for accepted work end.
 
-If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait unless a final job awaits it. If
-the jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds.
+If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait unless it is awaited. If the
+jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds.
 """
 
 
@@ -63,10 +64,6 @@ class Usage(NamedTuple):
     It is 0 while no mark is set, and None for a limit that keeps no mark.
     """
 
-    @property
-    def is_overrun(self) -> bool:
-        return self.remains > OVERRUN_FACTOR_MAX * self.most
-
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
     """A write's right to exceed a limit: its access to the reserve, and the room that the write itself frees."""
@@ -84,7 +81,10 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
     freed_bytes: int = 0
     """The number and the size of the messages that are certain to leave `source` by this write."""
     is_awaited: bool = False
-    """Whether a final job waits for the job that writes. The results that fill a limit may then be its own flow's."""
+    """Whether an open flow may have a job in `source`, or in a topic that waits for room in `source`.
+
+    The results that fill a limit may be that flow's, so making the write wait for them could be a deadlock.
+    """
 
     @property
     def is_accepted(self) -> bool:
@@ -123,7 +123,7 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     most, used = usage.most, usage.used
     if used - freed + added <= most:
         return True
-    if usage.is_overrun and not claim.is_awaited:
+    if usage.remains > OVERRUN_FACTOR_MAX * most and not claim.is_awaited:
         return False  # A chain of jobs could otherwise leave outcomes and dead letters without end.
     half = _reserve(most, claim) // 2
     above = usage.above_mark if claim.is_circular and claim.is_accepted else None
@@ -137,11 +137,6 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
         depth = Depth.LAST_RESERVE if used < most + _reserve(most, claim) else Depth.BEYOND
     is_credited = not claim.is_accepted or used <= OVERRUN_FACTOR_MAX * most
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
-
-
-def is_blocked_by(remains: int, most: int, claim: Claim) -> bool:
-    """Whether what ended jobs have left would make a limit refuse the claim even without any message. 0 is no limit."""
-    return most > 0 and not fits(Usage(most, remains, 0, remains), 1, claim)
 
 
 def count_that_fits(most: int, used: int, claim: Claim) -> int:

@@ -42,6 +42,7 @@ from tests.sim.clients.workers import Workers
 from tests.sim.clients.workload import Workload
 from tests.sim.faults.releases import UnknownOperations
 from tests.sim.profiles import Profile, plain_profile
+from tests.sim.room.flows import FullFlows
 from tests.sim.room.workload import FullPipeline
 from tests.sim.shards.cancellations import Cancellations
 from tests.sim.shards.workload import ShardClients
@@ -156,6 +157,7 @@ KINDS: dict[str, Kind] = {
     "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
     "poison": Kind(0.15, "jobs kill their workers, and must become dead letters without their neighbours", Poison),
     "flows": Kind(0.15, "final jobs wait for steps that die, expire and are retried, and flows are cancelled", Flows),
+    "full_flows": Kind(0.15, "flows whose results exceed a limit must end behind the jobs that it refuses", FullFlows),
     "pauses": Kind(0.15, "keys are paused, and unique jobs replace older ones that fail, die and return", Pauses),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),
     "long_polls": Kind(0.2, "pulls wait, share operations and are cancelled", Pollers),

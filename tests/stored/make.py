@@ -134,6 +134,7 @@ from falconq_cluster.machine.commands.sqs import (
     UseGroups,
 )
 from falconq_cluster.machine.commands.topics import (
+    ANY_VERSION,
     ApplyRetention,
     ConfigureTopic,
     DeleteOutcomes,
@@ -468,7 +469,11 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     final = AppendManyKept(0, "flows", [Part(0, 0, 1, records("final"))], may_create=False, keeps_ms=[0])
     for offset in (0, 1):
         steps = AppendManyKept(0, "flows", parts, False, (), DedupeId(f"flow{offset}", 0, bytes(16)), keeps_ms=[0, 0])
-        yield 0, [ForwardSteps(0, "flows", "c", [(0, offset, NONCE)], steps, {}, (2, 0, 3, 1), (), final)]
+        forward = ForwardSteps(0, "flows", "c", [(0, offset, NONCE)], steps, {}, (2, 0, 3, 1), (), final)
+        later = LaterTopicSettings(Quotas(stored_bytes=300 * offset))
+        yield 0, [ConfigureTopic(0, "flows", ANY_VERSION, True, TopicSettings(), later=later)]
+        yield 0, [UseReserve(50, "flows", is_circular=True, is_awaited=True), forward]
+    assert machine.state.topics["flows"].full_stages
     step = replace(first, log_index=machine.id_index)
     yield 0, [CancelFlow(0, "flows", first.topic_number, first.log_index, first.number)]
     yield 0, [AdvanceFlows([CancelJobs(0, "flows", first.topic_number, "c", [(0, 2)])], [(first, 1)], [(first, step)])]

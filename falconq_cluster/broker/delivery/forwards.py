@@ -9,18 +9,12 @@ from msgspec.structs import asdict, replace
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch
 from falconq_cluster.broker.delivery.lease_ids import key_of, leases_of
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.quotas.token_quotas import Account
-from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.errors import bad_field
 from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckAndAppendKept, ForwardJobs
 from falconq_cluster.machine.commands.flows import ForwardSteps
-from falconq_cluster.machine.operations.admission import LATER_STAGE
-from falconq_cluster.machine.room import NO_ROOM, Claim
 from falconq_cluster.machine.versions import require_version
-
-BLOCKS_FLOWS = "blocksFlows"
-"""The detail of a refusal that tells a worker to go on with further jobs while this one waits."""
 
 
 class Forwarding:
@@ -44,22 +38,6 @@ class Forwarding:
     def _accepted(self, batch: PublishBatch) -> PublishBatch:
         source = self._request.topic, self._request.consumer
         return replace(batch, uses_reserve=True, source=source, leases=self.leases)
-
-    def blocks_flows(self, refusal: FalconQError, account: Account | None) -> bool:
-        """Whether the forward waits until outcomes are gone, in a topic whose further jobs may belong to flows.
-
-        A flow's outcomes stay until it has ended, so a worker that held only such jobs might wait for ever.
-        """
-        views, source = self._engine.views(), self._request.topic
-        if refusal.code.code not in NO_ROOM or not views.has_flow_jobs(source):
-            return False
-        claim, usage = Claim(self._engine.limits.reserve_percent, source), None if account is None else account.usage
-        is_blocked = (
-            LATER_STAGE in refusal.details
-            or views.is_blocked_by_outcomes(self.batch.topic, claim, has_final_job=self.final_batch is not None)
-            or (usage is not None and usage.is_blocked_by_remains(claim))
-        )
-        return is_blocked and not views.is_awaited(source, *self.leases[0][:2])
 
     def operation(self, append: AppendMany, indexes: Sequence[int]) -> AckAndAppend:
         engine, request, version = self._engine, self._request, self._engine.views().version

@@ -89,10 +89,10 @@ class Publisher:
         return replace(append, routed_by=0)  # With `routed_by=0`, the append stays valid if the topic gains partitions.
 
     def _claim_of(self, batch: PublishBatch) -> Claim:
-        source = "" if batch.source is None else batch.source[0]
-        return Claim(
-            self._engine.limits.reserve_percent, source, self._engine.room_waits.waits_for(batch.topic, source)
-        )
+        engine, source = self._engine, "" if batch.source is None else batch.source[0]
+        held_up, elapsed_ms = engine.room_waits.held_up_by(source), engine.raft.elapsed_ms()
+        is_awaited = any(row.is_awaited(elapsed_ms) for row in map(engine.topic_row, held_up) if row is not None)
+        return Claim(engine.limits.reserve_percent, source, batch.topic in held_up, is_awaited=is_awaited)
 
     def _note_waits(self, batch: PublishBatch, done: Done, result: PublishResult | FalconQError) -> None:
         """Passes the result of a publish that may use the reserve, such as a forward, to `done`.

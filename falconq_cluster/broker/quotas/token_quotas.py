@@ -20,7 +20,7 @@ from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import NEW_WORK, Claim, fits, is_blocked_by
+from falconq_cluster.machine.room import NEW_WORK, Claim, fits
 from falconq_cluster.machine.room import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -135,17 +135,10 @@ class Usage:
         usage = RoomUsage(
             self.quotas.stored_bytes, stored_bytes, backlog_bytes, self._remains_bytes, stored_bytes - mark_bytes
         )
-        claim = self._under_quota(claim)
+        claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
         if not fits(usage, size, claim, claim.freed_bytes, count):
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
         self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
-
-    def is_blocked_by_remains(self, claim: Claim) -> bool:
-        """Whether outcomes and dead letters alone make the quota refuse this claim, going by their last sum."""
-        return is_blocked_by(self._remains_bytes, self.quotas.stored_bytes, self._under_quota(claim))
-
-    def _under_quota(self, claim: Claim) -> Claim:
-        return claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
 
     def take_result(self, size: int) -> None:
         """Counts a job's result of `size` bytes, which no further work frees."""

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from msgspec.structs import replace
-
 from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.machine.commands.append import Append, AppendMany, AppendUnique
 from falconq_cluster.machine.commands.codec import ClientOperation
@@ -26,8 +24,7 @@ LOOKUPS_MAX = 100
 def claim_of_batch(views: Views, batch: PublishBatch) -> Claim:
     """Returns the batch's claim on room, including the room that it frees by settling or replacing jobs."""
     if batch.source is not None and batch.leases:
-        claim = replace(batch.claim, is_awaited=views.is_awaited(batch.source[0], *batch.leases[0][:2]))
-        return views.claim_of_forward(*batch.source, batch.leases, claim)
+        return views.claim_of_forward(*batch.source, batch.leases, batch.claim)
     unique = {each.unique.unique_key: None for each in batch.options.values() if each.unique is not None}
     return _of_replacements(views, batch.topic, list(unique)[:LOOKUPS_MAX], batch.claim)
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.operations.admission import LATER_STAGE
+from falconq_cluster.machine.operations.later_stages import LATER_STAGE
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, REMEMBERED_KEYS, STORED_BYTES
 from falconq_cluster.machine.operations.topics import TOPICS_MAX
 
@@ -89,18 +89,18 @@ class RoomWaits:
         self._forget_over()
         return [wait for wait, _ in self.known.values()]
 
-    def waits_for(self, topic: str, other: str) -> bool:
-        """Whether `topic` is `other`, or its jobs wait for room in `other`, directly or through further topics."""
-        if topic == other or not self.known:
-            return topic == other
-        targets: dict[str, list[str]] = {}
+    def held_up_by(self, topic: str) -> set[str]:
+        """Returns this topic, and those whose jobs wait for room in it, directly or through further topics."""
+        if not self.known:
+            return {topic}
+        sources: dict[str, list[str]] = {}
         for wait in self.current():
             if wait.source is not None:
-                targets.setdefault(wait.source[0], []).append(wait.target)
+                sources.setdefault(wait.target, []).append(wait.source[0])
         reached = [topic]
-        while reached and reached[-1] != other:
-            reached += targets.pop(reached.pop(), ())
-        return bool(reached)
+        for each in reached:
+            reached += sources.pop(each, ())
+        return set(reached)
 
     def is_relieved_by(self, topic: str) -> bool:
         """Whether finishing this topic's jobs may free room that a refused write, such as a forward, waits for."""

@@ -4,7 +4,7 @@
 - It leases only what it can start now or within milliseconds, which leaves the rest to other workers.
 - It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
 - It extends a lease while the handler runs, and cancels a handler whose lease is lost or whose job is cancelled.
-- It keeps a job whose forward finds its target full. It goes on pulling if further jobs may free the room.
+- It keeps a job whose forward finds its target full. If this worker consumes that target, it goes on pulling.
 - A drain postpones such a job after the client's timeout (`draining.py`).
 - It runs a job alone if that may be killing its processes (`isolation.py`).
 - When it stops, it lets handlers finish and releases the other messages (`stopping.py`).
@@ -204,7 +204,7 @@ class Engine:
 
     @property
     def is_working(self) -> bool:
-        """Like `is_busy`, but it ignores the jobs that are set aside (`Forwards`).
+        """Like `is_busy`, but it ignores jobs whose forwards wait for room in one of this worker's own topics.
 
         Those may end only after the worker has pulled further jobs.
         """
@@ -225,7 +225,7 @@ class Engine:
 
     @property
     def _placed_count(self) -> int:
-        """The number of unfinished jobs, without those that are set aside (`Forwards`)."""
+        """The number of unfinished jobs, without those whose forwards wait for room in this worker's own topics."""
         return len(self._unfinished) - self.forwards.aside_count
 
     @property

@@ -39,14 +39,11 @@ PROBES_PER_S, PROBE_S_MAX = 20, 4.0
 FOLLOWERS_MAX = 16
 """Once a topic has room again, at most this many of a consumer's refused forwards are sent to it at a time."""
 ASIDE_BYTES_MAX = 64 * 1024 * 1024
-"""A worker stops pulling while the jobs that are set aside take this much, with their forwards."""
+"""A worker stops pulling while the jobs that wait for room in its own topics take this much, with their forwards."""
 JOB_BYTES = 4096
 """Each job counts toward `ASIDE_BYTES_MAX` with this much more than its data, for its Python objects."""
 LOG_S, LOGS_MAX = 60.0, 10
 """Within `LOG_S`, waiting forwards are logged once for each target and cause, and at most `LOGS_MAX` times in all."""
-
-_LineKey = tuple[Source, str, bool]
-"""The source and the target of a line, and whether its jobs block flows. The steps of flows never wait behind those."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +57,6 @@ class _Forward:
     """The size of the request."""
     lacks_room: bool = False
     """Whether its last refusal came from a limit."""
-    is_aside: bool = False
     line: _Line | None = None
     """The queue of refused forwards in which it waits for its retry, or None until it is first refused."""
     task: asyncio.Task[bool] = field(init=False)
@@ -69,8 +65,7 @@ class _Forward:
 class _Line:
     """The refused forwards of one consumer to one topic."""
 
-    def __init__(self, key: _LineKey, pause_s_max: Callable[[], float]) -> None:
-        self.key = key
+    def __init__(self, pause_s_max: Callable[[], float]) -> None:
         self.members: set[_Forward] = set()
         self.since = time.monotonic()
         self.is_logged = False
@@ -120,9 +115,9 @@ class _Line:
 class Forwards:
     """The forwards in progress of one engine. Only the engine's event loop may use it.
 
-    A waiting job is *set aside* if the jobs that would free its room may be behind it. It then no longer counts toward
-    the worker's concurrency. That holds if it waits for a topic of its own worker, or if its refusal has `blocksFlows`.
-    Any other waiting job keeps its place, which slows the worker down to the pace of the next topic.
+    A job that waits for room in a topic of its own worker is *set aside*: it no longer counts toward the worker's
+    concurrency, because the jobs that would free that room are behind it. Any other waiting job keeps its place, which
+    slows the worker down to the pace of the next topic.
     """
 
     def __init__(
@@ -141,7 +136,7 @@ class Forwards:
         self._send_progress, self._on_wait, self._on_ended = send_progress, on_wait, on_ended
         self._forwards: dict[str, _Forward] = {}
         """The forwards by the lease ids of their jobs."""
-        self._lines: dict[_LineKey, _Line] = {}
+        self._lines: dict[tuple[Source, str], _Line] = {}
         self._logged_at: dict[tuple[str, str], float] = {}
         self._aside_bytes = 0
         self.aside_count = 0
@@ -227,17 +222,15 @@ class Forwards:
         return False
 
     def _refused(self, forward: _Forward, error: ProblemError) -> _Line:
-        blocks_flows = bool(error.details.get("blocksFlows"))
+        key, is_aside = (forward.source, forward.target), forward.target in self._own_topics
         if (line := forward.line) is None:
-            key = forward.source, forward.target, blocks_flows
-            line = forward.line = self._lines[key] = self._lines.get(key) or _Line(key, self._pause_s_max)
+            line = forward.line = self._lines[key] = self._lines.get(key) or _Line(self._pause_s_max)
             line.members.add(forward)
-        if not forward.is_aside and (blocks_flows or forward.target in self._own_topics):
-            forward.is_aside = True
-            self._count_aside(forward, 1)
+            if is_aside:
+                self._count_aside(forward, 1)
         forward.lacks_room = is_lack_of_room(error)
         self._log_wait(forward, line, error)
-        self._on_wait(forward.is_aside)
+        self._on_wait(is_aside)
         return line
 
     def _ended(self, forward: _Forward, leases: Leases, task: asyncio.Task[bool]) -> None:
@@ -247,10 +240,10 @@ class Forwards:
         leases.end_forward(job.lease.id, is_settled=error is None)
         if line is not None:
             line.leave(forward, is_answered=not isinstance(error, Released | NoRoom))
-            if forward.is_aside:
+            if forward.target in self._own_topics:
                 self._count_aside(forward, -1)
             if not line.members:
-                del self._lines[line.key]
+                del self._lines[forward.source, forward.target]
                 if line.is_logged and error is None:
                     text = "The forwards of topic %s to topic %s go on after %.0f s."
                     log.info(text, topic, forward.target, time.monotonic() - line.since)

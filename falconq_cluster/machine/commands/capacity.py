@@ -78,6 +78,8 @@ class UseReserve(Operation, frozen=True, tag=191):
 
     `is_circular` says whether the written topic is `source` itself, or waits for room in it (see `room.Claim`).
     """
+    is_awaited: bool = False
+    """Whether an open flow may have to wait until the jobs of `source` have made these writes."""
 
 
 def capacity_of(limits: dict[str, int], own: MachineLimits) -> Capacity:

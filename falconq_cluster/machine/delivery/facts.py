@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
-from falconq_cluster.machine.delivery.flows import note_flow_job
+from falconq_cluster.machine.delivery.flows import note_awaited_job, note_flow_job
 from falconq_cluster.machine.delivery.outcomes import has_room_for_outcomes, pages_of, runs_at
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
@@ -170,6 +170,8 @@ def note_origin(
     target, own = tx.state.topics[steps.topic], sum(1 << each for each in places) or (1 << steps.count) - 1
     if flow is not None:
         note_flow_job(tx, target)
+        if flow.final is not None:
+            note_awaited_job(tx, target, flow)
     for page, first, count in pages_of(steps.number, steps.count):
         members = (own >> first - steps.number & (1 << count) - 1) << first % PAGE_SIZE
         key = keys.job_key(keys.JOB_FACTS, target.number, steps.log_index, page)

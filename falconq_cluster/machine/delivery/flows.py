@@ -125,6 +125,13 @@ def note_flow_job(tx: Transaction, topic: TopicState) -> None:
         tx.topic_changed(topic)
 
 
+def note_awaited_job(tx: Transaction, topic: TopicState, flow: Flow) -> None:
+    """Records that the topic has got a final job of this flow, or a step before one."""
+    if topic.awaited_until_ms < (until_ms := tx.elapsed_ms + 2 * flow.keep_ms):
+        topic.awaited_until_ms = until_ms
+        tx.topic_changed(topic)
+
+
 def add_task(tx: Transaction, task: FlowTaskRow) -> None:
     key = task_key(tx.state.topics[task.job.topic], task.job)
     tx.key_store.rows.put(key, encode_row(task))

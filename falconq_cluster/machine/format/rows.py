@@ -334,6 +334,7 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     If the time is 0, the other fields name a `DeadRow`, `UniqueRow`, `JobsRow` or `EndsRow` instead of a timer.
     """
     has_deleted: bool = False
+    """Whether another pass must follow, because this one has deleted something or was begun for an earlier moment."""
 
 
 class TopicRow(Row, frozen=False):  # type: ignore[misc]
@@ -414,8 +415,14 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The number of its `UniqueRow`s of superseded jobs. Pulls look for such jobs only if this is not 0."""
     has_flow_jobs: bool = False
     """Whether it has ever had a step, or a cancelled first job. Only then do pulls look for cancelled flows."""
-    overrun_topics: tuple[str, ...] = ()
-    """The topics to which its flows have forwarded steps although outcomes overran them. Further flows wait."""
+    awaited_until_ms: ElapsedMsOrZero = 0
+    """Until then it may have a final job or a step before one, whose flow still keeps its results."""
+    full_stages: tuple[str, ...] = ()
+    """The full topics to which its jobs have led. They hold back its new jobs (machine/operations/later_stages.py)."""
+
+    def is_awaited(self, elapsed_ms: int) -> bool:
+        """Whether an open flow may need one of its jobs in order to end."""
+        return elapsed_ms < self.awaited_until_ms
 
     @property
     def later_settings(self) -> LaterTopicSettings:

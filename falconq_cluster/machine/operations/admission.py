@@ -29,8 +29,6 @@ from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import OUTCOME_ROOM_VERSION
 
 TOPIC_FULL = "topic_full"
-LATER_STAGE = "laterStage"
-"""The detail of a refusal that names the topic without room, if that is not the one which is written."""
 
 
 def refusal_of_full(
@@ -63,11 +61,12 @@ def refusal_of_awaiting(topic: TopicState | None) -> Refused | None:
     return _refusal_of_outcomes(topic)
 
 
-def refusal_of_overrun(tx: Transaction, topic: TopicState | None) -> Refused | None:
-    """Returns a refusal if what ended jobs have left is so much that the topic takes only the steps of begun flows."""
-    if topic is not None and any(each.is_overrun for each in _refusing_limits(tx.state, topic)):
+def refusal_of_remains(tx: Transaction, topic: TopicState) -> Refused | None:
+    """Returns a refusal if the topic would exceed a limit even after its workers had finished all jobs that are due."""
+    is_over_quota = 0 < topic.quotas.stored_bytes < topic.stored_bytes - topic.retained_bytes
+    if is_over_quota or any(each.remains > each.most for each in _refusing_limits(tx.state, topic)):
         return _refusal(tx, topic, (), 0, NEW_WORK)
-    return refusal_of_awaiting(topic)
+    return refusal_of_awaiting(topic) if topic.is_awaited(tx.elapsed_ms) else None
 
 
 def above_mark(state: State, topic: TopicState) -> tuple[int, int]:

@@ -42,7 +42,6 @@ from falconq_cluster.machine.format.job_rows import JobRun
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, BatchHeader, RecordError, pack_batch, record_keys
 from falconq_cluster.machine.format.rows import PlacedRow
-from falconq_cluster.machine.operations.admission import refusal_of_full
 from falconq_cluster.machine.operations.dedupe import (
     DIGEST_BYTES,
     KEY_REUSED,
@@ -56,6 +55,7 @@ from falconq_cluster.machine.operations.dedupe import (
     results_of_repeats,
 )
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, refusal_of_delays
+from falconq_cluster.machine.operations.later_stages import refusal_of_jobs
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.retention import is_over_size, needs_room, note_expiring
 from falconq_cluster.machine.operations.sqs.fifo_delays import fifo_due_ms
@@ -86,8 +86,8 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
     if answer is None and dedupe_id is not None and (due_ms := fifo_due_ms(tx, topic, (dedupe_id.name,))):
         delayed = Part(operation.partition, operation.level, operation.count, operation.records, due_ms=due_ms)
         answer = refusal_of_delays(tx, [delayed], topic)
-    if answer is None and topic is not None and _has_size_limit(topic):
-        answer = refusal_of_full(tx, topic, [operation])
+    if answer is None and topic is not None and _may_be_full(topic):
+        answer = refusal_of_jobs(tx, topic, [operation])
     if answer is not None:
         return answer
     if topic is None:
@@ -150,10 +150,10 @@ def _store_records(
     Returns the positions of what is stored, and why the others are not, by their numbers.
     """
     groups = [list(records)]
-    is_limited, keep_ms = _has_size_limit(topic), _keep_ms(operation)
+    is_limited, keep_ms = _may_be_full(topic), _keep_ms(operation)
 
     def refusal_of(part: Part) -> Refused | None:
-        return refusal_of_full(tx, topic, [part], part.count if keep_ms else 0)
+        return refusal_of_jobs(tx, topic, [part], part.count if keep_ms else 0)
 
     if is_limited and refusal_of(_of_records(operation, list(records.values()))):
         groups = [[number] for number in records]
@@ -191,10 +191,10 @@ def append_many(
 
 
 def refusal_of_room(tx: Transaction, operation: AppendMany, topic: TopicState | None) -> Refused | None:
-    if topic is None or not _has_size_limit(topic):
+    if topic is None or not _may_be_full(topic):
         return None
     kept = zip(operation.parts, _keeps_ms(operation), strict=True)
-    return refusal_of_full(tx, topic, operation.parts, sum(part.count for part, keep_ms in kept if keep_ms))
+    return refusal_of_jobs(tx, topic, operation.parts, sum(part.count for part, keep_ms in kept if keep_ms))
 
 
 def store_many(tx: Transaction, operation: AppendMany) -> Appended | AppendedMany:
@@ -343,6 +343,10 @@ def _messages_of(operation: AppendKeyed | AppendEach) -> tuple[list[str], list[b
 def _of_records(operation: AppendKeyed | AppendEach, records: list[bytes]) -> Part:
     timing = operation.timing if isinstance(operation, AppendEach) else ()
     return Part(operation.partition, operation.level, len(records), b"".join(records), *timing)
+
+
+def _may_be_full(topic: TopicState) -> bool:
+    return bool(topic.full_stages) or _has_size_limit(topic)
 
 
 def _has_size_limit(topic: TopicState) -> bool:

@@ -23,15 +23,14 @@ from falconq_cluster.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import TokenRow, decode_row
 from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.operations.admission import refusal_of_awaiting
 from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
-from falconq_cluster.machine.room import Claim, is_blocked_by
+from falconq_cluster.machine.room import Claim
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.stored_settings import REJECT, TopicConfig
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.consumers import ConsumerViews
 from falconq_cluster.machine.views.jobs import JobViews
 from falconq_cluster.machine.views.keys import deliverable_count
@@ -160,20 +159,6 @@ class Views(StoredMessages):
         """Returns the size of the topic's stored and delayed messages."""
         topic = self._topic(name)
         return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
-
-    def is_blocked_by_outcomes(self, name: str, claim: Claim, *, has_final_job: bool) -> bool:
-        """Whether the topic's outcomes alone would make it refuse a forward, however many of its jobs ended."""
-        if (topic := self._topic(name)) is None:
-            return False
-        if has_final_job and refusal_of_awaiting(topic) is not None:
-            return True
-        limits = topic.quotas.stored_bytes, topic.config.retention.bytes if topic.config.overflow == REJECT else 0
-        claim = claim.under(covers_source=claim.source == name)
-        return any(is_blocked_by(topic.outcomes.size_bytes, most, claim) for most in limits)
-
-    def has_flow_jobs(self, name: str) -> bool:
-        """Whether the topic has ever had a step or a final job."""
-        return (topic := self._topic(name)) is not None and topic.has_flow_jobs
 
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim

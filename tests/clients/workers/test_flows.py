@@ -39,23 +39,18 @@ def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage
     assert worker.logged("lease") == []
 
 
-def test_jobs_that_wait_for_the_room_of_a_flow_let_that_flow_pass(stage):
+def test_a_final_job_runs_behind_any_number_of_jobs_that_need_the_room_of_its_flow(stage):
     client, photos = stage.client, f"{stage.topic}-photos"
     client.put_topic(photos, {"workQueue": True, "quotas": {"storedBytes": 10_000}})
+    client.put_consumer(stage.topic, CONSUMER, {"maxInFlight": 2})
     client.publish(stage.topic, "album", keep_outcome_ms="1h")
     [album] = client.pull(stage.topic, CONSUMER)
     final_job = stage.topic, {"name": "zip", "steps": [["gather"]]}
     client.forward(stage.topic, CONSUMER, [album.lease.id], photos, ["photo"], final_job=final_job)
-    stage.publish(["forward", photos], count=3)
+    stage.publish(["forward", photos], count=20)
     stage.names.append("zip")
     client.pull(photos, CONSUMER)[0].ack(result="x" * 60_000)
     worker = stage.start(concurrency=1)
     worker.wait_for("the final job has run", lambda: worker.events("gathered"))
-    assert client.topic(photos).stored_count == 0
-
-    def are_all_forwarded():
-        client.delete_outcomes(photos)
-        return client.topic(photos).stored_count == 3
-
-    worker.wait_for("all are forwarded", are_all_forwarded)
+    worker.wait_for("all are forwarded", lambda: client.topic(photos).stored_count == 20)
     stage.assert_each_ran_once(worker)

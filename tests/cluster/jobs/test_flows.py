@@ -13,6 +13,7 @@ from falconq_cluster.client.errors import (
     MessageNotFound,
     PreconditionFailed,
     QuotaExceeded,
+    TopicFull,
 )
 from falconq_cluster.testing import drain_flow
 from tests.cluster.support.clients import Http
@@ -62,7 +63,10 @@ class Album:
         """Sends a forward with a final job once, with the token of `as_worker`, and returns the response."""
         body = {"ack": [job.lease.id], "topic": topic or self.photos, "messages": [{"message": 0}]}
         body["finalJob"] = {"topic": topic or self.photos, "job": {"message": "z" * 9000}}
-        url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{self.albums}/consumers/c/forward"
+        return self.post(f"{self.albums}/consumers/c/forward", body)
+
+    def post(self, path, body):
+        url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{path}"
         return urllib3.request(
             "POST",
             url,
@@ -313,83 +317,141 @@ def test_a_cancellation_reaches_the_steps_of_a_job_that_a_seek_has_brought_back(
     assert album.counts(first) == [(1, 0, 1), (70, 0, 70), (1, 0, 1)]
 
 
+MOST, RESULT = 1 << 20, "x" * 60_000
+LIMITS = {
+    "retention": {"retention": {"bytes": MOST}},
+    "dropping": {"workQueue": False, "retention": {"bytes": MOST}, "overflow": "drop-oldest"},
+    "quota": {"quotas": {"storedBytes": MOST}},
+    "token": {},
+}
+
+
 @pytest.mark.rule("P29")
-@pytest.mark.parametrize("limit", ["retention", "dropping", "quota", "token"])
+@pytest.mark.parametrize("limit", LIMITS)
 def test_results_that_a_final_job_awaits_exceed_a_limit_and_further_flows_wait_for_room(album, limit):
-    result, most = "x" * 60_000, 1 << 20
-    settings = {
-        "retention": {"retention": {"bytes": most}},
-        "dropping": {"workQueue": False, "retention": {"bytes": most}, "overflow": "drop-oldest"},
-        "quota": {"quotas": {"storedBytes": most}},
-    }
-    album.client.put_topic(album.photos, settings.get(limit, {}))
+    album.client.put_topic(album.photos, LIMITS[limit])
     album.begin(range(80))
     album.client.publish(album.albums, "next", keep_outcome_ms="1h")
     [following] = album.take(album.albums)
-    with album.as_worker({"storedBytes": most} if limit == "token" else {}) as client:
+    with album.as_worker({"storedBytes": MOST} if limit == "token" else {}) as client:
         for job in album.take(album.photos, 80):
-            client.settle(album.photos, "c", complete=[Completion(job.lease.id, result)])
-    assert album.run_final() == [result] * 80
-    refusal = album.post_forward(following)
-    assert (refusal.status, "blocksFlows" in refusal.json().get("details", {})) == (429, False)
+            client.settle(album.photos, "c", complete=[Completion(job.lease.id, RESULT)])
+    assert album.run_final() == [RESULT] * 80
+    assert album.post_forward(following).status == 429
     album.client.delete_outcomes(album.photos)
     wait_for("there is room again", lambda: album.post_forward(following).status == 200)
 
 
-@pytest.mark.parametrize("limit", ["retention", "dropping", "quota", "token"])
-def test_results_in_a_later_stage_hold_back_further_flows_and_never_their_own(album, limit):
-    most, result = 1 << 20, "x" * 60_000
-    settings = {
-        "retention": {"retention": {"bytes": most}},
-        "dropping": {"workQueue": False, "retention": {"bytes": most}, "overflow": "drop-oldest"},
-        "quota": {"quotas": {"storedBytes": most}},
-    }
-    album.client.put_topic(album.photos, settings.get(limit, {}))
+def refusal_of_publish(album, topic):
+    """Publishes once, and returns the status and the later stage that a refusal names."""
+    response = album.post(f"{topic}/messages", {"message": 0})
+    return response.status, response.json().get("details", {}).get("laterStage")
+
+
+@pytest.mark.rule("P29")
+@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("shares_topic", [False, True])
+def test_results_in_a_later_stage_hold_back_new_work_and_no_topic_with_jobs_of_open_flows(album, limit, shares_topic):
+    parts = album.albums if shares_topic else f"{album.albums}.parts"
+    album.client.put_topic(parts, {"workQueue": True})
+    album.client.put_topic(album.photos, LIMITS[limit])
     album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
     first, following = album.take(album.albums, 2)
-    with album.as_worker({"storedBytes": most} if limit == "token" else {}) as client:
-        client.forward(album.albums, "c", [first.lease.id], album.albums, range(9), final_job=(album.zips, "zip"))
-        for part in album.take(album.albums, 9):
-            client.forward(album.albums, "c", [part.lease.id], album.photos, range(10))
+    with album.as_worker({"storedBytes": MOST} if limit == "token" else {}) as client:
+        client.forward(album.albums, "c", [first.lease.id], parts, range(9), final_job=(album.zips, "zip"))
+        for part in album.take(parts, 9):
+            client.forward(parts, "c", [part.lease.id], album.photos, range(10))
             photos = album.take(album.photos, 10)
-            client.settle(album.photos, "c", complete=[Completion(each.lease.id, result) for each in photos])
-    assert album.run_final() == [result] * 90
-    if limit != "token":  # A token's quota covers all stages, and its nodes learn of results a little later.
-        refusal = album.post_forward(following, album.albums)
-        assert (refusal.status, refusal.json()["details"]["blocksFlows"]) == (429, True)
+            client.settle(album.photos, "c", complete=[Completion(each.lease.id, RESULT) for each in photos])
+    assert album.run_final() == [RESULT] * 90
+    refusal = 429, None if limit == "token" else album.photos
+    wait_for("new work is refused", lambda: refusal_of_publish(album, parts) == refusal)
+    assert album.post_forward(following, parts).status == (200 if shares_topic else 429)
 
-    def is_forwarded():
+    def is_open_again():
         album.client.delete_outcomes(album.photos)
-        return album.post_forward(following, album.albums).status == 200
+        return album.post_forward(following, parts).status == 200 and refusal_of_publish(album, parts)[0] < 300
 
-    wait_for("there is room again", is_forwarded)
+    wait_for("there is room again", is_open_again)
 
 
-def test_a_forward_that_waits_for_the_outcomes_under_a_token_says_that_it_blocks_flows(album):
-    album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
+def fill_photos_with_an_open_flow(album):
+    """Leaves one result that exceeds the photos' quota, and a final job in the albums' topic. Returns a further job."""
+    album.client.put_topic(album.photos, {"quotas": {"storedBytes": 10_000}})
+    album.client.publish_batch(album.albums, [NewMessage("a", keep_outcome_ms="1h"), NewMessage("b")])
     first, following = album.take(album.albums, 2)
     album.forward(album.albums, first, [0], final_job=(album.albums, "zip"))
-    album.take(album.photos)[0].ack(result="x" * 60_000)
-    album.take(album.albums)
-    with album.as_worker({"storedBytes": 10_000}) as client:
-        client.topics(fresh=True)
-    refusal = album.post_forward(following)
-    assert (refusal.status, refusal.json()["details"]) == (429, {"storedBytes": 10_000, "blocksFlows": True})
+    album.take(album.photos)[0].ack(result=RESULT)
+    album.as_worker({}).close()
+    return following
 
 
-def test_a_forward_that_waits_for_a_backlog_blocks_no_flow_although_outcomes_exceed_a_limit(album):
-    album.client.publish_batch(album.albums, [NewMessage(name, keep_outcome_ms="1h") for name in "ab"])
-    first, following = album.take(album.albums, 2)
-    album.forward(album.albums, first, range(9), final_job=(album.albums, "zip"))
-    album.take(album.photos)[0].ack(result="x" * 60_000)
-    album.client.put_topic(album.photos, {"retention": {"messages": 2}, "quotas": {"storedBytes": 55_000}})
+def test_a_handlers_own_publish_passes_the_results_of_a_flow_that_is_behind_it(album):
+    fill_photos_with_an_open_flow(album).release()
+    worker = album.brief_client().worker(album.albums, "c")
+    worker.handler(lambda job: job.message == "b" and bool(album.client.publish(album.photos, 1)))
+    wait_for("the job has published", lambda: [worker.drain()] and album.take(album.photos))
+    assert refusal_of_publish(album, album.albums) == (429, album.photos)
+
+
+def test_a_topic_with_jobs_of_open_flows_still_waits_for_the_backlog_of_its_next_stage(album):
+    following = fill_photos_with_an_open_flow(album)
+    album.client.publish_batch(album.zips, [1, 2])
+    album.client.put_topic(album.zips, {"retention": {"messages": 1}})
+    with album.brief_client() as brief, pytest.raises(TopicFull):
+        brief.forward(album.albums, "c", [following.lease.id], album.zips, [3])
+    assert refusal_of_publish(album, album.albums)[0] < 300
+
+
+def test_a_topic_that_holds_up_the_jobs_before_an_open_flow_passes_its_results_too(album):
+    following, scans = fill_photos_with_an_open_flow(album), album.zips
+    album.client.publish_batch(scans, [1, 2])
+    album.client.put_topic(scans, {"retention": {"messages": 1}})
+    first, _ = album.take(scans, 2)
+
+    def forward(source, job, target):
+        body = {"ack": [job.lease.id], "topic": target, "messages": [{"message": 0}]}
+        return album.post(f"{source}/consumers/c/forward", body).status
+
+    assert forward(scans, first, album.photos) == 429
+    wait_for(
+        "the scan passes",
+        lambda: (forward(album.albums, following, scans), forward(scans, first, album.photos)) == (429, 200),
+    )
+
+
+def test_a_topic_holds_back_its_jobs_again_once_its_flows_are_over(album):
+    album.client.put_topic(album.photos, {"quotas": {"storedBytes": 10_000}})
+    album.begin([0])
+    album.take(album.photos)[0].ack(result=RESULT)
+    album.client.publish(album.albums, "brief", keep_outcome_ms="2s")
+    [brief] = album.take(album.albums)
+    album.client.forward(album.albums, "c", [brief.lease.id], album.albums, [], final_job=(album.albums, "zip"))
+    album.complete(*album.take(album.albums))
+    album.as_worker({}).close()
+
+    def is_held_back():
+        album.client.publish(album.albums, "album", keep_outcome_ms="1h")
+        return album.post_forward(*album.take(album.albums)).status == 429
+
+    wait_for("a forward waits", is_held_back)
+    assert refusal_of_publish(album, album.albums)[0] < 300
+
+
+def test_waiting_final_jobs_hold_back_new_work_and_never_the_jobs_before_their_steps(album):
+    album.client.put_topic(album.zips, {"quotas": {"storedBytes": 10_000}})
+    album.client.publish_batch(album.albums, [NewMessage(number, keep_outcome_ms="1h") for number in range(5)])
     with album.as_worker({}) as client:
-        client.topics(fresh=True)
-    refusal = album.post_forward(following)
-    assert (refusal.status, "blocksFlows" in refusal.json().get("details", {})) == (429, False)
+        for job in album.take(album.albums, 5):
+            client.forward(album.albums, "c", [job.lease.id], album.albums, [0], final_job=(album.zips, "z" * 9000))
+    assert refusal_of_publish(album, album.albums) == (429, album.zips)
+    album.complete(*album.take(album.albums, 5))
+    for job in album.take(album.zips, 5):
+        job.ack()
+    wait_for("there is room again", lambda: refusal_of_publish(album, album.albums)[0] < 300)
 
 
-def test_each_overrun_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):
+def test_each_full_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):
     def begin(client, job):
         client.forward(album.albums, "c", [job.lease.id], album.zips, [], final_job=(album.zips, "zip"))
 

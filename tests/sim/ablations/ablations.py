@@ -468,6 +468,12 @@ ABLATIONS: dict[str, Ablation] = {
     "P29-reserve": Ablation("accepted work has no reserve", room.has_no_reserve, 60, kinds=("limits",)),
     "P29-bound": Ablation("the reserve has no bound", room.has_an_endless_reserve, 60, kinds=("limits",)),
     "P29-report": Ablation("no node reports a wait for room", room.reports_no_wait, 60, kinds=("limits",)),
+    "P29-flows": Ablation(
+        "jobs wait for the room of flows behind them", room.awaits_nothing, 10, kinds=("full_flows",)
+    ),
+    "P29-finals": Ablation(
+        "waiting final jobs hold up the steps that they wait for", room.refuses_final_jobs, 20, kinds=("full_flows",)
+    ),
     "P29-schedules": Ablation(
         "a schedule's run that finds no room is lost", room.loses_refused_runs, 15, kinds=("schedules",)
     ),

@@ -71,7 +71,7 @@ def drops_the_most_urgent() -> Patches:
 
 
 def overfills_a_topic() -> Patches:
-    return [(appending, "refusal_of_full", lambda tx, topic, parts, kept_count=0: None)]
+    return [(appending, "refusal_of_jobs", lambda tx, topic, parts, kept_count=0: None)]
 
 
 def keeps_trimmed_messages_in_flight() -> Patches:

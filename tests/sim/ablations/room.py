@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.machine import room
+from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.operations import schedules, topics
-from falconq_cluster.machine.operations.leases import ack_and_append
+from falconq_cluster.machine.operations.leases import ack_and_append, kept_forward
 from falconq_cluster.machine.room import Claim, Depth
 from falconq_cluster.machine.stored_settings import dead_letter_config
 from falconq_cluster.machine.transaction import Transaction
@@ -33,6 +34,14 @@ def has_an_endless_reserve() -> Patches:
 
 def reports_no_wait() -> Patches:
     return [(RoomWaits, "note", lambda self, target, error, source=None: None)]
+
+
+def awaits_nothing() -> Patches:
+    return [(TopicRow, "is_awaited", lambda self, elapsed_ms: False)]
+
+
+def refuses_final_jobs() -> Patches:
+    return [(kept_forward, "admit_final_beyond_limit", lambda tx, topic: False)]
 
 
 def loses_refused_runs() -> Patches:

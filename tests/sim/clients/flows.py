@@ -8,6 +8,7 @@ flow forwards, dies or starts. In the last phase all flows must end, long before
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from functools import partial
 
 from falconq_cluster.broker.api.job_lists import Selection
@@ -33,6 +34,7 @@ from falconq_cluster.machine.views.jobs import ENDED
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.workload import ignore
+from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
 DOCUMENTS, PAGES, FINALS = TOPICS = "flows", "flows.pages", "flows.finals"
@@ -47,6 +49,19 @@ def _name(body: bytes) -> str:
 
 def _document(name: str) -> str:
     return name.partition(".")[0].rstrip("!")
+
+
+def have_all_ended(cluster: SimCluster, names: Sequence[str]) -> bool:
+    """Whether these topics have no unfinished job, and the leader has nothing left to do for their flows."""
+    machines = [host.node.node.machine for host in cluster.live_hosts()]
+    if (machine := max(machines, key=lambda each: each.applied_index, default=None)) is None:
+        return False
+    views, topics = Views(machine, machine.reader), machine.state.topics
+    for topic in (topics[name] for name in names if name in topics):
+        consumer = topic.consumers.get(CONSUMER)
+        if topic.delayed_count or (consumer and consumer.unsettled_count) or sum(views.pending(topic.name, CONSUMER)):
+            return False
+    return not any(views.flow_task(key).job.topic in names for key in views.flow_tasks(keys.FLOW_TASK))
 
 
 class Flows(BrokerClients):
@@ -187,24 +202,9 @@ class Flows(BrokerClients):
         self._is_draining = True
         for topic in self._idle:
             self._pull_soon(topic)
-        if not self._world.run(self._world.now_us + WITHIN_US, stop=self._have_all_ended):
+        if not self._world.run(self._world.now_us + WITHIN_US, stop=partial(have_all_ended, self._cluster, TOPICS)):
             raise Violation(f"{NOT_CONVERGED}: flows don't end")
         self._is_draining = False
-
-    def _have_all_ended(self) -> bool:
-        machines = [host.node.node.machine for host in self._cluster.live_hosts()]
-        if (machine := max(machines, key=lambda each: each.applied_index, default=None)) is None:
-            return False
-        views, topics = Views(machine, machine.reader), machine.state.topics
-        for topic in (topics[name] for name in TOPICS if name in topics):
-            consumer = topic.consumers.get(CONSUMER)
-            if (
-                topic.delayed_count
-                or (consumer and consumer.unsettled_count)
-                or sum(views.pending(topic.name, CONSUMER))
-            ):
-                return False
-        return next(views.flow_tasks(keys.FLOW_TASK), None) is None
 
     def watching_replay(self):
         self._steps: dict[str, list[str]] = defaultdict(list)

@@ -41,12 +41,12 @@ def test_a_full_topic_is_relieved_by_its_own_consumers_and_a_disk_by_all_that_do
     assert [waits.is_relieved_by(each) for each in ("orders", "invoices", "mails")] == [False, True, True]
 
 
-def test_a_topic_waits_for_itself_and_for_all_that_its_waits_lead_to():
+def test_a_topic_holds_up_itself_and_all_whose_waits_lead_to_it():
     waits = RoomWaits(ManualClock())
-    assert (waits.waits_for("a", "a"), waits.waits_for("a", "b")) == (True, False)
+    assert waits.held_up_by("a") == {"a"}
     for source, target in ("ab", "ax", "bc", "cb", "da"):
         waits.note(target, FULL, (source, "workers"))
-    assert [each for each in "abcdx" if waits.waits_for("a", each)] == list("abcx")
+    assert [waits.held_up_by(each) for each in "abdx"] == [set("ad"), set("abcd"), set("d"), set("adx")]
 
 
 def test_the_number_of_waits_is_bounded():

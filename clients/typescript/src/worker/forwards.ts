@@ -10,9 +10,9 @@
  * time as a probe, at least every four seconds, because the nodes report a wait only while they see it. Each one that
  * gets through lets two more follow, so a line empties quickly without flooding a topic that is still full.
  *
- * A waiting job is set aside if the jobs that would free its room may be behind it. It then gives up its place among the
- * handlers. That holds if it waits for the worker's own topic, or if its refusal has `blocksFlows`. Any other waiting job
- * keeps its place, which slows the worker down to the pace of the next topic.
+ * A job that waits for room in the worker's own topic is set aside: it gives up its place among the handlers, because
+ * the jobs that would free that room are behind it. Any other waiting job keeps its place, which slows the worker down
+ * to the pace of the next topic.
  */
 
 import { clearTimeout, performance, setTimeout } from "../clock.js";
@@ -58,7 +58,6 @@ interface Sending extends Forward {
 
 /** The refused forwards to one topic. */
 class Line {
-  readonly key: string;
   readonly members = new Set<Sending>();
   readonly since = performance.now();
   isLogged = false;
@@ -68,8 +67,7 @@ class Line {
   #isTurnOfSmallest = false;
   #timer: ReturnType<typeof setTimeout> | undefined;
 
-  constructor(key: string, pauseMsMax: () => number) {
-    this.key = key;
+  constructor(pauseMsMax: () => number) {
     this.#pauseMsMax = pauseMsMax;
     this.#probeAfter(PROBE_MS.first);
   }
@@ -169,7 +167,7 @@ export class Forwards {
       const { line, to } = forward;
       line?.leave(forward, isAnswered);
       if (line?.members.size === 0) {
-        this.#lines.delete(line.key);
+        this.#lines.delete(to);
         const text = `The forwards of ${this.#queue.name} to topic ${to} go on after ${secondsSince(line.since)} s.`;
         if (line.isLogged && isSettled) this.#logger.info(text);
       }
@@ -218,9 +216,7 @@ export class Forwards {
         mayBeDone ||= error instanceof UnknownOutcome;
         leftMs = refusal.code === "disk_low" ? Number.POSITIVE_INFINITY : deadline - performance.now();
         if (leftMs <= 0) throw new ForwardTimeout(`${refusal.message} (${refusal.code})`);
-        const blocksFlows = Boolean(refusal.details.blocksFlows);
-        line = forward.line ?? this.#join(forward, blocksFlows);
-        if (blocksFlows || [to, forward.final?.to].includes(this.#queue.topic)) this.#setAside(forward);
+        line = forward.line ?? this.#join(forward);
         this.#logWait(to, line, refusal);
       }
       if (!mayBeDone) this.#leases.endForward(lease, false); // An extension that now finds it gone has found a loss.
@@ -230,25 +226,21 @@ export class Forwards {
     return false;
   }
 
-  /** Jobs that block flows have a line of their own, so that the steps of those flows never wait behind them. */
-  #join(forward: Sending, blocksFlows: boolean): Line {
-    const { lease, to, texts, final } = forward;
-    const key = `${to} ${blocksFlows}`;
+  #join(forward: Sending): Line {
+    const { lease, delivery, to, texts, final } = forward;
     const pauseMsMax = () => Math.min(Math.max(this.#lines.size * BETWEEN_PROBES_MS, PROBE_MS.usual), PROBE_MS.most);
-    const line = this.#lines.get(key) ?? new Line(key, pauseMsMax);
-    this.#lines.set(key, line);
+    const line = this.#lines.get(to) ?? new Line(pauseMsMax);
+    this.#lines.set(to, line);
     line.members.add(forward);
     forward.line = line;
     forward.size = texts.reduce((sum, text) => sum + text.length, final?.text.length ?? 0);
     lease.signal.addEventListener("abort", () => line.wake(forward));
+    if ([to, final?.to].includes(this.#queue.topic)) {
+      forward.asideSize = JOB_SIZE + delivery.raw.length + forward.size;
+      this.#asideSize += forward.asideSize;
+      forward.setAside();
+    }
     return line;
-  }
-
-  #setAside(forward: Sending): void {
-    if (forward.asideSize > 0) return;
-    forward.asideSize = JOB_SIZE + forward.delivery.raw.length + forward.size;
-    this.#asideSize += forward.asideSize;
-    forward.setAside();
   }
 
   #logWait(to: string, line: Line, { code, status, message }: FalconQError): void {

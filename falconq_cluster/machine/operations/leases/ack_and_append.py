@@ -14,8 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from msgspec.structs import replace
-
 from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany, Duplicate
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.deliver import (
@@ -84,13 +82,11 @@ def _forward_kept(
         return _end_cancelled(tx, topic, operation, forward.cancelled)
     if (refusal := forward.refusal()) is not None:
         return refusal
-    claim, tx.claim = tx.claim, replace(tx.claim, is_awaited=forward.is_awaited)
-    result, tx.claim = _append_steps(tx, topic, operation, forward.append), claim
+    result = _append_steps(tx, topic, operation, forward.append)
     if isinstance(result, Appended | AppendedMany):
         final = forward.add_final(result)
         _acknowledge(tx, operation, operation.workers if isinstance(operation, ForwardJobs) else {})
         forward.link(result, final)
-        forward.note_overrun()
     return result
 
 

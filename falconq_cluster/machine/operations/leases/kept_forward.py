@@ -16,27 +16,24 @@ from falconq_cluster.machine.delivery.flows import (
     add_task,
     flow_of,
     flow_of_step,
-    is_awaited,
     is_in_cancelled_flow,
     note_awaited,
     published_as,
     put_state,
     state_of,
-    topic_of,
 )
 from falconq_cluster.machine.delivery.outcomes import keep_longer
 from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
-from falconq_cluster.machine.operations.admission import LATER_STAGE, refusal_of_awaiting, refusal_of_overrun
+from falconq_cluster.machine.operations.admission import refusal_of_awaiting
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
+from falconq_cluster.machine.operations.later_stages import admit_final_beyond_limit
 from falconq_cluster.machine.operations.open_flows import may_run
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
 
-_OVERRUN_MAX = 16
-"""A topic names at most this many overrun stages. Any one holds its flows back, and others are noted afterwards."""
 _NOT_KEPT = (
     "a job with 'finalJob' needs a kept outcome, whose time is also the longest wait for its steps; "
     "publish it with 'keepOutcomeMs', or give its topic that setting"
@@ -60,7 +57,7 @@ def kept_like(tx: Transaction, append: AppendMany, jobs: Iterable[JobRun], least
 class KeptForward:
     """Checks and applies the flows, final job and links of one forward, whose leases are known to be valid.
 
-    Only `add_final`, `link` and `note_overrun` change the state.
+    Only `add_final` and `link` change jobs and flows.
     """
 
     def __init__(self, tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]) -> None:
@@ -77,7 +74,6 @@ class KeptForward:
         self.cancelled = [
             place for place, job in jobs.items() if is_in_cancelled_flow(tx, topic, job.log_index, job.number)
         ]
-        self.is_awaited = any(is_awaited(tx, topic, job.log_index, job.number) for job in jobs.values())
         final = own.final if own else None
         self._joins = final is not None or self._is_only_final
         if self._joins:
@@ -101,8 +97,7 @@ class KeptForward:
                 text = f"the flow of job {first.id} in topic {first.topic!r} would have {total} steps"
                 advice = "give each step more work, or publish several jobs"
                 return Refused("precondition_failed", f"{text}, and flow_steps_max is {self._steps_max}; {advice}")
-        refusal = None if self._final is None else self._refusal_of_final(self._final)
-        return refusal or (self._refusal_of_later_stage() if self._joins and not self.is_awaited else None)
+        return None if self._final is None else self._refusal_of_final(self._final)
 
     def _mistake(self) -> str | None:
         lease_count, final = len(self._operation.leases), self.append if self._is_only_final else self._final
@@ -126,25 +121,17 @@ class KeptForward:
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         job = self._jobs[0]
-        if refusal is None and not self.is_awaited:
+        if refusal is None and not claim.is_awaited:
             refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
-        if refusal is not None or flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
+        if refusal is not None or admit_final_beyond_limit(tx, target):
             return refusal
+        if flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
+            return None
         # If the final job goes to the forwarding job's own topic, the write is circular and gets extra room. Refusing
         # it could keep that topic full for ever.
         tx.claim = replace(claim, is_circular=target is self._topic)
         refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, final, target), claim
         return refusal
-
-    def _refusal_of_later_stage(self) -> Refused | None:
-        """Holds back a flow whose later steps would go where earlier flows have overrun a limit."""
-        tx = self._tx
-        first = topic_of(tx.state, self._flows[0].first)
-        for name in first.overrun_topics if first else ():
-            if (refusal := refusal_of_overrun(tx, tx.state.topics.get(name))) is not None:
-                text = f"{refusal.detail}; until then, further flows whose steps may go there wait"
-                return Refused(refusal.code, text, {**refusal.details, LATER_STAGE: name})
-        return None
 
     def _shared_flow(self) -> Flow | None:
         """Returns the flow of steps that several jobs forward together, or None unless all the jobs are in one flow."""
@@ -201,17 +188,6 @@ class KeptForward:
                 note_awaited(tx, final, Awaited(steps, order))
         for first, count in self._step_counts().items():
             put_state(tx, first, replace(self._states[first], step_count=self._states[first].step_count + count))
-
-    def note_overrun(self) -> None:
-        """Notes in the topic where a flow began that its steps overrun a limit, or that further flows pass again."""
-        tx, target = self._tx, self.append.topic
-        if not (refusal_of_overrun(tx, tx.state.topics[target]) if self.is_awaited else self._joins):
-            return
-        for topic in filter(None, (topic_of(tx.state, first) for first in self._states)):
-            names = tuple(dict.fromkeys((*topic.overrun_topics, target)))[:_OVERRUN_MAX] if self.is_awaited else ()
-            if names != topic.overrun_topics:
-                topic.overrun_topics = names
-                tx.topic_changed(topic)
 
     def _steps_of(self, appended: Appended | AppendedMany) -> Steps:
         target = self._tx.state.topics[appended.topic]

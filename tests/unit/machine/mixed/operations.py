@@ -725,7 +725,7 @@ def open_origin(w, kind):
 
 @generates(UseReserve)
 def use_reserve(w, kind):
-    return kind(w.pick(0, 1, 50, 1000), w.pick("", w.topic), w.pick(True, False))
+    return kind(w.pick(0, 1, 50, 1000), w.pick("", w.topic), *w.pick((False,), (True,), (False, True)))
 
 
 @generates(WithinCapacity, weight=0.5)
