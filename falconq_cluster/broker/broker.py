@@ -322,7 +322,7 @@ class Broker:
         """Cancels a message that was never delivered, and returns the log index of the cancellation."""
         return await self._messages.cancel(topic, message, deadline_ms=deadline_ms)
 
-    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int]:
+    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int, int]:
         """Returns the bytes in all topics that match a pattern, and how many of them are dead letters and outcomes."""
         return self._engine.views().stored_bytes(patterns)
 

@@ -13,8 +13,9 @@ such as a forward. If it were refused like new work, a full cluster could never 
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
 - A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
-  back further flows. Only the end of their flow frees them, so they never hold back a topic whose jobs an open flow
-  may be waiting for. That topic refuses new work instead (machine/operations/later_stages.py).
+  back further flows. Only the end of their flow frees them and its waiting final job. So no outcome and no delayed
+  message holds back a topic whose jobs an open flow may be waiting for. That topic refuses new work instead
+  (machine/operations/later_stages.py), and the origin bounds what its jobs add (broker/room/passes.py).
 - Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
   calling its writes accepted work.
 
@@ -63,6 +64,8 @@ class Usage(NamedTuple):
 
     It is 0 while no mark is set, and None for a limit that keeps no mark.
     """
+    delayed: int = 0
+    """The part of `used` that delayed messages take, among which are the final jobs that wait for their steps."""
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
@@ -130,7 +133,11 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     if above is not None and (above - freed + added <= half or (above <= 0 and count == 1)):
         return True
     # Outcomes and dead letters can outgrow their jobs, and must not block other jobs that the limit has accepted.
-    used -= freed + (usage.remains if claim.is_accepted and (claim.source or claim.is_awaited) else 0)
+    if claim.is_awaited:
+        used -= usage.remains + usage.delayed
+    elif claim.is_accepted and claim.source:
+        used -= usage.remains
+    used -= freed
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE
     else:

@@ -19,6 +19,7 @@ from falconq_cluster.broker.publish.planner import Plan
 from falconq_cluster.broker.publish.submission import Done, Wrap
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.room.claims import claim_of_batch
+from falconq_cluster.broker.room.passes import AwaitedWrites, Passes
 from falconq_cluster.errors import FalconQError, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany
 from falconq_cluster.machine.room import Claim
@@ -29,7 +30,7 @@ class Publisher:
 
     def __init__(self, engine: BrokerEngine) -> None:
         self._engine, self._outbox = engine, engine.outbox
-        self._coalescer = Coalescer(engine)
+        self._coalescer, self._awaited = Coalescer(engine), AwaitedWrites(engine)
 
     def check_room(self, size: int, account: Account | None = None) -> None:
         """Refuses a request of `size` bytes before it is parsed, if possible. Raises: overloaded, quota_exceeded."""
@@ -53,8 +54,8 @@ class Publisher:
         """
         self._outbox.check_wait()
         if batch.uses_reserve:
-            batch.claim = self._claim_of(batch)
-            done = partial(self._note_waits, batch, done)
+            batch.claim, passes = self._claim_of(batch, account)
+            done = partial(self._note_result, batch, passes, done)
         pending = PendingPublish(batch, deadline_ms, done, wrap)
         if account is None or (account.usage is None and account.token_quota is None):
             self._coalescer.add(pending)  # Fast path: without a token there is nothing to charge.
@@ -88,20 +89,24 @@ class Publisher:
         assert isinstance(append, AppendMany)
         return replace(append, routed_by=0)  # With `routed_by=0`, the append stays valid if the topic gains partitions.
 
-    def _claim_of(self, batch: PublishBatch) -> Claim:
+    def _claim_of(self, batch: PublishBatch, account: Account | None) -> tuple[Claim, Passes | None]:
         engine, source = self._engine, "" if batch.source is None else batch.source[0]
-        held_up, elapsed_ms = engine.room_waits.held_up_by(source), engine.raft.elapsed_ms()
-        is_awaited = any(row.is_awaited(elapsed_ms) for row in map(engine.topic_row, held_up) if row is not None)
-        return Claim(engine.limits.reserve_percent, source, batch.topic in held_up, is_awaited=is_awaited)
+        held_up = engine.room_waits.held_up_by(source)
+        is_awaited, passes = self._awaited.judge(batch, held_up, None if account is None else account.usage)
+        return Claim(engine.limits.reserve_percent, source, batch.topic in held_up, is_awaited=is_awaited), passes
 
-    def _note_waits(self, batch: PublishBatch, done: Done, result: PublishResult | FalconQError) -> None:
-        """Passes the result of a publish that may use the reserve, such as a forward, to `done`.
+    def _note_result(
+        self, batch: PublishBatch, passes: Passes | None, done: Done, result: PublishResult | FalconQError
+    ) -> None:
+        """Hands the result of a publish that may use the reserve, such as a forward, to `done`.
 
         A refusal for lack of room is first recorded in `room_waits`, because the sender will wait and try again.
         """
         error = result if isinstance(result, FalconQError) else next(iter(result.errors.values()), None)
         if error is not None:
             self._note_wait(batch, error)
+        elif passes is not None:
+            passes.left_count -= max(len(batch.leases), 1)
         done(result)
 
     def _note_wait(self, batch: PublishBatch, error: FalconQError) -> None:

@@ -38,8 +38,8 @@ TOKENS_MAX = 4096
 """Idle tokens are forgotten beyond this number, because an issuer of web tokens may create any number of names."""
 
 
-StoredBytes = Callable[[Sequence[str]], tuple[int, int]]
-"""Takes topic patterns, and returns the topics' stored bytes and how many of them are dead letters and outcomes."""
+StoredBytes = Callable[[Sequence[str]], tuple[int, int, int]]
+"""Takes topic patterns. Returns the topics' stored bytes, those of dead letters and outcomes, and the delayed ones."""
 
 
 def whose_of(name: str, *, is_web_token: bool) -> str:
@@ -51,6 +51,7 @@ class Usage:
     """What one token uses."""
 
     __slots__ = (
+        "_delayed_bytes",
         "_limiter",
         "_mark_bytes",
         "_now_ms",
@@ -78,7 +79,7 @@ class Usage:
         """None without quotas on keys, messages in flight and polls."""
         self._now_ms = now_ms
         self._stored_now = stored_bytes
-        self._stored_bytes = self._remains_bytes = 0
+        self._stored_bytes = self._remains_bytes = self._delayed_bytes = 0
         self._mark_bytes: int | None = None
         """The stored bytes at the moment when ordinary writes no longer fitted the token's quota, or None if they fit.
 
@@ -118,11 +119,17 @@ class Usage:
             return True
         now_ms = self._now_ms()
         if self._stored_ms is None or now_ms - self._stored_ms >= STORED_MS:
-            (self._stored_bytes, self._remains_bytes), self._stored_ms = self._stored_now(self._topics), now_ms
+            self._stored_bytes, self._remains_bytes, self._delayed_bytes = self._stored_now(self._topics)
+            self._stored_ms = now_ms
         if self._stored_bytes + size > most:
             return False
         self._mark_bytes = None
         return True
+
+    @property
+    def is_filled_by_flows(self) -> bool:
+        """Whether the quota is exceeded by what open flows may hold, even without the jobs that are due."""
+        return not self.has_room(0) and self._remains_bytes + self._delayed_bytes > self.quotas.stored_bytes
 
     def check_stored(self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0, count: int = 1) -> None:
         """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
@@ -132,9 +139,8 @@ class Usage:
         if self.has_room(size):
             return
         stored_bytes, mark_bytes = self._stored_bytes, self._mark_bytes or self._stored_bytes
-        usage = RoomUsage(
-            self.quotas.stored_bytes, stored_bytes, backlog_bytes, self._remains_bytes, stored_bytes - mark_bytes
-        )
+        most, above_mark = self.quotas.stored_bytes, stored_bytes - mark_bytes
+        usage = RoomUsage(most, stored_bytes, backlog_bytes, self._remains_bytes, above_mark, self._delayed_bytes)
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
         if not fits(usage, size, claim, claim.freed_bytes, count):
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))

@@ -63,8 +63,7 @@ def refusal_of_awaiting(topic: TopicState | None) -> Refused | None:
 
 def refusal_of_remains(tx: Transaction, topic: TopicState) -> Refused | None:
     """Returns a refusal if the topic would exceed a limit even after its workers had finished all jobs that are due."""
-    is_over_quota = 0 < topic.quotas.stored_bytes < topic.stored_bytes - topic.retained_bytes
-    if is_over_quota or any(each.remains > each.most for each in _refusing_limits(tx.state, topic)):
+    if any(each.remains + each.delayed > each.most for each in _refusing_limits(tx.state, topic)):
         return _refusal(tx, topic, (), 0, NEW_WORK)
     return refusal_of_awaiting(topic) if topic.is_awaited(tx.elapsed_ms) else None
 

@@ -86,7 +86,7 @@ def append(tx: Transaction, operation: Append) -> Appended | Duplicate | Refused
     if answer is None and dedupe_id is not None and (due_ms := fifo_due_ms(tx, topic, (dedupe_id.name,))):
         delayed = Part(operation.partition, operation.level, operation.count, operation.records, due_ms=due_ms)
         answer = refusal_of_delays(tx, [delayed], topic)
-    if answer is None and topic is not None and _may_be_full(topic):
+    if answer is None and topic is not None and _may_be_full(tx, topic):
         answer = refusal_of_jobs(tx, topic, [operation])
     if answer is not None:
         return answer
@@ -150,7 +150,7 @@ def _store_records(
     Returns the positions of what is stored, and why the others are not, by their numbers.
     """
     groups = [list(records)]
-    is_limited, keep_ms = _may_be_full(topic), _keep_ms(operation)
+    is_limited, keep_ms = _may_be_full(tx, topic), _keep_ms(operation)
 
     def refusal_of(part: Part) -> Refused | None:
         return refusal_of_jobs(tx, topic, [part], part.count if keep_ms else 0)
@@ -191,7 +191,7 @@ def append_many(
 
 
 def refusal_of_room(tx: Transaction, operation: AppendMany, topic: TopicState | None) -> Refused | None:
-    if topic is None or not _may_be_full(topic):
+    if topic is None or not _may_be_full(tx, topic):
         return None
     kept = zip(operation.parts, _keeps_ms(operation), strict=True)
     return refusal_of_jobs(tx, topic, operation.parts, sum(part.count for part, keep_ms in kept if keep_ms))
@@ -345,8 +345,8 @@ def _of_records(operation: AppendKeyed | AppendEach, records: list[bytes]) -> Pa
     return Part(operation.partition, operation.level, len(records), b"".join(records), *timing)
 
 
-def _may_be_full(topic: TopicState) -> bool:
-    return bool(topic.full_stages) or _has_size_limit(topic)
+def _may_be_full(tx: Transaction, topic: TopicState) -> bool:
+    return bool(topic.full_stages) or tx.claim.is_awaited or _has_size_limit(topic)
 
 
 def _has_size_limit(topic: TopicState) -> bool:

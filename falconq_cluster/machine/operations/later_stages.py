@@ -12,12 +12,13 @@ from collections.abc import Iterable, Sequence
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.operations.admission import refusal_of_full, refusal_of_remains
-from falconq_cluster.machine.operations.delayed.waiting import refusal_of_more
+from falconq_cluster.machine.operations.delayed.waiting import due_ms_of, refusal_of_more
+from falconq_cluster.machine.room import NEW_WORK
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 LATER_STAGE = "laterStage"
-"""The detail of a refusal that names the topic without room, if that is not the one which is written."""
+"""The detail of a refusal that names the topic without room, if that is a later stage or that of a final job."""
 _FULL_STAGES_MAX = 16
 """A topic names at most this many full stages. Any one holds new work back, and others are noted afterwards."""
 
@@ -25,48 +26,43 @@ _FULL_STAGES_MAX = 16
 def refusal_of_jobs(
     tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
 ) -> Refused | None:
-    """Returns a refusal if the topic or one of its later stages has no room for new jobs.
+    """Returns a refusal if the topic has no room for new jobs, or is closed to them because a later stage has none.
 
-    If the write passes as awaited work, the topic of the writing job records the stages that are full.
+    A topic is never closed to the writes of topics with open flows. If an awaited write passes, the topic of its job
+    records the stages that are full.
     """
-    if not tx.claim.is_awaited:
-        return _refusal_of_later_stage(tx, topic) or refusal_of_full(tx, topic, parts, kept_count)
-    if (refusal := refusal_of_full(tx, topic, parts, kept_count)) is None:
-        own = (topic.name,) if refusal_of_remains(tx, topic) else ()
-        _note(tx, (*own, *topic.full_stages))
+    source = tx.state.topics.get(tx.claim.source)
+    is_of_flows = tx.claim.is_awaited or (source is not None and source.is_awaited(tx.elapsed_ms))
+    refusal = None if is_of_flows else refusal_of_later_stage(tx, topic)
+    refusal = refusal or refusal_of_full(tx, topic, parts, kept_count)
+    if refusal is None and tx.claim.is_awaited and source is not None:
+        is_delayed = any(isinstance(part, Part) and due_ms_of(tx, part) for part in parts)
+        own = (topic.name,) if is_delayed or refusal_of_remains(tx, topic) else ()
+        _record(tx, source, (*source.full_stages, *own, *topic.full_stages))
     return refusal
 
 
-def admit_final_beyond_limit(tx: Transaction, topic: TopicState | None) -> bool:
-    """Whether a final job passes although open flows may have filled its topic. That is recorded as for other jobs."""
-    if topic is None or not tx.claim.is_awaited or _refusal_of_stage(tx, topic.name) is None:
-        return False
-    _note(tx, (topic.name,))
-    return True
-
-
-def _refusal_of_later_stage(tx: Transaction, topic: TopicState) -> Refused | None:
+def refusal_of_later_stage(tx: Transaction, topic: TopicState) -> Refused | None:
+    """Returns a refusal if a stage that the topic has recorded is still full. Otherwise the topic forgets them all."""
     for name in topic.full_stages if topic.is_awaited(tx.elapsed_ms) else ():
-        if (refusal := _refusal_of_stage(tx, name)) is None:
-            continue
-        if name == topic.name:
-            return refusal
-        text = f"until then, topic {topic.name!r} takes no new jobs, because its jobs lead to {name!r}"
-        return Refused(refusal.code, f"{refusal.detail}; {text}", {**refusal.details, LATER_STAGE: name})
+        if (refusal := _refusal_of_stage(tx, name)) is not None:
+            text = f"until then, topic {topic.name!r} takes no new work, because its jobs lead to {name!r}"
+            # A flow may end at any moment, so the time until the stage has room is unknown.
+            details = {key: value for key, value in refusal.details.items() if key != "retryAfterMs"}
+            return Refused(refusal.code, f"{refusal.detail}; {text}", details | {LATER_STAGE: name})
+    _record(tx, topic, ())
     return None
 
 
 def _refusal_of_stage(tx: Transaction, name: str) -> Refused | None:
-    stage = tx.state.topics.get(name)
-    return None if stage is None else refusal_of_remains(tx, stage) or refusal_of_more(tx, stage, 1)
+    if (stage := tx.state.topics.get(name)) is None:
+        return None
+    return refusal_of_remains(tx, stage) or (refusal_of_more(tx, stage, 1, NEW_WORK) if stage.delayed_count else None)
 
 
-def _note(tx: Transaction, names: Iterable[str]) -> None:
-    """Adds these stages to those of the writing job's topic, and drops all that have room again."""
-    if (source := tx.state.topics.get(tx.claim.source)) is None:
-        return
-    known = dict.fromkeys((*source.full_stages, *names))
-    full = tuple(name for name in known if _refusal_of_stage(tx, name))[:_FULL_STAGES_MAX]
-    if full != source.full_stages:
-        source.full_stages = full
-        tx.topic_changed(source)
+def _record(tx: Transaction, topic: TopicState, names: Iterable[str]) -> None:
+    """Replaces the topic's full stages by those of these that are full."""
+    full = tuple(name for name in dict.fromkeys(names) if _refusal_of_stage(tx, name))[:_FULL_STAGES_MAX]
+    if full != topic.full_stages:
+        topic.full_stages = full
+        tx.topic_changed(topic)

@@ -7,6 +7,7 @@ from falconq_cluster.machine.delivery.flows import facts_key, state_of, topic_of
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, Ending, EndsRow, FactsRow, JobsRow
 from falconq_cluster.machine.format.rows import decode_row
+from falconq_cluster.machine.operations.dead_letters.history import may_have_letter
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
@@ -58,7 +59,8 @@ def may_run(tx: Transaction, final: JobRef) -> bool:
             return True
         history = keys.job_key(keys.DEAD_JOB, topic.number, log_index, number, name)
         if ending in (Ending.DEAD, Ending.REDRIVEN) and (value := tx.key_store.rows.get(history)) is not None:
-            if (copy := decode_row(value, DeadRow).copy) is None:
+            if (copy := (dead := decode_row(value, DeadRow)).copy) is not None:
+                left.append((name, copy.log_index, copy.number))
+            elif may_have_letter(tx, dead):
                 return True
-            left.append((name, copy.log_index, copy.number))
     return True

@@ -18,7 +18,11 @@ STORED_BYTES, REMEMBERED_KEYS, IN_FLIGHT = "storedBytes", "rememberedKeys", "inF
 def freeing_outcomes(topic: TopicState) -> str:
     """Returns advice on freeing outcomes. It never suggests deleting a dead letter, which may be a job's only copy."""
     advice = f"wait until the outcomes expire, or delete them with 'falconq topic delete-outcomes {topic.name}'"
-    return f"{advice} (those of dead jobs stay until they are retried)" if topic.history_count else advice
+    if topic.history_count:
+        advice = f"{advice} (those of dead jobs stay until they are retried)"
+    return (
+        f"{advice}, which spares a flow while its final job is unfinished or dead" if topic.awaited_until_ms else advice
+    )
 
 
 def exceeded(whose: str, quota: str, most: int, advice: str) -> str:
@@ -34,7 +38,7 @@ def no_room(stored_bytes: int, size: int) -> str:
 def stored_usage(topic: TopicState) -> Usage:
     """Returns what counts toward the topic's quota `storedBytes`."""
     backlog, stored_bytes = topic.retained_bytes + topic.delayed_bytes, topic.stored_bytes
-    return Usage(topic.quotas.stored_bytes, stored_bytes, backlog, stored_bytes - backlog)
+    return Usage(topic.quotas.stored_bytes, stored_bytes, backlog, stored_bytes - backlog, delayed=topic.delayed_bytes)
 
 
 def refusal_of_stored(

@@ -143,17 +143,19 @@ class Views(StoredMessages):
         own_count = 0 if topic is None else topic.delayed_count
         return own_count + MANY_DELAYED <= own_max and state.delays.count + MANY_DELAYED <= all_max
 
-    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int]:
+    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int, int]:
         """Returns the bytes of all topics whose names fit one of the patterns, with their dead letters.
 
-        The second number is the part that dead letters and outcomes take.
+        The second number is the part that dead letters and outcomes take, and the third that of delayed messages.
         """
         state = self._machine.state
         topics = {name: state.topics[name] for name in state.topics.matching(patterns)}
         dead = [dead_letters_of(state, topic) for topic in topics.values()]
         topics |= {topic.name: topic for topic in dead if topic is not None}
         total = sum(topic.stored_bytes for topic in topics.values())
-        return total, total - sum(self.backlog_bytes(name) for name, each in topics.items() if not each.is_dead_letters)
+        queues = [each for each in topics.values() if not each.is_dead_letters]
+        delayed_bytes = sum(each.delayed_bytes for each in queues)
+        return total, total - delayed_bytes - sum(each.retained_bytes for each in queues), delayed_bytes
 
     def backlog_bytes(self, name: str) -> int:
         """Returns the size of the topic's stored and delayed messages."""

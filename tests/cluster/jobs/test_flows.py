@@ -21,13 +21,14 @@ from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 ADMIN = "the-admin-token-of-these-tests"
-STEPS_PER_RESPONSE, FLOW_STEPS_MAX = 50, 1000
+STEPS_PER_RESPONSE, FLOW_STEPS_MAX, DELAYED_MAX = 50, 1000, 50
 LEASE_MS = 600_000
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
     settings = {"admin_token": ADMIN, "job_steps_max": STEPS_PER_RESPONSE, "flow_steps_max": FLOW_STEPS_MAX}
+    settings["delayed_per_topic_max"] = DELAYED_MAX
     cluster = Cluster(tmp_path_factory.mktemp("flows"), Http(), **settings)
     cluster.start()
     yield cluster
@@ -65,13 +66,13 @@ class Album:
         body["finalJob"] = {"topic": topic or self.photos, "job": {"message": "z" * 9000}}
         return self.post(f"{self.albums}/consumers/c/forward", body)
 
-    def post(self, path, body):
+    def post(self, path, body, headers=None):
         url = f"{self.nodes[self.client.cluster().leader].url}/v1/topics/{path}"
         return urllib3.request(
             "POST",
             url,
             json=body,
-            headers={"Authorization": f"Bearer {self.token}"},
+            headers={"Authorization": f"Bearer {self.token}", **(headers or {})},
             retries=False,
             timeout=DEADLINE_SECONDS,
         )
@@ -394,6 +395,17 @@ def test_a_handlers_own_publish_passes_the_results_of_a_flow_that_is_behind_it(a
     assert refusal_of_publish(album, album.albums) == (429, album.photos)
 
 
+def test_a_handlers_publishes_to_a_topic_with_room_use_up_no_passes(album):
+    following = fill_photos_with_an_open_flow(album)
+    album.client.publish(album.albums, "c", keep_outcome_ms="1h")
+    album.forward(album.albums, following, [0])
+    [job] = [each for each in album.take(album.albums, 2) if each.message == "c"]
+    for _ in range(50):
+        reserve = {"Use-Reserve": f"{album.albums}/c"}
+        assert album.post(f"{album.zips}/messages", {"message": "progress"}, reserve).status == 201
+    assert album.post_forward(job).status == 200
+
+
 def test_a_topic_with_jobs_of_open_flows_still_waits_for_the_backlog_of_its_next_stage(album):
     following = fill_photos_with_an_open_flow(album)
     album.client.publish_batch(album.zips, [1, 2])
@@ -438,17 +450,86 @@ def test_a_topic_holds_back_its_jobs_again_once_its_flows_are_over(album):
     assert refusal_of_publish(album, album.albums)[0] < 300
 
 
-def test_waiting_final_jobs_hold_back_new_work_and_never_the_jobs_before_their_steps(album):
-    album.client.put_topic(album.zips, {"quotas": {"storedBytes": 10_000}})
-    album.client.publish_batch(album.albums, [NewMessage(number, keep_outcome_ms="1h") for number in range(5)])
-    with album.as_worker({}) as client:
-        for job in album.take(album.albums, 5):
-            client.forward(album.albums, "c", [job.lease.id], album.albums, [0], final_job=(album.zips, "z" * 9000))
-    assert refusal_of_publish(album, album.albums) == (429, album.zips)
-    album.complete(*album.take(album.albums, 5))
-    for job in album.take(album.zips, 5):
+@pytest.mark.parametrize("limit", ["quota", "own quota", "token", "delayed"])
+def test_waiting_final_jobs_hold_back_new_work_and_never_the_jobs_before_their_steps(album, limit):
+    zips, count, quotas = album.albums if limit == "own quota" else album.zips, 2 * DELAYED_MAX, {"storedBytes": 50_000}
+    album.client.put_topic(zips, {"quotas": quotas} if "quota" in limit else {})
+    album.client.publish_batch(album.albums, [NewMessage(number, keep_outcome_ms="1h") for number in range(count)])
+    with album.as_worker(quotas if limit == "token" else {}) as client:
+        for job in album.take(album.albums, count):
+            client.forward(album.albums, "c", [job.lease.id], album.albums, [0], final_job=(zips, "z" * 9000))
+    assert refusal_of_publish(album, album.albums) == (429, None if limit == "token" else zips)
+    album.complete(*album.take(album.albums, count))
+    for job in album.take(zips, count):
         job.ack()
     wait_for("there is room again", lambda: refusal_of_publish(album, album.albums)[0] < 300)
+
+
+def test_final_jobs_that_are_due_in_their_own_topic_never_hold_back_the_jobs_before_them(album):
+    album.client.put_topic(album.albums, {"quotas": {"storedBytes": 10_000}})
+    album.client.publish_batch(album.albums, [NewMessage(number, keep_outcome_ms="1h") for number in range(8)])
+    for job in album.take(album.albums, 8):
+        album.forward(album.albums, job, [0], final_job=(album.albums, "z" * 9000))
+        album.complete(*album.take(album.photos))
+        wait_for("the final job is due", lambda: not album.client.topic(album.albums).delayed_count)
+    assert len(album.take(album.albums, 8)) == 8
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+def test_a_backlog_of_final_jobs_holds_back_a_job_of_another_topic(album, is_step):
+    album.client.publish_batch(album.zips, [1, 2])
+    album.client.put_topic(album.zips, {"retention": {"messages": 1}})
+    album.client.publish(album.albums, "album", keep_outcome_ms="1h")
+    if is_step:
+        album.client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], album.albums, ["part"])
+    album.as_worker({}).close()
+    [job] = album.take(album.albums)
+    body = {"ack": [job.lease.id], "topic": album.photos, "messages": [{"message": 0}]}
+    body["finalJob"] = {"topic": album.zips, "job": {"message": "zip"}}
+    refusal = album.post(f"{album.albums}/consumers/c/forward", body)
+    assert (refusal.status, refusal.json()["details"]) == (429, {"laterStage": album.zips})
+
+
+@pytest.mark.parametrize("limit", ["quota", "token"])
+def test_flows_that_keep_beginning_further_flows_stop_at_a_limit(album, limit):
+    quotas = {"storedBytes": 50_000}
+    album.client.put_topic(album.photos, {"quotas": quotas} if limit == "quota" else {})
+    album.client.publish(album.albums, "album", keep_outcome_ms="1h")
+
+    def run_flow(client):
+        [job] = album.take(album.albums)
+        body = {"ack": [job.lease.id], "topic": album.albums, "messages": [{"message": "part"}]}
+        body["finalJob"] = {"topic": album.albums, "job": {"message": "zip"}}
+        if album.post(f"{album.albums}/consumers/c/forward", body).status == 429:
+            return False
+        client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], album.photos, [0])
+        client.settle(album.photos, "c", complete=[Completion(album.take(album.photos)[0].lease.id, RESULT)])
+        client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], album.albums, ["album"])
+        return True
+
+    with album.as_worker(quotas if limit == "token" else {}) as client:
+        assert not all(run_flow(client) for _ in range(60))
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_deleting_outcomes_spares_the_flow_of_a_dead_final_job_only_while_its_dead_letter_exists(album, is_deleted):
+    album.begin([0])
+    [photo] = album.take(album.photos)
+    album.complete(photo)
+    album.take(album.zips)[0].reject("it has a bug")
+    wait_for("it is a dead letter", album.dead_letters)
+    if is_deleted:
+        album.client.purge_topic(f"{album.zips}.dead")
+    other = album.client.publish(album.photos, "other", keep_outcome_ms="1d").id
+    album.complete(*album.take(album.photos))
+    wait_for(
+        "they are deleted",
+        lambda: (
+            [album.client.delete_outcomes(album.photos)]
+            and all(is_forgotten(album.client, album.photos, each) for each in [other, *[photo.id] * is_deleted])
+        ),
+    )
+    assert is_forgotten(album.client, album.photos, photo.id) == is_deleted
 
 
 def test_each_full_stage_holds_back_a_flow_that_begins_with_only_a_final_job(album):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.machine import room
 from falconq_cluster.machine.format.rows import TopicRow
-from falconq_cluster.machine.operations import schedules, topics
-from falconq_cluster.machine.operations.leases import ack_and_append, kept_forward
-from falconq_cluster.machine.room import Claim, Depth
+from falconq_cluster.machine.operations import quota_refusals, schedules, topics
+from falconq_cluster.machine.operations.leases import ack_and_append
+from falconq_cluster.machine.room import Claim, Depth, Usage
 from falconq_cluster.machine.stored_settings import dead_letter_config
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.views import topics as topic_views
@@ -41,7 +41,10 @@ def awaits_nothing() -> Patches:
 
 
 def refuses_final_jobs() -> Patches:
-    return [(kept_forward, "admit_final_beyond_limit", lambda tx, topic: False)]
+    def counts_delayed(usage: Usage, *arguments) -> bool:
+        return room.fits(usage._replace(delayed=0), *arguments)
+
+    return [(quota_refusals, "fits", counts_delayed)]
 
 
 def loses_refused_runs() -> Patches:

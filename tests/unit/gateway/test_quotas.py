@@ -135,7 +135,7 @@ def test_a_token_stores_no_more_than_its_quota_in_all_its_topics() -> None:
         Quotas(stored_bytes=1000),
         9,
         lambda: now_ms,
-        lambda t: (sum(stored[pattern] for pattern in t), 0),
+        lambda t: (sum(stored[pattern] for pattern in t), 0, 0),
     )
     usage = usages.of("token 'app'", NO_QUOTAS, ("a*", "b"))
     usage.check(150)

@@ -201,6 +201,11 @@ def letter_topic_of(state: State, dead: DeadRow) -> TopicState | None:
     return found if found is not None and found.receipt_number == dead.letter_topic_number else None
 
 
+def may_have_letter(tx: Transaction, dead: DeadRow) -> bool:
+    """Whether the job's dead letter may still be stored."""
+    return _may_be_there(tx, letter_topic_of(tx.state, dead), dead.letter)
+
+
 def _is_needed(tx: Transaction, topic: TopicState, consumer: str, dead: DeadRow) -> bool:
     if tx.keeps_facts:
         may_be_there, has_message = _may_be_there, _may_be_there(tx, topic, dead.message)

@@ -21,7 +21,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import cut_records
 from falconq_cluster.machine.format.rows import DelayedRow, DeletionRow, decode_row
-from falconq_cluster.machine.room import Usage, fits
+from falconq_cluster.machine.room import Claim, Usage, fits
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION, EXACT_DELAYS_VERSION
@@ -71,13 +71,15 @@ def until_ms_of(tx: Transaction, delay_ms: int) -> int | None:
     return tx.elapsed_ms + delay_ms if delay_ms > 0 else 0
 
 
-def refusal_of_more(tx: Transaction, topic: TopicState | None, count: int) -> Refused | None:
-    """Refuses `count` more delayed messages of the topic if they would exceed a limit."""
+def refusal_of_more(
+    tx: Transaction, topic: TopicState | None, count: int, claim: Claim | None = None
+) -> Refused | None:
+    """Refuses `count` more delayed messages of the topic if they would exceed a limit, by default with `tx.claim`."""
     own, all_count, limits = 0 if topic is None else topic.delayed_count, tx.state.delays.count, tx.limits
-    claim = tx.claim.under(covers_source=False)
-    if not fits(Usage(limits.delayed_per_topic_max, own, own), count, claim):
+    claim = (claim or tx.claim).under(covers_source=False)
+    if not fits(Usage(limits.delayed_per_topic_max, own, own, delayed=own), count, claim):
         text = f"{own} messages of the topic are delayed, and delayed_per_topic_max is {limits.delayed_per_topic_max}"
-    elif not fits(Usage(limits.delayed_max, all_count, own), count, claim):
+    elif not fits(Usage(limits.delayed_max, all_count, own, delayed=all_count), count, claim):
         text = f"{all_count} messages of all topics are delayed, and delayed_max is {limits.delayed_max}"
     else:
         return None

@@ -15,7 +15,6 @@ from falconq_cluster.machine.delivery.facts import note_origin, note_steps
 from falconq_cluster.machine.delivery.flows import (
     add_task,
     flow_of,
-    flow_of_step,
     is_in_cancelled_flow,
     note_awaited,
     published_as,
@@ -28,7 +27,7 @@ from falconq_cluster.machine.operations.admission import refusal_of_awaiting
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
-from falconq_cluster.machine.operations.later_stages import admit_final_beyond_limit
+from falconq_cluster.machine.operations.later_stages import LATER_STAGE, refusal_of_later_stage
 from falconq_cluster.machine.operations.open_flows import may_run
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
@@ -97,7 +96,9 @@ class KeptForward:
                 text = f"the flow of job {first.id} in topic {first.topic!r} would have {total} steps"
                 advice = "give each step more work, or publish several jobs"
                 return Refused("precondition_failed", f"{text}, and flow_steps_max is {self._steps_max}; {advice}")
-        return None if self._final is None else self._refusal_of_final(self._final)
+        refusal = None if self._final is None else self._refusal_of_final(self._final)
+        begins_flow = self._joins and not self._tx.claim.is_awaited
+        return refusal or (refusal_of_later_stage(self._tx, self._topic) if begins_flow else None)
 
     def _mistake(self) -> str | None:
         lease_count, final = len(self._operation.leases), self.append if self._is_only_final else self._final
@@ -112,26 +113,25 @@ class KeptForward:
         return "a forward has only one final job" if self._is_only_final and self._final else None
 
     def _refusal_of_final(self, final: AppendMany) -> Refused | None:
-        """Returns why the final job is refused, or None.
-
-        Room is checked only if the forwarding job is the first job of its flow. A final job that a step adds is never
-        refused for room, because the final jobs that fill the limit may be waiting for that very job.
-        """
+        """Returns why the final job is refused, or None."""
         tx, claim, target = self._tx, self._tx.claim, self._tx.state.topics.get(final.topic)
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
-        job = self._jobs[0]
         if refusal is None and not claim.is_awaited:
             refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
-        if refusal is not None or admit_final_beyond_limit(tx, target):
+        if refusal is not None:
             return refusal
-        if flow_of_step(tx, self._topic, job.log_index, job.number) is not None:
-            return None
-        # If the final job goes to the forwarding job's own topic, the write is circular and gets extra room. Refusing
-        # it could keep that topic full for ever.
+        # A final job that goes to the forwarding job's own topic is a circular write, and takes that job's place.
+        # Refusing it could keep that topic full for ever.
         tx.claim = replace(claim, is_circular=target is self._topic)
-        refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, final, target), claim
-        return refusal
+        refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, self._delayed(final), target), claim
+        if refusal is None or (target is self._topic and claim.is_awaited):
+            return None
+        return replace(refusal, details={LATER_STAGE: final.topic, **refusal.details})
+
+    def _delayed(self, final: AppendMany) -> AppendMany:
+        """Returns the final job as it is stored, which is due at its deadline."""
+        return replace(final, parts=[replace(final.parts[0], delay_ms=min(self._flows[0].keep_ms, DELAY_MS_MAX))])
 
     def _shared_flow(self) -> Flow | None:
         """Returns the flow of steps that several jobs forward together, or None unless all the jobs are in one flow."""
@@ -153,8 +153,7 @@ class KeptForward:
         keep_longer(self._tx, self._topic, replace(self._jobs[0], keep_ms=self._least_ms))
         if self._final is None:
             return self._steps_of(appended).job(0)
-        parts = [replace(self._final.parts[0], delay_ms=min(self._flows[0].keep_ms, DELAY_MS_MAX))]
-        final = self._steps_of(store_many(self._tx, replace(self._final, parts=parts))).job(0)
+        final = self._steps_of(store_many(self._tx, self._delayed(self._final))).job(0)
         add_task(self._tx, FlowTaskRow(final, self._flows[0].first, self._steps_of(appended)))
         return final
 
