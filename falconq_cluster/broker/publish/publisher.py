@@ -106,7 +106,7 @@ class Publisher:
         if error is not None:
             self._note_wait(batch, error)
         elif passes is not None:
-            passes.left_count -= max(len(batch.leases), 1)
+            passes.use(len(batch.leases))
         done(result)
 
     def _note_wait(self, batch: PublishBatch, error: FalconQError) -> None:

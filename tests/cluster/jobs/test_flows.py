@@ -1,10 +1,12 @@
 """Flows on three real nodes. Each fault that other queues have had is tried with a leader that is killed meanwhile."""
 
 import threading
+import time
 
 import pytest
 import urllib3
 
+from falconq_cluster.broker.room.passes import RENEWAL_MS
 from falconq_cluster.client import Client, Completion, JobFailed, JobUnknown, NewMessage, NoResult, WaitTimeout
 from falconq_cluster.client.errors import (
     BadRequest,
@@ -395,17 +397,6 @@ def test_a_handlers_own_publish_passes_the_results_of_a_flow_that_is_behind_it(a
     assert refusal_of_publish(album, album.albums) == (429, album.photos)
 
 
-def test_a_handlers_publishes_to_a_topic_with_room_use_up_no_passes(album):
-    following = fill_photos_with_an_open_flow(album)
-    album.client.publish(album.albums, "c", keep_outcome_ms="1h")
-    album.forward(album.albums, following, [0])
-    [job] = [each for each in album.take(album.albums, 2) if each.message == "c"]
-    for _ in range(50):
-        reserve = {"Use-Reserve": f"{album.albums}/c"}
-        assert album.post(f"{album.zips}/messages", {"message": "progress"}, reserve).status == 201
-    assert album.post_forward(job).status == 200
-
-
 def test_a_topic_with_jobs_of_open_flows_still_waits_for_the_backlog_of_its_next_stage(album):
     following = fill_photos_with_an_open_flow(album)
     album.client.publish_batch(album.zips, [1, 2])
@@ -465,6 +456,17 @@ def test_waiting_final_jobs_hold_back_new_work_and_never_the_jobs_before_their_s
     wait_for("there is room again", lambda: refusal_of_publish(album, album.albums)[0] < 300)
 
 
+def test_the_final_job_of_an_awaited_step_enters_a_topic_whose_jobs_wait_for_that_step(album):
+    album.begin(["part"])
+    album.client.publish_batch(album.albums, [1, 2])
+    album.client.put_topic(album.albums, {"retention": {"messages": 1}})
+    with album.brief_client() as brief:
+        brief.forward(
+            album.photos, "c", [album.take(album.photos)[0].lease.id], album.zips, [0], final_job=(album.albums, 0)
+        )
+    assert album.client.topic(album.albums).delayed_count == 1
+
+
 def test_final_jobs_that_are_due_in_their_own_topic_never_hold_back_the_jobs_before_them(album):
     album.client.put_topic(album.albums, {"quotas": {"storedBytes": 10_000}})
     album.client.publish_batch(album.albums, [NewMessage(number, keep_outcome_ms="1h") for number in range(8)])
@@ -509,6 +511,72 @@ def test_flows_that_keep_beginning_further_flows_stop_at_a_limit(album, limit):
 
     with album.as_worker(quotas if limit == "token" else {}) as client:
         assert not all(run_flow(client) for _ in range(60))
+
+
+def test_a_chain_of_jobs_gets_new_passes_only_while_a_final_job_is_unfinished(album):
+    following = fill_photos_with_an_open_flow(album)
+    [final] = album.take(album.albums)
+    reserve = {"Use-Reserve": f"{album.albums}/c"}
+
+    def forward(job):
+        assert album.post(f"{album.albums}/messages", {"message": "next page"}, reserve).status == 201
+        body = {"ack": [job.lease.id], "topic": album.photos, "messages": [{"message": 0}]}
+        return album.post(f"{album.albums}/consumers/c/forward", body).status
+
+    def first_refused(job):
+        for _ in range(1000):
+            if forward(job) == 429:
+                return job
+            [job] = album.take(album.albums)
+        raise AssertionError("the chain never waits")
+
+    following = first_refused(following)
+    body = {"ack": [following.lease.id], "topic": album.photos, "messages": [{"message": 0}]}
+    wait_for("it has new passes", lambda: album.post(f"{album.albums}/consumers/c/forward", body).status == 200)
+    final.ack()
+    following = first_refused(*album.take(album.albums))
+    refused_at = time.monotonic()
+    while time.monotonic() < refused_at + 1.5 * RENEWAL_MS / 1000:
+        assert forward(following) == 429
+        album.client.pull(album.zips, "c", wait_ms=500)
+
+
+@pytest.mark.parametrize("settings", [{"maxInFlight": 2}, {"ordering": "key"}])
+def test_jobs_that_hold_up_an_open_flow_get_new_passes_and_run_once(album, settings):
+    def publish(messages):
+        album.client.publish_batch(album.albums, [NewMessage(each, partition_key="acme") for each in messages])
+
+    album.client.put_consumer(album.albums, "c", settings)
+    album.client.publish(album.albums, "album", keep_outcome_ms="1h")
+    final_job = album.albums, NewMessage("zip", partition_key="acme")
+    album.forward(album.albums, *album.take(album.albums), [0, 1], final_job=final_job)
+    early, late = album.take(album.photos, 2)
+    early.ack(result=RESULT)
+    started, results = [], []
+
+    def handle(job):
+        if job.message == "zip":
+            results.extend(job.step_results())
+        else:
+            started.append(job.message)
+            job.forward(album.zips, [job.message])
+
+    album.as_worker({"storedBytes": 10_000}).close()
+    with Client(album.nodes[album.client.cluster().leader].url, token=album.token) as client:
+        # This node grants the passes for a short backlog. A token without a quota then adds a longer one.
+        publish([-1])
+        client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], album.photos, [3])
+        publish(range(60))
+        album.complete(late)
+        worker = client.worker(album.albums, "c")
+        worker.handler(handle)
+        (thread := threading.Thread(target=worker.run)).start()
+        try:
+            wait_for("all have run", lambda: results and album.client.topic(album.zips).stored_count == 60)
+        finally:
+            worker.stop()
+            thread.join()
+    assert (results, sorted(started)) == ([RESULT, 1], list(range(60)))
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])

@@ -15,6 +15,7 @@ from falconq_cluster.machine.delivery.facts import note_origin, note_steps
 from falconq_cluster.machine.delivery.flows import (
     add_task,
     flow_of,
+    is_awaited,
     is_in_cancelled_flow,
     note_awaited,
     published_as,
@@ -122,10 +123,12 @@ class KeptForward:
         if refusal is not None:
             return refusal
         # A final job that goes to the forwarding job's own topic is a circular write, and takes that job's place.
-        # Refusing it could keep that topic full for ever.
+        # Refusing it could keep that topic full for ever. So could refusing a step's final job, whatever its topic is,
+        # because the jobs that fill that topic may be waiting for this very step.
         tx.claim = replace(claim, is_circular=target is self._topic)
         refusal, tx.claim = refusal_of_more(tx, target, 1) or refusal_of_room(tx, self._delayed(final), target), claim
-        if refusal is None or (target is self._topic and claim.is_awaited):
+        is_step = is_awaited(tx, self._topic, self._jobs[0].log_index, self._jobs[0].number)
+        if refusal is None or is_step or (target is self._topic and claim.is_awaited):
             return None
         return replace(refusal, details={LATER_STAGE: final.topic, **refusal.details})
 

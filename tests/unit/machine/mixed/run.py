@@ -576,7 +576,7 @@ class FlowRun(OutcomeRun):
                 if w.pick(True, False, False):
                     item = acks.items.pop()
                     forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)])
-                    self._apply(UseReserve(RESERVE_PERCENT), forward)
+                    self._apply(UseReserve(RESERVE_PERCENT, leased.topic, is_awaited=w.pick(True, False)), forward)
                 self._apply(SettleJobs(0, acks.topic, acks.consumer, acks.items, [b"1"] * len(acks.items), {}))
         if advance := self._generate(AdvanceFlows):
             self._apply(advance)

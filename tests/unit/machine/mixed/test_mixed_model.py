@@ -145,7 +145,7 @@ def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, run
 @pytest.mark.rule("P29")
 @pytest.mark.parametrize(
     ("undone", "seed"),
-    [(lambda *_: NEW_WORK, 1), (lambda percent, source, _: Claim(percent, source), 27)],
+    [(lambda *_, **__: NEW_WORK, 1), (lambda percent, source, _, **__: Claim(percent, source), 27)],
     ids=["all", "circles"],
 )
 def test_the_fixed_seeds_notice_a_job_that_needs_room_before_it_frees_any(monkeypatch, undone, seed):
