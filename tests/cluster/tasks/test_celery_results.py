@@ -562,13 +562,23 @@ def test_a_chord_that_makes_progress_outlives_its_expiry(make_app: MakeApp, clie
     assert body.message["headers"]["argsrepr"] == f"({list(range(60))},)"
 
 
+def test_a_queued_chord_outlives_the_parts_of_earlier_ones(make_app: MakeApp, client: Client, host: str) -> None:
+    app = make_app(result_expires=2)
+    ends, store = begin_chord(app, 2), app.backend.store
+    store.set("a part of an earlier chord", "here", app.backend.chord_keep_s)
+    wait_for("the part has expired", lambda: not store.get("a part of an earlier chord"))
+    for end in ends:
+        end()
+    [body] = client.peek(f"{host}.celery").messages
+    assert body.message["headers"]["argsrepr"] == "([0, 1],)"
+
+
 def test_a_renewal_that_overlaps_the_end_of_a_chord_does_not_reopen_it(
     make_app: MakeApp, client: Client, host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chords, "CLAIM_S", 0.3)
     app = make_app()
     first, last = begin_chord(app, 2)
-    app.backend.store.delete(app.backend.get_key_for_chord("group", ".fresh"))
     monkeypatch.setattr(chords, "map_concurrently", lambda *_: last())
     first()
     assert client.topic(f"{host}.celery").stored_count == 1
@@ -582,8 +592,8 @@ def test_a_renewal_that_overlaps_the_next_start_of_a_chord_does_not_undo_it(
     app = make_app()
     app.send_task("first")
     first, second, third = begin_chord(app, 3)
-    app.backend.store.delete(app.backend.get_key_for_chord("group", ".fresh"))
-    monkeypatch.setattr(chords, "map_concurrently", lambda *_: begin_chord(app, 3))
+    starts = [lambda: begin_chord(app, 3)]
+    monkeypatch.setattr(chords, "map_concurrently", lambda *_: starts and starts.pop()())
     first()
     second()
     third()

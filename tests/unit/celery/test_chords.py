@@ -23,7 +23,7 @@ class Killed(BaseException):
 class World:
     """The backend and its store. Time passes only when a task sleeps, and `interrupt` runs before one of the calls."""
 
-    chord_keep_s, chord_renewal_s = 86_400, 3600
+    chord_keep_s, chord_renewal_s, topic = 86_400, 3600, "celery.results"
 
     def __init__(self, monkeypatch):
         self.app, self.store, self.known_members = None, self, {}
@@ -52,6 +52,9 @@ class World:
     def get(self, name, _timeout_s=None):
         self._call()
         return self._value(name)
+
+    def get_many(self, names, _timeout_s):
+        return list(map(self.get, names))
 
     def set(self, name, value, keep_s, **_):
         self._call()
@@ -92,9 +95,9 @@ def interrupted_runs(monkeypatch, play):
     for order, victim, is_renewal_due in itertools.product(itertools.permutations(IDS), range(len(IDS)), (False, True)):
         for call in itertools.count():
             world = World(monkeypatch)
-            world.now += is_renewal_due * (world.chord_renewal_s + 1)
             for task_id in order[:victim]:
                 world.end(task_id)
+            world.now += is_renewal_due * (world.chord_renewal_s + 1)
             world.calls_left = call
             play(world, order[victim], order[victim + 1 :])
             if world.calls_left >= 0:
@@ -146,6 +149,31 @@ def test_a_replacement_with_an_id_of_its_own_takes_the_place_of_its_index(monkey
             "own" if index == 1 else IDS[index], states.SUCCESS, RESULTS[index], None, Place(index, has_run=True)
         )
     assert (world.sent, world.failures) == ([RESULTS], [])
+
+
+def test_a_chord_waits_in_its_queue_for_longer_than_its_expiry(monkeypatch):
+    world = World(monkeypatch)
+    world.now += 5 * world.chord_keep_s
+    for task_id in IDS:
+        world.end(task_id)
+    assert (world.sent, world.failures) == ([RESULTS], [])
+
+
+@pytest.mark.parametrize("ended", [IDS[:1], IDS, ("stranger",)])
+def test_a_chord_keeps_nothing_beyond_its_expiry_once_a_task_has_ended(monkeypatch, ended):
+    world = World(monkeypatch)
+    for task_id in ended:
+        world.end(task_id)
+    assert max(ends_at for _, ends_at in world.values.values()) == world.chord_keep_s
+
+
+def test_a_repeated_task_does_not_renew_a_chord_that_has_ended(monkeypatch):
+    world = World(monkeypatch)
+    for task_id in IDS:
+        world.end(task_id)
+    world.now += world.chord_renewal_s + 1
+    world.end("a")
+    assert world.values["g.header"][1] <= world.values["g.ended"][1]
 
 
 def test_a_task_that_has_no_place_in_the_header_fails_the_chord_with_a_reason(monkeypatch):
