@@ -1,13 +1,16 @@
 """Decides which writes are *awaited*, and so may pass a limit that open flows have filled (P29).
 
-Jobs that keep beginning further flows would pass such a limit without end. So during a shortage their forwards use
-*passes*, and wait for room without them. The node grants new passes whenever that wait may hold up a job of an open
-flow. So no flow stays blocked, and a chain of jobs stops once it blocks none.
+Jobs that keep creating further jobs would pass such a limit without end. So during a shortage their forwards use
+*passes*, and all their writes wait for room once those are used up. The node grants new passes only if a consumer that
+waits has an unfinished job of an open flow. So no flow stays blocked, and a chain of jobs stops once it blocks none.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
+from itertools import product
 
 from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.broker.engine import BrokerEngine
@@ -21,11 +24,10 @@ RENEWAL_MS = 5000
 """Without passes, workers get this long to take the jobs behind the waiting ones. Those that are left are held up."""
 IDLE_MS = 60_000
 """A grant is forgotten once no write has asked for it for this long."""
-SEARCH_STEPS_MAX, SEARCH_JOBS_MAX, SEARCH_BYTES_MAX = 6, 100, 1 << 20
-"""The search for held-up jobs runs in the event loop. So it takes only a few steps, each of this many jobs or bytes."""
-SEARCH_HELD_MAX = 2000
-"""It looks at no more than this many messages in flight."""
-_NOT_RUNNING: tuple[LiveStatus, ...] = ("waiting", "retrying")
+STEP_JOBS_MAX, STEP_BYTES_MAX, SEARCH_PAUSE_MS = 100, 1 << 20, 20
+"""The search for held-up jobs runs in the event loop. So it pauses after this many jobs or bytes."""
+_UNFINISHED: tuple[LiveStatus, ...] = ("running", "retrying", "waiting")
+"""Running jobs come first, because a handler's own publish waits only until its client's timeout."""
 
 
 @dataclass(slots=True)
@@ -34,8 +36,9 @@ class Passes:
 
     left_count: int
     used_ms: int
-    """When a pass was last used, or a renewal was last denied."""
+    """When a pass was last used, or a search last ended."""
     asked_ms: int
+    is_renewing: bool = False
 
     def use(self, count: int) -> None:
         self.left_count, self.used_ms = self.left_count - count, self.asked_ms
@@ -52,17 +55,16 @@ class AwaitedWrites:
     def judge(self, batch: PublishBatch, held_up: set[str], usage: Usage | None) -> tuple[bool, Passes | None]:
         """Returns whether the write is awaited, and the passes of which it uses one for each job if it is stored.
 
-        `held_up` has the topic of the writing job, and those that wait for room in it.
+        `held_up` has the topic of the writing job, and those that wait for room in it. A handler's own publish settles
+        no job, so it needs a pass to be left but uses none. A step can therefore publish any number of messages.
         """
         views, elapsed_ms = self._engine.views(), self._engine.raft.elapsed_ms()
         topics = (views.state.topics.get(name) for name in sorted(held_up))
         awaited = [each for each in topics if each is not None and each.is_awaited(elapsed_ms)]
         if not awaited or batch.source is None:
             return False, None
-        if not batch.leases:
-            # A handler's own publish does not name its job, which may be a step. It can't begin a flow, so it needs no
-            # pass. But it must not lift the limits on delayed messages.
-            return not any(each.delay_ms or each.due_ms for each in batch.options.values()), None
+        if not batch.leases and any(each.delay_ms or each.due_ms for each in batch.options.values()):
+            return False, None  # A handler's own publish must not lift the limits on delayed messages.
         grants = [self._grant(each, batch.source, usage) for each in awaited]
         if None in grants or any(views.is_awaited(batch.source[0], *lease[:2]) for lease in batch.leases):
             return True, None
@@ -77,37 +79,47 @@ class AwaitedWrites:
         passes = self._grants.pop(key, None)
         if not topic.full_stages and not (usage is not None and usage.is_filled_by_flows):
             return None
-        is_renewed = False
-        if passes is not None and passes.left_count <= 0 and passes.used_ms + RENEWAL_MS <= now_ms:
-            passes.used_ms, is_renewed = now_ms, topic.name != source[0] or self._may_hold_up_flow(topic, source[1])
-        if passes is None or is_renewed:
-            count = max((left_for(topic, each) for each in topic.consumers.values()), default=0)
-            passes = Passes(OVERRUN_FACTOR_MAX * count, now_ms, now_ms)
+        if passes is None:
+            passes = Passes(_pass_count(topic), now_ms, now_ms)
+        elif passes.left_count <= 0 and passes.used_ms + RENEWAL_MS <= now_ms and not passes.is_renewing:
+            passes.is_renewing = True
+            waiting = {source, *(wait.source for wait in self._engine.room_waits.current() if wait.source)}
+            consumers = sorted(consumer for name, consumer in waiting if name == topic.name)
+            self._renew(passes, topic.name, self._search(topic.name, consumers))
         passes.asked_ms, self._grants[key] = now_ms, passes
         return passes
 
-    def _may_hold_up_flow(self, topic: TopicState, name: str) -> bool:
-        """Whether the consumer has an unfinished final job or step before one, or too many jobs to tell.
+    def _renew(self, passes: Passes, name: str, search: Iterator[bool]) -> None:
+        """Takes the next step of the search, and grants new passes once it has found a job."""
+        engine = self._engine
+        topic = engine.views().state.topics.get(name) if engine.is_running else None
+        is_found = None if topic is None else next(search, None)
+        if is_found is False:
+            engine.clock.call_later(SEARCH_PAUSE_MS, partial(self._renew, passes, name, search))
+            return
+        passes.is_renewing, passes.used_ms = False, engine.clock.monotonic_ms()
+        if is_found and topic is not None:
+            passes.left_count = _pass_count(topic)
 
-        A leased job counts too, because its worker may run the jobs of one pull or of one key in turn.
+    def _search(self, name: str, consumers: list[str]) -> Iterator[bool]:
+        """Goes through all unfinished jobs of these consumers, and yields after each step whether one is awaited.
+
+        A leased job counts too, because its worker may run the jobs of one pull or of one key in turn. The topic must
+        exist at each step.
         """
-        if (consumer := topic.consumers.get(name)) is None:
-            return False
-        views, raft = self._engine.views(), self._engine.raft
-        if len(consumer.in_flight) > SEARCH_HELD_MAX:
-            return True
-        if any(views.is_awaited(topic.name, held.partition, held.offset) for held in consumer.in_flight):
-            return True
-        jobs = views.jobs(raft.elapsed_ms(), raft.log_time_ms())
-        for status in _NOT_RUNNING:
+        raft = self._engine.raft
+        for status, consumer_name in product(_UNFINISHED, consumers):
             start: ListPosition | None = ()
-            for _ in range(SEARCH_STEPS_MAX):
-                if start is None:
+            while start is not None:
+                views = self._engine.views()
+                topic = views.state.topics[name]
+                if (consumer := topic.consumers.get(consumer_name)) is None:
                     break
+                jobs = views.jobs(raft.elapsed_ms(), raft.log_time_ms())
                 step = JobListStep(jobs, topic, consumer, status, JobFilter())
-                start = step.run(start, SEARCH_JOBS_MAX, SEARCH_BYTES_MAX)
-                if any(views.is_awaited(topic.name, job.message.partition, job.message.offset) for job in step.jobs):
-                    return True
-            if start is not None:
-                return True
-        return False
+                start = step.run(start, STEP_JOBS_MAX, STEP_BYTES_MAX)
+                yield any(views.is_awaited(name, job.message.partition, job.message.offset) for job in step.jobs)
+
+
+def _pass_count(topic: TopicState) -> int:
+    return OVERRUN_FACTOR_MAX * max((left_for(topic, each) for each in topic.consumers.values()), default=0)

@@ -513,32 +513,79 @@ def test_flows_that_keep_beginning_further_flows_stop_at_a_limit(album, limit):
         assert not all(run_flow(client) for _ in range(60))
 
 
+def publish_in_handler(album, topic, message):
+    return album.post(f"{topic}/messages", {"message": message}, {"Use-Reserve": f"{album.albums}/c"}).status
+
+
+def forward_photo(album, job, consumer="c"):
+    body = {"ack": [job.lease.id], "topic": album.photos, "messages": [{"message": 0}]}
+    return album.post(f"{album.albums}/consumers/{consumer}/forward", body).status
+
+
+def first_refused(album, job):
+    """Runs a chain in which each job publishes the next and forwards a photo, and returns the job that has to wait."""
+    for _ in range(1000):
+        assert publish_in_handler(album, album.albums, "next page") == 201
+        if forward_photo(album, job) == 429:
+            return job
+        [job] = album.take(album.albums)
+    raise AssertionError("the chain never waits")
+
+
+def assert_no_renewal(album, job):
+    refused_at = time.monotonic()
+    while time.monotonic() < refused_at + 1.5 * RENEWAL_MS / 1000:
+        assert forward_photo(album, job) == 429
+        album.client.pull(album.zips, "c", wait_ms=500)
+
+
 def test_a_chain_of_jobs_gets_new_passes_only_while_a_final_job_is_unfinished(album):
     following = fill_photos_with_an_open_flow(album)
     [final] = album.take(album.albums)
-    reserve = {"Use-Reserve": f"{album.albums}/c"}
-
-    def forward(job):
-        assert album.post(f"{album.albums}/messages", {"message": "next page"}, reserve).status == 201
-        body = {"ack": [job.lease.id], "topic": album.photos, "messages": [{"message": 0}]}
-        return album.post(f"{album.albums}/consumers/c/forward", body).status
-
-    def first_refused(job):
-        for _ in range(1000):
-            if forward(job) == 429:
-                return job
-            [job] = album.take(album.albums)
-        raise AssertionError("the chain never waits")
-
-    following = first_refused(following)
-    body = {"ack": [following.lease.id], "topic": album.photos, "messages": [{"message": 0}]}
-    wait_for("it has new passes", lambda: album.post(f"{album.albums}/consumers/c/forward", body).status == 200)
+    following = first_refused(album, following)
+    wait_for("it has new passes", lambda: forward_photo(album, following) == 200)
     final.ack()
-    following = first_refused(*album.take(album.albums))
-    refused_at = time.monotonic()
-    while time.monotonic() < refused_at + 1.5 * RENEWAL_MS / 1000:
-        assert forward(following) == 429
-        album.client.pull(album.zips, "c", wait_ms=500)
+    assert_no_renewal(album, first_refused(album, *album.take(album.albums)))
+
+
+def test_a_chain_gets_no_new_passes_because_its_backlog_is_large(album):
+    following = fill_photos_with_an_open_flow(album)
+    album.take(album.albums)[0].ack()
+    following = first_refused(album, following)
+    for _ in range(40):
+        assert publish_in_handler(album, album.albums, "x" * 250_000) == 201
+    assert_no_renewal(album, following)
+
+
+def test_a_chain_that_forwards_its_next_job_and_publishes_the_rest_stops_at_a_limit(album):
+    job = fill_photos_with_an_open_flow(album)
+    album.take(album.albums)[0].ack()
+    for _ in range(100):
+        if publish_in_handler(album, album.photos, 0) == 429:
+            return
+        body = {"ack": [job.lease.id], "topic": album.albums, "messages": [{"message": "next page"}]}
+        assert album.post(f"{album.albums}/consumers/c/forward", body).status == 200
+        [job] = album.take(album.albums)
+    raise AssertionError("the chain never waits")
+
+
+def test_a_consumer_gets_new_passes_for_its_flow_while_another_one_keeps_asking_first(album):
+    album.client.put_consumer(album.albums, "slow", {"start": "earliest"})
+    following = fill_photos_with_an_open_flow(album)
+    album.take(album.albums)[0].ack()
+    following = first_refused(album, following)
+    [held_up] = album.client.pull(album.albums, "slow", lease_ms=LEASE_MS)
+
+    def has_passed():
+        if forward_photo(album, held_up, "slow") == 200:
+            return True
+        # The other consumer is the one that asks when the renewal is due.
+        until = time.monotonic() + 1.2 * RENEWAL_MS / 1000
+        while time.monotonic() < until and forward_photo(album, following) == 429:
+            album.client.pull(album.zips, "c", wait_ms=200)
+        return False
+
+    assert any(has_passed() for _ in range(3))
 
 
 @pytest.mark.parametrize("settings", [{"maxInFlight": 2}, {"ordering": "key"}])
