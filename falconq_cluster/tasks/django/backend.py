@@ -223,7 +223,10 @@ class Backend(BaseTaskBackend):
                     missing = results.RemovedTask(result_id)
                     missing.job = job
                     missing.add_note(f"The status of its job is {job.status}.")
-                missing.add_note("The topic no longer has the task's message, or the token lacks the role consume.")
+                missing.add_note(
+                    "The topic no longer has the task's message, and may have had no room for a copy of the call. "
+                    "Or the token lacks the role consume."
+                )
             call = kept or msgspec.convert(job.message, Call)
         except (TopicNotFound, MessageNotFound, msgspec.ValidationError) as error:
             raise missing from error
