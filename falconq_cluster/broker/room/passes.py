@@ -39,6 +39,8 @@ class Passes:
     """When a pass was last used, or a search last ended."""
     asked_ms: int
     is_renewing: bool = False
+    has_found_job: bool = False
+    """Whether the last search has found a job of an open flow."""
 
     def use(self, count: int) -> None:
         self.left_count, self.used_ms = self.left_count - count, self.asked_ms
@@ -55,8 +57,9 @@ class AwaitedWrites:
     def judge(self, batch: PublishBatch, held_up: set[str], usage: Usage | None) -> tuple[bool, Passes | None]:
         """Returns whether the write is awaited, and the passes of which it uses one for each job if it is stored.
 
-        `held_up` has the topic of the writing job, and those that wait for room in it. A handler's own publish settles
-        no job, so it needs a pass to be left but uses none. A step can therefore publish any number of messages.
+        `held_up` has the topic of the writing job, and those that wait for room in it. A handler's own publish does not
+        name its job, which may be a step. So it uses no pass, and waits only if none is left and no flow is known to be
+        held up.
         """
         views, elapsed_ms = self._engine.views(), self._engine.raft.elapsed_ms()
         topics = (views.state.topics.get(name) for name in sorted(held_up))
@@ -68,6 +71,8 @@ class AwaitedWrites:
         grants = [self._grant(each, batch.source, usage) for each in awaited]
         if None in grants or any(views.is_awaited(batch.source[0], *lease[:2]) for lease in batch.leases):
             return True, None
+        if not batch.leases:
+            return any(each is not None and (each.left_count > 0 or each.has_found_job) for each in grants), None
         passes = next((each for each in grants if each is not None and each.left_count > 0), None)
         return passes is not None, passes
 
@@ -97,7 +102,7 @@ class AwaitedWrites:
         if is_found is False:
             engine.clock.call_later(SEARCH_PAUSE_MS, partial(self._renew, passes, name, search))
             return
-        passes.is_renewing, passes.used_ms = False, engine.clock.monotonic_ms()
+        passes.is_renewing, passes.has_found_job, passes.used_ms = False, bool(is_found), engine.clock.monotonic_ms()
         if is_found and topic is not None:
             passes.left_count = _pass_count(topic)
 

@@ -12,14 +12,16 @@ a claim chooses the one that sends the body. A chord has these values in the sto
 - `sender` names the only task that may send the body. It outlasts any wait of that task for the cluster.
 - `claim` keeps two deliveries of that task from sending it together. It expires, because a delivery may die.
 - `ended` names the run whose body was sent. It is separate from `run`, which a renewal could write back.
-- `fresh` names the run until its next renewal is due, and `renewer` names the task that is renewing it.
+- `fresh` exists until the next renewal is due, and `renewer` names the task that is renewing.
+- `queued` exists until the first task ends. No part is stored before it is gone.
 
 A chord may last for any time, as long as its tasks end at most `result_chord_expires` apart. A stored value's expiry
 can't be changed, so a task *renews* the chord: it stores the header and all parts again. To make that rare, they are
-kept for one renewal interval longer than the setting says.
+kept for one renewal interval longer than the setting says. The header must expire before any part, or the chord would
+wait forever for an expired one.
 
-That time begins with the first renewal, which is due when the first task ends. Until then the chord may wait behind a
-backlog. In a full topic, that wait lasts until earlier results expire, so an ordinary expiry would come too soon.
+While a chord is queued, its header is kept much longer, because it may wait behind a backlog. In a full topic, that
+wait lasts until earlier results expire, so an ordinary expiry would come too soon.
 """
 
 from __future__ import annotations
@@ -52,6 +54,8 @@ SENDER_S = 86_400.0
 """How long the `sender` value is kept in a chord that never expires."""
 QUEUED_S = 14 * 86_400.0
 """How long a chord waits for the end of its first task, unless its expiry is longer. It may have been purged."""
+START_TRIES_MAX = 3
+"""Without this bound, a task would never end if a few requests always take longer than the chord's expiry."""
 READ_COUNT_MAX = 256
 KNOWN_RUNS_MAX = 16
 RENEWAL_S_MAX = 3600.0
@@ -101,7 +105,7 @@ class Chord:
             backend.get_key_for_chord(group_id, f".{name}")
             for name in ("header", "run", "missing", "claim", "ended", "fresh", "renewer")
         )
-        self._sender = backend.get_key_for_chord(group_id, ".sender")
+        self._sender, self._queued = (backend.get_key_for_chord(group_id, name) for name in (".sender", ".queued"))
 
     def begin(self, results: Any) -> None:
         """Stores the header, before any of its tasks is sent. A frozen chord may begin again, as another run."""
@@ -109,14 +113,18 @@ class Chord:
         ids = list(_ids_in(members))
         if repeated := [each for each, count in Counter(ids).items() if count > 1]:
             raise ChordError(f"several tasks of the header have the id {repeated[0]}; give each its own")
-        keep_s = self._backend.chord_keep_s
-        if keep_s and ids:
-            keep_s = max(keep_s, QUEUED_S)
+        run, keep_s = uuid4().hex, self._backend.chord_keep_s
+        if is_queued := bool(ids and keep_s and keep_s < QUEUED_S):
+            keep_s = QUEUED_S
+        if keep_s:
+            self._store.set(self._fresh, "yes", self._backend.chord_renewal_s)
         try:
             self._store.set(self._header, members, keep_s)
         except BodyTooLarge as error:
             raise ChordError(f"the ids of the header's {len(ids)} tasks exceed the nodes' body_bytes_max") from error
-        self._store.set(self._run, uuid4().hex, keep_s)
+        self._store.set(self._run, run, keep_s)
+        if is_queued:
+            self._store.set(self._queued + run, "yes", keep_s)
         if ids:
             self._set(self._missing, ids[-1])
 
@@ -130,17 +138,39 @@ class Chord:
 
     def _report(self, task_id: str, place: Place, end: Meta | None, body: Any, *, is_abandoned: bool) -> None:
         run = self._store.get(self._run, WRITE_S) or ""
+        if run and self._backend.chord_keep_s:
+            self._start_expiry(run)
         member = self._member_for(run, task_id, place) if run else task_id
-        if run and member is not None and end:
+        if member is None:
+            if self._take_claim(run, task_id, is_abandoned=is_abandoned):
+                reason = f"The task {task_id} is not in the header of chord {self._id}; let a replacement keep the id"
+                self._fail(maybe_signature(body, app=self._backend.app), reason, None)
+                self._end(run, [])
+            return
+        if run and end:
             self._backend.write_part(self._part(run, member), end["status"], end["result"])
-        if run:
-            self._renew(run, task_id)
-        if member is not None:
-            self._join(run, member, body, is_abandoned=is_abandoned)
-        elif self._take_claim(run, task_id, is_abandoned=is_abandoned):
-            reason = f"The task {task_id} is not in the header of chord {self._id}; let a replacement keep the id"
-            self._fail(maybe_signature(body, app=self._backend.app), reason, None)
-            self._end(run, [])
+        self._join(run, member, body, is_abandoned=is_abandoned)
+
+    def _start_expiry(self, run: str) -> None:
+        """Gives a queued chord its ordinary lifetime. Several tasks may do that at once."""
+        for _ in range(START_TRIES_MAX):
+            began = time.monotonic()
+            if not self._store.get(self._queued + run, WRITE_S):
+                return
+            if (members := self._store.get(self._header, WRITE_S)) is not None:
+                self._keep_header(run, members, since=began)
+            # After a longer wait for the cluster, too little of that lifetime is left, or it was not even written.
+            if time.monotonic() - began < self._backend.chord_renewal_s:
+                break
+        self._store.delete(self._queued + run)
+
+    def _keep_header(self, run: str, members: Members, *, since: float) -> bool:
+        """Makes the header expire before any part that is stored after `since`. Returns False if the run is over."""
+        if self._store.get(self._run, WRITE_S) != run:
+            return False  # The chord has begun again meanwhile, or has expired.
+        for name, value in (self._header, members), (self._run, run):
+            self._store.set(name, value, self._backend.chord_keep_s, since=since, unless=partial(operator.ne, value))
+        return True
 
     def _member_for(self, run: str, task_id: str, place: Place) -> str | None:
         """Returns the id in the header for which the task reports. An index is ambiguous if groups are nested."""
@@ -164,6 +194,7 @@ class Chord:
     def _join(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
         missing = self._store.get(self._missing, WRITE_S)
         if run and missing not in (None, task_id) and not self._read_parts(run, [missing]):
+            self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
             return
         members = self._store.get(self._header, WRITE_S) if run else None
         if self._has_ended("" if members is None else run):
@@ -176,9 +207,18 @@ class Chord:
                 self._end("", [])
             return
         metas = self._read_all(run, list(_ids_in(members)), missing)
-        if metas is not None and self._take_claim(run, task_id, is_abandoned=is_abandoned):
+        if metas is None:
+            self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
+        elif self._take_claim(run, task_id, is_abandoned=is_abandoned):
             self._send(body, members, metas)
             self._end(run, list(metas))
+
+    def _leave_to_others(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
+        """Renews a chord that lacks a part if that is due. It fails the chord if the part may have expired instead."""
+        if self._backend.chord_keep_s and not self._store.get(self._fresh, WRITE_S):
+            self._renew(run, task_id)
+            if self._store.get(self._run, WRITE_S) is None:
+                self._join("", task_id, body, is_abandoned=is_abandoned)
 
     def _part(self, run: str, task_id: str) -> str:
         return self._backend.get_key_for_chord(self._id, f".{run}.{task_id}")
@@ -193,26 +233,16 @@ class Chord:
         return ended is not None and run in ("", ended)
 
     def _renew(self, run: str, task_id: str) -> None:
-        """Renews the chord if that is due. If the renewing task dies, another one takes over after its claim."""
-        keep_s, renewal_s = self._backend.chord_keep_s, self._backend.chord_renewal_s
-        if not keep_s or self._store.get(self._fresh, WRITE_S) == run:
-            return
-        if not self._store.claim(self._renewer + run, task_id, min(CLAIM_S, renewal_s / 2)):
+        """Stores the chord again. If the renewing task dies, another one takes over after its claim."""
+        renewal_s = self._backend.chord_renewal_s
+        if not self._store.claim(self._renewer, task_id, min(CLAIM_S, renewal_s / 2)):
             return
         began = time.monotonic()
-        # The header must not outlast `ended`, or a repeated task would send the body again.
-        if self._has_ended(run) or (members := self._store.get(self._header, WRITE_S)) is None:
+        if (members := self._store.get(self._header, WRITE_S)) is None:
             return
-        names = [self._part(run, each) for each in _ids_in(members)]
-        stored = [name for name, value in zip(names, self._store.get_many(names, WRITE_S), strict=True) if value]
-        map_concurrently(self._renew_part, stored)
-        if self._store.get(self._run, WRITE_S) != run:
-            return  # The chord has begun again meanwhile, or has expired.
-        # These lifetimes count from the start of the renewal, so that the header expires before any part. Otherwise the
-        # chord would wait forever for an expired part.
-        for name, value in (self._header, members), (self._run, run):
-            self._store.set(name, value, keep_s, since=began, unless=partial(operator.ne, value))
-        self._store.set(self._fresh, run, renewal_s, since=began)
+        map_concurrently(self._renew_part, [self._part(run, each) for each in _ids_in(members)])
+        if self._keep_header(run, members, since=began):
+            self._store.set(self._fresh, "yes", renewal_s, since=began)
 
     def _renew_part(self, name: str) -> None:
         if (value := self._store.get(name, WRITE_S)) is not None:

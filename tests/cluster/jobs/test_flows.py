@@ -544,8 +544,11 @@ def test_a_chain_of_jobs_gets_new_passes_only_while_a_final_job_is_unfinished(al
     [final] = album.take(album.albums)
     following = first_refused(album, following)
     wait_for("it has new passes", lambda: forward_photo(album, following) == 200)
+    following = first_refused(album, *album.take(album.albums))
+    assert publish_in_handler(album, album.photos, "of the final job") == 201
     final.ack()
-    assert_no_renewal(album, first_refused(album, *album.take(album.albums)))
+    assert_no_renewal(album, following)
+    assert publish_in_handler(album, album.photos, "of the chain") == 429
 
 
 def test_a_chain_gets_no_new_passes_because_its_backlog_is_large(album):

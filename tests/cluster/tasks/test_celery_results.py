@@ -579,6 +579,7 @@ def test_a_renewal_that_overlaps_the_end_of_a_chord_does_not_reopen_it(
     monkeypatch.setattr(chords, "CLAIM_S", 0.3)
     app = make_app()
     first, last = begin_chord(app, 2)
+    app.backend.store.delete(app.backend.get_key_for_chord("group", ".fresh"))
     monkeypatch.setattr(chords, "map_concurrently", lambda *_: last())
     first()
     assert client.topic(f"{host}.celery").stored_count == 1
@@ -592,8 +593,8 @@ def test_a_renewal_that_overlaps_the_next_start_of_a_chord_does_not_undo_it(
     app = make_app()
     app.send_task("first")
     first, second, third = begin_chord(app, 3)
-    starts = [lambda: begin_chord(app, 3)]
-    monkeypatch.setattr(chords, "map_concurrently", lambda *_: starts and starts.pop()())
+    app.backend.store.delete(app.backend.get_key_for_chord("group", ".fresh"))
+    monkeypatch.setattr(chords, "map_concurrently", lambda *_: begin_chord(app, 3))
     first()
     second()
     third()

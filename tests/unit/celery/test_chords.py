@@ -53,12 +53,14 @@ class World:
         self._call()
         return self._value(name)
 
-    def get_many(self, names, _timeout_s):
-        return list(map(self.get, names))
-
-    def set(self, name, value, keep_s, **_):
+    def set(self, name, value, keep_s, since=None, **_):
         self._call()
-        self.values[name] = value, self.now + keep_s
+        if (ends_at := (self.now if since is None else since) + keep_s) > self.now:
+            self.values[name] = value, ends_at
+
+    def delete(self, name):
+        self._call()
+        self.values.pop(name, None)
 
     def claim(self, name, holder, hold_s):
         self._call()
@@ -167,13 +169,16 @@ def test_a_chord_keeps_nothing_beyond_its_expiry_once_a_task_has_ended(monkeypat
     assert max(ends_at for _, ends_at in world.values.values()) == world.chord_keep_s
 
 
-def test_a_repeated_task_does_not_renew_a_chord_that_has_ended(monkeypatch):
-    world = World(monkeypatch)
-    for task_id in IDS:
-        world.end(task_id)
-    world.now += world.chord_renewal_s + 1
-    world.end("a")
-    assert world.values["g.header"][1] <= world.values["g.ended"][1]
+def test_a_chord_sends_or_fails_its_body_wherever_an_outage_outlasts_its_expiry(monkeypatch):
+    def play(world, slow, others):
+        world.interrupt = lambda: setattr(world, "now", world.now + 2 * world.chord_keep_s)
+        world.end(slow)
+        if world.calls_left < 0:
+            for task_id in others:
+                world.end(task_id)
+
+    for world in interrupted_runs(monkeypatch, play):
+        assert world.sent or world.failures
 
 
 def test_a_task_that_has_no_place_in_the_header_fails_the_chord_with_a_reason(monkeypatch):
