@@ -366,6 +366,8 @@ class Model:
     def follow_move_task(self, tx, pull, result):
         """Follows the pull with which a move task takes messages, in the middle of an `Expire`."""
         self._follow_names(tx, Expire([], []))
+        if not isinstance(result, Refused):
+            self.superseding.follow_pull(tx, pull, self._delivered(pull, result))
         self._follow_rows(pull)
         topic = self.topics[pull.topic]
         consumer = topic.consumers[pull.consumer]
@@ -644,7 +646,11 @@ class Model:
         assert is_waiting, f"{operation} was merged into {old}, which does not wait"
         assert (is_over, (result.id_index, result.first_id)) == (False, old.id)
         assert (result.uniqueness is Uniqueness.REPLACED) == operation.replaces
-        job.was_kept_late = job.was_kept_late or (job.was_delivered and not job.keep_ms)
+        if not job.keep_ms:  # Nothing was stored of a deleted consumer's run.
+            for name in [name for name, end in job.ends.items() if end.status == "acked"]:
+                if name not in topic.consumers:
+                    del job.ends[name]
+                    job.tries.pop(name, None)
         job.keep_ms = max(job.keep_ms, *operation.keeps_ms)
         self.outcomes.changed[job] = None
         if operation.replaces:

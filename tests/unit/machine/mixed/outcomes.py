@@ -85,8 +85,6 @@ class Job:
     first_ended_ms: float = math.inf
     """The log time at which the first consumer has ended it."""
     was_delivered: bool = False
-    was_kept_late: bool = False
-    """Whether a unique job had run, and waited again after a seek, when a publish asked to keep its outcome."""
     removal: str = ""
     removed_ms: int = 0
     death: tuple[Job, str] | None = None

@@ -19,9 +19,12 @@ class Superseding:
     def __init__(self, model):
         self._model = model
         self._key_of = {}
-        """By unique job, its topic and its key."""
+        """By unique job, the name of its topic and its key."""
         self._jobs = {}
-        """By those two, the jobs in the order of their publishes."""
+        """By those two, the jobs in the order of their publishes.
+
+        A topic that is created again shares the list, because a redrive brings it the jobs of the deleted one.
+        """
         self._replacing = set()
         self.count = 0
         """The number of jobs that were ended for a successor."""
@@ -30,7 +33,7 @@ class Superseding:
 
     def published(self, topic, key, job, *, replaces):
         if job not in self._key_of:
-            self._key_of[job] = id(topic), key
+            self._key_of[job] = topic.state.name, key
             self._jobs.setdefault(self._key_of[job], []).append(job)
         if replaces:
             self._replacing.add(job)
@@ -38,7 +41,7 @@ class Superseding:
     def _older(self, job):
         """Returns the jobs that this one replaces."""
         jobs = self._jobs[self._key_of[job]] if job in self._replacing else [job]
-        return jobs[: jobs.index(job)]
+        return [each for each in jobs[: jobs.index(job)] if each.topic is job.topic]
 
     def delivered(self, topic, consumer, message):
         job = topic.jobs[message.id]

@@ -18,7 +18,16 @@ from tests.unit.machine.mixed.large import LargeRun
 from tests.unit.machine.mixed.moved import OF_MOVES, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
-from tests.unit.machine.mixed.run import OPERATIONS, ExpiringRun, FlowRun, OutcomeRun, Run, ScheduleRun, StragglerRun
+from tests.unit.machine.mixed.run import (
+    OPERATIONS,
+    ExpiringRun,
+    FlowRun,
+    OutcomeRun,
+    Run,
+    ScheduleRun,
+    StragglerRun,
+    UniqueRun,
+)
 
 SEARCHED_SEEDS = range(1, 201)
 
@@ -40,6 +49,12 @@ def test_every_operation_of_the_codec_has_a_generator():
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_a_restarting_twin_writes_the_same_rows_and_every_promise_holds(seed):
     Run(seed).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1828323774), (UniqueRun, 1828323898), (UniqueRun, 1828323978)])
+def test_a_unique_job_is_followed_beyond_a_deleted_consumer_or_topic_and_through_a_move_task(kind, seed):
+    kind(seed).run()
 
 
 @pytest.mark.parametrize("seed", KEPT_SEEDS)
