@@ -366,9 +366,9 @@ class Model:
     def follow_move_task(self, tx, pull, result):
         """Follows the pull with which a move task takes messages, in the middle of an `Expire`."""
         self._follow_names(tx, Expire([], []))
+        self._follow_rows(pull)
         if not isinstance(result, Refused):
             self.superseding.follow_pull(tx, pull, self._delivered(pull, result))
-        self._follow_rows(pull)
         topic = self.topics[pull.topic]
         consumer = topic.consumers[pull.consumer]
         self._follow_departures(topic, consumer, Expire([], [pull.topic]))
