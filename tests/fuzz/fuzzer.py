@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import cycle
 from typing import Any
@@ -90,7 +91,7 @@ KEPT: list[dict[str, Any]] = [
 TIMING = {"cron": "0 0 29 2 *"}
 AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
-AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "dueAt", "leaseExpiresAt")) | frozenset(
+AGES_OF_MESSAGES = frozenset(("state", "ahead", "waitsFor", "pause", "dueAt", "leaseExpiresAt")) | frozenset(
     ("status", "nextTryAt", "leaseExpired", "startedAt", "runningMs", "worker")
 )
 """The same of one message and its job, whose lease may end at any moment."""
@@ -99,6 +100,8 @@ OF_A_JOB = frozenset(("ahead", "steps", "parent"))
 RELEASED = ("returned", "visible")
 """What a consumer and an SQS queue add a message to when its lease ends. That needs no entry, so only the sum with
 `inFlight` is of an index."""
+CLOCKS_APART = timedelta(seconds=1)
+"""A node's estimate of the cluster's time may be this far ahead of the fuzzer's clock."""
 WHOLE_MAX = 2**53
 OK = 200
 MIN_INDEX = "FalconQ-Min-Index"
@@ -329,7 +332,9 @@ class Fuzzer:
         if other.status_code in TROUBLE or any(one.headers.get(name) != other.headers.get(name) for name in SAME_VIEW):
             return
         self.findings.compared_count += 1
-        if shown := list(differences(*({"status": each.status_code, "body": _lasting(each)} for each in (one, other)))):
+        now = datetime.now(UTC)
+        answers = ({"status": each.status_code, "body": _lasting(each, now)} for each in (one, other))
+        if shown := list(differences(*answers)):
             self.findings.note(
                 f"{case.method} {case.path}: two nodes differ at one index",
                 f"{case.as_curl_command()[:SHOWN_CHARS_MAX]} -> {'; '.join(shown)[:SHOWN_CHARS_MAX]}",
@@ -461,25 +466,27 @@ def differences(one: Any, other: Any, path: str = "") -> Iterator[str]:
         yield f"{path}: {one!r} or {other!r}"
 
 
-def lasting(value: Any) -> Any:
-    """Returns a JSON value without what changes while nothing is written."""
+def lasting(value: Any, now: datetime) -> Any:
+    """Returns a JSON value without what may have changed until `now`, although nothing was written."""
     if isinstance(value, list):
-        return [lasting(part) for part in value]
+        return [lasting(part, now) for part in value]
     if not isinstance(value, dict):
         return value
     ages = AGES | AGES_OF_MESSAGES if value.keys() & OF_A_JOB else AGES
-    kept = {name: lasting(part) for name, part in value.items() if name not in ages}
+    kept = {name: lasting(part, now) for name, part in value.items() if name not in ages}
+    if "paused" in kept and kept.get("pause") and datetime.fromisoformat(kept["pause"]["until"]) <= now + CLOCKS_APART:
+        kept["pause"] = None
     for name in RELEASED:
         if isinstance(kept.get(name), int) and isinstance(kept.get("inFlight"), int):
             kept[f"inFlight+{name}"] = kept.pop("inFlight") + kept.pop(name)
     return kept
 
 
-def _lasting(response: Any) -> Any:
+def _lasting(response: Any, now: datetime) -> Any:
     if response.content.startswith(BACKUP):
         return held_by(response.content)
     try:
-        return lasting(json.loads(response.content))
+        return lasting(json.loads(response.content), now)
     except ValueError:
         return response.content
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from datetime import UTC, datetime
 
 from falconq_cluster.raft.snapshots.backup import MAGIC, End, Head, Pairs, _framed
 from tests.fuzz.fuzzer import differences, held_by, lasting, messages_of
 from tests.fuzz.passes import run_pass
 
+NOW = datetime(2027, 1, 2, 12, tzinfo=UTC)
 SEED = 4
 VALID, INVALID = 4, 2
 """Requests of each operation and round; `make fuzz` makes more."""
@@ -28,11 +30,19 @@ async def test_requests_made_from_the_document_are_answered_as_it_says_and_alike
 
 def test_a_lease_that_ends_between_two_reads_is_no_difference_but_a_missing_message_is():
     def page(leased: int, returned: int) -> dict:
-        return lasting({"consumers": [{"consumer": "audit", "inFlight": leased, "returned": returned}]})
+        return lasting({"consumers": [{"consumer": "audit", "inFlight": leased, "returned": returned}]}, NOW)
 
     assert not list(differences(page(5, 1), page(2, 4)))
     assert list(differences(page(5, 1), page(2, 3))) == ["/consumers/0/inFlight+returned: 6 or 5"]
-    assert lasting({"inFlight": 1, "visible": 0}) == lasting({"inFlight": 0, "visible": 1})
+    assert lasting({"inFlight": 1, "visible": 0}, NOW) == lasting({"inFlight": 0, "visible": 1}, NOW)
+
+
+def test_a_pause_that_ends_between_two_reads_is_no_difference_but_a_missing_pause_is():
+    def consumer(until: str | None) -> dict:
+        return lasting({"paused": False, "pause": until and {"until": until}}, NOW)
+
+    assert consumer("2027-01-02T11:59:59.990Z") == consumer(None)
+    assert consumer("2027-01-02T12:00:05.000Z") != consumer(None)
 
 
 def test_messages_of_a_stream_are_known_by_their_id_whoever_holds_their_lease():
