@@ -18,7 +18,8 @@ a claim chooses the one that sends the body. A chord has these values in the sto
 A chord may last for any time, as long as its tasks end at most `result_chord_expires` apart. A stored value's expiry
 can't be changed, so a task *renews* the chord: it stores the header and all parts again. To make that rare, they are
 kept for one renewal interval longer than the setting says. The header must expire before any part, or the chord would
-wait forever for an expired one.
+wait forever for an expired one. A chord deletes its parts when it ends. Otherwise they could fill the topic, and free
+it only when the chords that wait for room expire too.
 
 While a chord is queued, its header is kept much longer, because it may wait behind a backlog. In a full topic, that
 wait lasts until earlier results expire, so an ordinary expiry would come too soon.
@@ -303,8 +304,7 @@ class Chord:
     def _end(self, run: str, task_ids: Sequence[str]) -> None:
         try:
             self._set(self._ended, run)
-            if not self._backend.chord_keep_s:  # Parts that expire are not worth a write each.
-                map_concurrently(self._store.delete, [self._part(run, each) for each in task_ids])
+            self._store.delete_many([self._part(run, each) for each in task_ids])
         except ProblemError as error:  # Celery would report the task's end again, and the body would be sent twice.
             log.warning(
                 "The end of chord %s was not fully stored, so a repeated task may repeat it: %s", self._id, error

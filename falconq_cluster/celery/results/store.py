@@ -22,10 +22,10 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, TypeVar
 
 from falconq_cluster.celery.outages import accepted_task, patiently
-from falconq_cluster.client import Client, Published
+from falconq_cluster.client import Client, NewMessage, ProblemError, Published
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.jobs import unique_messages
 from falconq_cluster.client.errors import (
@@ -39,6 +39,8 @@ from falconq_cluster.client.errors import (
 from falconq_cluster.tasks.accepted import current_task
 from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE
 
+T = TypeVar("T")
+
 log = logging.getLogger(__name__)
 
 SETTINGS = {"levels": ["result"], "autoCreateConsumers": False}
@@ -46,14 +48,14 @@ SETTINGS = {"levels": ["result"], "autoCreateConsumers": False}
 KEY_CHARS_MAX = 256
 YEAR_MS = 365 * 86_400_000
 """The longest time to live, and the longest time for which a job can be replaced."""
-REPLACE = {"if_waiting": "replace", "replace_within_ms": YEAR_MS}
+REPLACE: dict[str, Any] = {"if_waiting": "replace", "replace_within_ms": YEAR_MS}
 RETENTION_MS_MIN = 3_600_000
 EXPIRY_VERSION = 12
 """From this cluster version on, an expired message frees its room in any topic. Before, only retention does that."""
 WRITE_S = 120.0
 """How long a write outside a worker is retried. The deduplication window is five minutes by default."""
 KEYS_MAX = 100
-"""One request reads this many names."""
+"""One request reads or deletes this many names."""
 RECHECK_S = 60.0
 """After a node has refused a batched read, the store reads names one by one for this long before it tries again."""
 CONSUMERS_S = 5.0
@@ -187,6 +189,19 @@ class Store:
         """Replaces the value by null. A cancellation could not be retried safely, and fails after a delivery."""
         self.set(name, None, 1, unless=unless)
 
+    def delete_many(self, names: Sequence[str]) -> None:
+        """Deletes names that will get no new value, so a retry needs no check."""
+
+        def publish(keys: list[str], level: str) -> None:
+            nulls = [NewMessage(None, level, ttl_ms=_ttl_ms_of(1), unique_key=key, **REPLACE) for key in keys]
+            for result in self._client.within(WRITE_S).publish_batch(self.topic, nulls):
+                if isinstance(result, ProblemError):
+                    raise result
+
+        for start in range(0, len(names), KEYS_MAX):
+            keys = list(map(_key_of, names[start : start + KEYS_MAX]))
+            patiently(partial(self._in_topic, partial(publish, keys), RETENTION_MS_MIN))
+
     def add(self, name: str, value: str, keep_s: float) -> bool:
         """Stores the value unless the name has one, and returns whether the name has this value now."""
         published = patiently(partial(self._publish, name, value, new_key(), ttl_ms=_ttl_ms_of(keep_s)))
@@ -205,16 +220,21 @@ class Store:
         # A deletion needs no retention, so a program that only forgets results never changes it.
         retention_ms = RETENTION_MS_MIN if value is None else self._retention_ms
         publish = partial(client.publish, self.topic, value, unique_key=_key_of(name), idempotency_key=key, **options)
-        if self._checked_ms < retention_ms:
-            self._ensure_topic(client, retention_ms)
-        try:
-            return publish(priority=self._level)
-        except QUEUE_MAY_BE_GONE:
-            self._ensure_topic(client, retention_ms)
-            return publish(priority=self._level)
+        return self._in_topic(lambda level: publish(priority=level), retention_ms)
 
-    def _ensure_topic(self, client: Client, retention_ms: float) -> None:
+    def _in_topic(self, publish: Callable[[str], T], retention_ms: float) -> T:
+        """Calls `publish` with the topic's level, once the topic exists and keeps messages for `retention_ms`."""
+        if self._checked_ms < retention_ms:
+            self._ensure_topic(retention_ms)
+        try:
+            return publish(self._level)
+        except QUEUE_MAY_BE_GONE:
+            self._ensure_topic(retention_ms)
+            return publish(self._level)
+
+    def _ensure_topic(self, retention_ms: float) -> None:
         """Creates the topic if it is missing, and lifts an age limit that would drop values before their expiry."""
+        client = self._client.within(WRITE_S)
 
         def age_limit() -> dict[str, int]:
             is_needed = math.isfinite(retention_ms) and (client.cluster().cluster_version or 0) < EXPIRY_VERSION

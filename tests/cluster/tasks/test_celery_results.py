@@ -517,18 +517,31 @@ def test_a_soft_time_limit_does_not_fail_a_task_that_is_joining_its_chord(
     assert client.topic(f"{host}.celery").stored_count == 1
 
 
-def test_a_chord_without_an_expiry_deletes_its_copies_of_the_results(
-    make_app: MakeApp, client: Client, host: str
+@pytest.mark.parametrize("expires", [None, 3600])
+def test_a_chord_deletes_its_copies_of_the_results_when_it_ends(
+    make_app: MakeApp, client: Client, host: str, monkeypatch: pytest.MonkeyPatch, expires: int | None
 ) -> None:
-    app = make_app(result_expires=None)
-    ends = begin_chord(app, 2)
+    monkeypatch.setattr("falconq_cluster.celery.results.store.KEYS_MAX", 2)
+    app = make_app(result_expires=expires)
+    ends = begin_chord(app, 3)
     for end in ends:
         end()
-    app.AsyncResult("1").forget()
+    for task_id in "012":
+        app.AsyncResult(task_id).forget()
     assert "SUCCESS" not in str([each.message for each in client.peek(app.backend.store.topic, count=100).messages])
     for end in ends:
         end()
     assert client.topic(f"{host}.celery").stored_count == 1
+
+
+def test_a_deletion_of_many_values_restores_a_deleted_topic_with_its_settings(
+    make_app: MakeApp, client: Client
+) -> None:
+    store = make_app().backend.store
+    store.set("part", "here", None)
+    client.delete_topic(store.topic)
+    store.delete_many(["part"])
+    assert client.topic(store.topic).settings["levels"] == ["result"]
 
 
 def test_a_thread_reads_a_group_after_the_main_thread_has_ended(make_app: MakeApp) -> None:

@@ -62,6 +62,10 @@ class World:
         self._call()
         self.values.pop(name, None)
 
+    def delete_many(self, names):
+        for name in names:
+            self.delete(name)
+
     def claim(self, name, holder, hold_s):
         self._call()
         if is_free := self._value(name) is None:
@@ -114,7 +118,7 @@ def interrupted_runs(monkeypatch, play):
 def test_the_body_is_sent_once_unless_its_sender_is_killed_just_after_sending(monkeypatch, recovery, is_prompt):
     def play(world, victim, others):
         def kill():
-            world.sent_before_kill = len(world.sent)
+            world.repeat_count = 0 if "g.ended" in world.values else len(world.sent)
             raise Killed
 
         world.interrupt = kill
@@ -127,7 +131,7 @@ def test_the_body_is_sent_once_unless_its_sender_is_killed_just_after_sending(mo
                 act(task_id)
 
     for world in interrupted_runs(monkeypatch, play):
-        assert (world.sent, world.failures) == ([RESULTS] * (1 + world.sent_before_kill), [])
+        assert (world.sent, world.failures) == ([RESULTS] * (1 + world.repeat_count), [])
 
 
 @pytest.mark.parametrize("repeats", [False, True])
