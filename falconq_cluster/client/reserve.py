@@ -90,19 +90,38 @@ def use_reserve(source: tuple[str, str] | None = None) -> Iterator[None]:
 
 
 def pass_reserve_on() -> None:
-    """Lets new threads, calls in thread pools and gevent's greenlets inherit the reserve, as asyncio's tasks do.
+    """Lets new threads, calls in thread pools and greenlets inherit the reserve, as asyncio's tasks do.
 
     They inherit no other variable, and those that are started without the reserve are left alone.
     """
     _patch_threads()
     if (gevent := sys.modules.get("gevent")) is not None:
         gevent.Greenlet.add_spawn_callback(_pass_to_greenlet)
+    if (greenthread := sys.modules.get("eventlet.greenthread")) is not None:
+        _patch_eventlet(greenthread)
 
 
 def _pass_to_greenlet(greenlet: Any) -> None:
     if (headers := reserve_headers.get()) and greenlet.gr_context is None:
         greenlet.gr_context = Context()
         greenlet.gr_context.run(reserve_headers.set, headers)
+
+
+@cache
+def _patch_eventlet(greenthread: Any) -> None:
+    """Wraps both places that make greenlets, because eventlet has no callback for that."""
+    init, spawn_n = greenthread.GreenThread.__init__, greenthread._spawn_n  # noqa: SLF001
+
+    def init_greenlet(greenlet: Any, *args: Any, **kwargs: Any) -> None:
+        init(greenlet, *args, **kwargs)
+        _pass_to_greenlet(greenlet)
+
+    def spawn_greenlet(*args: Any) -> tuple[Any, Any]:
+        timer, greenlet = spawn_n(*args)
+        _pass_to_greenlet(greenlet)
+        return timer, greenlet
+
+    greenthread.GreenThread.__init__, greenthread._spawn_n = init_greenlet, spawn_greenlet  # noqa: SLF001
 
 
 @cache

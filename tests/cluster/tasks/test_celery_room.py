@@ -382,7 +382,7 @@ def test_running_waiting_and_incomplete_batches_run_once_after_an_outage(applica
     assert application.noted("ran") == task_ids
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
 def test_a_send_from_a_thread_or_greenlet_of_a_task_waits_too(application, pool):
     application.task("spawns").delay(pool)
     _, begin, end = fault(application, "queue")

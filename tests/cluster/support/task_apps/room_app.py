@@ -111,6 +111,10 @@ def sends(self):
 def spawns(pool):
     if pool == "gevent":
         sys.modules["gevent"].spawn(plain.apply_async, task_id="sent").get()
+    elif pool == "eventlet":  # Its two ways to start a greenlet share no code.
+        greenlets = sys.modules["eventlet"].GreenPool()
+        greenlets.spawn_n(lambda: greenlets.spawn(plain.apply_async, task_id="sent").wait())
+        greenlets.waitall()
     else:
         with ThreadPoolExecutor() as threads:
             threads.submit(plain.apply_async, task_id="sent").result()
