@@ -5,7 +5,7 @@ not ended. The walk resumes when an event reports a change in that step's *page*
 leader also checks all tasks in a slow *round*, which finds the ends that no event announces.
 
 This module keeps no state that matters. A new leader walks from the start. If a redrive revives a step after the leader
-has seen it end, the state machine refuses to finish the task (P33).
+has seen it end, the state machine refuses to finish the task (P33). After a seek, the walks begin again too.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from falconq_cluster.machine.commands.deliver import CancelJobs
 from falconq_cluster.machine.commands.edit import CancelMessage
 from falconq_cluster.machine.commands.flows import ADVANCES_MAX, AdvanceFlows, JobRef
 from falconq_cluster.machine.delivery.flows import task_key, topic_of
-from falconq_cluster.machine.events import JobsChanged
+from falconq_cluster.machine.events import ConsumerUnlinked, JobsChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, FlowTaskRow, Steps
 from falconq_cluster.machine.operations.homes import misplaced
@@ -50,7 +50,8 @@ Page = tuple[int, int]
 
 @dataclass(slots=True)
 class _Task:
-    revision: int
+    revision: int | None
+    """The flow's revision at the start of the walk, or None if a seek has outdated the walk."""
     walk: Walk
     watched: tuple[str, Page] | None = None
     """The topic of the step that the task waits for, and the block of 64 message ids that contains the step's id."""
@@ -115,6 +116,14 @@ class FlowRunner:
         """Rechecks all tasks that wait for steps in this topic, since a purge or a deletion may have ended those."""
         for waiting in self.watched.get(topic, {}).values():
             self._wake(waiting)
+
+    def consumer_unlinked(self, event: ConsumerUnlinked) -> None:
+        """Notes a deletion or a seek. A seek may revive steps that a walk has passed, and those may forward again."""
+        topic = self._views().state.topics.get(event.topic) if self._tasks else None
+        if topic is not None and event.consumer in topic.consumers and topic.is_awaited(self._raft.elapsed_ms()):
+            for task in self._tasks.values():
+                task.revision = None
+        self.topic_changed(event.topic)
 
     def resume(self) -> None:
         """Starts a fast scan of all tasks, because this node may now lead, or topics may have moved here."""

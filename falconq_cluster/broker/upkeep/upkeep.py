@@ -120,7 +120,7 @@ class Upkeep:
                     if not is_foreign(self._machine().state, event.topic):
                         self.noticed(event)
                 case ConsumerUnlinked():
-                    self._flows.topic_changed(event.topic)
+                    self._flows.consumer_unlinked(event)
                     self._retention.consider()
                 case KeysExpired():
                     self._retention.consider()

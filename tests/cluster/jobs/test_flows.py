@@ -202,6 +202,35 @@ def test_the_final_job_waits_for_a_chain_that_fails_early_and_for_its_redrive(al
     assert album.run_final() == ["a3", "b"]
 
 
+def test_the_final_job_waits_for_a_step_that_a_seek_runs_again_and_for_its_new_steps(album):
+    album.client.put_topic(album.photos, {"retention": {"acked": False}})
+    first, later = album.begin(["a"]), f"{album.albums}.later"
+    album.client.put_consumer(later, "c")
+
+    def run_step(message):
+        album.client.forward(album.photos, "c", [album.take(album.photos)[0].lease.id], later, [message])
+        return album.take(later)[0]
+
+    def let_the_leader_check():
+        """It checks flows in the order of their changes, so it has seen this one when another has ended."""
+        album.client.publish(album.albums, "another", keep_outcome_ms="1h")
+        album.client.forward(
+            album.albums, "c", [album.take(album.albums)[0].lease.id], later, ["x"], final_job=(later, "y")
+        )
+        for _ in "xy":
+            album.complete(*album.take(later))
+
+    old = run_step("old")
+    let_the_leader_check()
+    album.client.seek(album.photos, "c", "earliest")
+    new = run_step("new")
+    album.complete(old)
+    let_the_leader_check()
+    assert album.final_status(first) == "delayed"
+    album.complete(new)
+    assert album.run_final() == ["new"]
+
+
 def test_the_next_try_of_a_final_job_sees_the_result_of_a_retried_step(album):
     album.client.put_topic(album.zips, {"maxDeliveries": 1})
     first = album.begin([0, 1])
