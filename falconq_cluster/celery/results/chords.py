@@ -146,7 +146,7 @@ class Chord:
             if self._take_claim(run, task_id, is_abandoned=is_abandoned):
                 reason = f"The task {task_id} is not in the header of chord {self._id}; let a replacement keep the id"
                 self._fail(maybe_signature(body, app=self._backend.app), reason, None)
-                self._end(run, [])
+                self._end(run, self._header_ids())
             return
         if run and end:
             self._backend.write_part(self._part(run, member), end["status"], end["result"])
@@ -193,7 +193,12 @@ class Chord:
         return None if place.has_run else task_id
 
     def _join(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
-        missing = self._store.get(self._missing, WRITE_S)
+        missing, ended = self._store.get_many([self._missing, self._ended], WRITE_S)
+        if run and ended == run:
+            # A repeated task has stored its part again. If it is the sender, it may have died among the deletions.
+            is_sender = self._store.get(self._sender + run, WRITE_S) == task_id
+            self._end(run, self._header_ids() if is_sender else [task_id])
+            return
         if run and missing not in (None, task_id) and not self._read_parts(run, [missing]):
             self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
             return
@@ -220,6 +225,9 @@ class Chord:
             self._renew(run, task_id)
             if self._store.get(self._run, WRITE_S) is None:
                 self._join("", task_id, body, is_abandoned=is_abandoned)
+
+    def _header_ids(self) -> list[str]:
+        return list(_ids_in(self._store.get(self._header, WRITE_S) or []))
 
     def _part(self, run: str, task_id: str) -> str:
         return self._backend.get_key_for_chord(self._id, f".{run}.{task_id}")

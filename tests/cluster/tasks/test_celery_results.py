@@ -524,13 +524,12 @@ def test_a_chord_deletes_its_copies_of_the_results_when_it_ends(
     monkeypatch.setattr("falconq_cluster.celery.results.store.KEYS_MAX", 2)
     app = make_app(result_expires=expires)
     ends = begin_chord(app, 3)
-    for end in ends:
-        end()
-    for task_id in "012":
-        app.AsyncResult(task_id).forget()
-    assert "SUCCESS" not in str([each.message for each in client.peek(app.backend.store.topic, count=100).messages])
-    for end in ends:
-        end()
+    for _ in range(2):
+        for end in ends:
+            end()
+        for task_id in "012":
+            app.AsyncResult(task_id).forget()
+        assert "SUCCESS" not in str([each.message for each in client.peek(app.backend.store.topic, count=100).messages])
     assert client.topic(f"{host}.celery").stored_count == 1
 
 

@@ -53,6 +53,10 @@ class World:
         self._call()
         return self._value(name)
 
+    def get_many(self, names, _timeout_s=None):
+        self._call()
+        return list(map(self._value, names))
+
     def set(self, name, value, keep_s, since=None, **_):
         self._call()
         if (ends_at := (self.now if since is None else since) + keep_s) > self.now:
@@ -87,6 +91,10 @@ class World:
 
     def chord_error_from_stack(self, _callback, exc):
         self.failures.append(str(exc))
+
+    @property
+    def parts(self):
+        return [name for name in self.values if name.endswith(tuple(f".{each}" for each in IDS))]
 
     def end(self, task_id):
         Chord(self, "g").note_end(task_id, states.SUCCESS, task_id.upper(), None)
@@ -132,6 +140,7 @@ def test_the_body_is_sent_once_unless_its_sender_is_killed_just_after_sending(mo
 
     for world in interrupted_runs(monkeypatch, play):
         assert (world.sent, world.failures) == ([RESULTS] * (1 + world.repeat_count), [])
+        assert world.parts == []
 
 
 @pytest.mark.parametrize("repeats", [False, True])
@@ -190,7 +199,7 @@ def test_a_task_that_has_no_place_in_the_header_fails_the_chord_with_a_reason(mo
     for task_id in ("a", "stranger", "c"):
         world.end(task_id)
     [reason] = world.failures
-    assert (world.sent, "stranger is not in the header" in reason) == ([], True)
+    assert (world.sent, world.parts, "stranger is not in the header" in reason) == ([], [], True)
 
 
 def test_the_report_for_a_group_that_was_never_sent_does_not_end_the_chord(monkeypatch):
