@@ -474,8 +474,9 @@ def lasting(value: Any, now: datetime) -> Any:
         return value
     ages = AGES | AGES_OF_MESSAGES if value.keys() & OF_A_JOB else AGES
     kept = {name: lasting(part, now) for name, part in value.items() if name not in ages}
-    if "paused" in kept and kept.get("pause") and datetime.fromisoformat(kept["pause"]["until"]) <= now + CLOCKS_APART:
-        kept["pause"] = None
+    match kept:
+        case {"pause": {"until": str(until)}} if datetime.fromisoformat(until) <= now + CLOCKS_APART:
+            kept["pause"] = None
     for name in RELEASED:
         if isinstance(kept.get(name), int) and isinstance(kept.get("inFlight"), int):
             kept[f"inFlight+{name}"] = kept.pop("inFlight") + kept.pop(name)
