@@ -262,13 +262,14 @@ def test_jobs_that_wait_for_room_in_another_topic_keep_their_handlers(stage):
 @once_per_language
 def test_jobs_that_wait_for_room_in_their_own_topic_let_those_behind_them_free_it(stage, ordering):
     stage.declare({"retention": {"acked": True}, "overflow": "reject"}, {"ordering": ordering, "messagesPerKey": 1})
+    page_count = 4  # Each forward adds more than half a reserve, so the first one is certain to wait.
     for key in "abc":
-        stage.publish(["spawn", [stage.topic, 2, 0]], key=key)
+        stage.publish(["spawn", [stage.topic, page_count, 0]], key=key)
     stage.publish(key="a")
     stage.publish(count=40)
     stage.client.put_topic(stage.topic, {"retention": {"acked": True, "messages": 10}})
     worker = stage.start(concurrency=1)
-    pages = [f"m{job}.{page}" for job in range(3) for page in range(2)]
+    pages = [f"m{job}.{page}" for job in range(3) for page in range(page_count)]
     assert_all_succeeded_at_once(stage, worker, stage.names + pages)
     assert worker.logged(WAIT, "topic_full")
     if ordering == "key":
