@@ -1,7 +1,8 @@
 """The figures that no path may outgrow, in `recorded.json`.
 
 A figure is the ratio of a path's instructions to those of a reference revision, which each run counts as well. Another
-processor, interpreter or library changes both counts alike, so the ratio holds on other machines.
+processor, interpreter or library changes both counts nearly alike, so the ratio holds on other machines. The figures
+are those of Debian's Python. A Python that was built without optimisations can raise a ratio by 2.5 %, and so fail.
 """
 
 from __future__ import annotations
