@@ -12,6 +12,7 @@ such as a forward. If it were refused like new work, a full cluster could never 
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
+- Nor does the backlog of paused keys use up a topic's reserve for other keys (machine/operations/paused_backlog.py).
 - A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
   back further flows. Only the end of their flow frees them and its waiting final job. So no outcome and no delayed
   message holds back a topic whose jobs an open flow may be waiting for. That topic refuses new work instead
@@ -37,7 +38,8 @@ OVERRUN_FACTOR_MAX = 4
 """The multiple of a limit at which the exceptions for accepted work end.
 
 If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait unless it is awaited. If the
-jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds.
+jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds, or because they are
+paused.
 """
 
 
@@ -88,6 +90,8 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     The results that fill a limit may be that flow's, so making the write wait for them could be a deadlock.
     """
+    paused_share: tuple[int, int] = (0, 1)
+    """The fraction of the written topic's backlog that belongs to paused keys, none of which is a key of this write."""
 
     @property
     def is_accepted(self) -> bool:
@@ -107,7 +111,7 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     def freeing(self, source: str, count: int, size: int) -> Claim:
         """Returns this claim for a write that removes `count` messages of `size` bytes from the topic `source`."""
-        return Claim(self.reserve_percent, source, self.is_circular, count, size, self.is_awaited)
+        return Claim(self.reserve_percent, source, self.is_circular, count, size, self.is_awaited, self.paused_share)
 
     def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
         """Returns how far the write may go beyond a limit. The arguments have that limit's unit."""
@@ -137,6 +141,8 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
         used -= usage.remains + usage.delayed
     elif claim.is_accepted and claim.source:
         used -= usage.remains
+    if claim.is_accepted and used <= OVERRUN_FACTOR_MAX * most:
+        used -= usage.backlog * claim.paused_share[0] // claim.paused_share[1]
     used -= freed
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE

@@ -436,6 +436,7 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     A full work queue forwards into its reserve, forgets jobs beside a dead one, and loses a dead letter by its age.
     Another topic keeps a job whose outcome has had its time, and in a third a job crashes its worker.
     A flow is cancelled, a unique job supersedes another, and a key and its consumer are paused.
+    A job forwards again after a seek.
     """
     yield 0, [RaiseVersion(12)]
     given = TopicSettings(retention=Retention(messages=4, acked=True), overflow=REJECT)
@@ -485,6 +486,11 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
         yield 0, [lease("drafts", "c", 1)]
     pausing = SettleItem(SettleKind.PAUSE_KEY, 0, 1, NONCE, 10**8, reason="429")
     yield 0, [SettleCrashes(0, "drafts", "c", [pausing], [b""], {}), PauseFor(0, "drafts", "c", None, 10**8, "upkeep")]
+    yield 0, [AppendManyKept(0, "replayed", parts[:1], may_create=True, keeps_ms=[10**9]), lease("replayed", "c", 1)]
+    for run in range(2):
+        steps = AppendManyKept(0, "replayed", parts[:1], False, (), DedupeId(f"run{run}", 0, bytes(16)), keeps_ms=[0])
+        yield 0, [ForwardJobs(0, "replayed", "c", [(0, 0, NONCE)], steps, {})]
+        yield 0, [Seek(0, "replayed", "c", Start(StartKind.EARLIEST)), lease("replayed", "c", 1)]
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

@@ -50,7 +50,7 @@ class StepLookups:
         while not page.add_some(self._views(request.job.consumer), walk):
             await self._waits.rest(0)
         tally, cause = page.tally, page.cause
-        if walk.branch is not None or request.start not in (None, FIRST_PAGE):
+        if walk.branch is not None or request.start not in (None, FIRST_PAGE) or page.has_replaced_steps:
             whole = await self._tallies.count(start, request.job.consumer)
             if whole.cause is not None and (cause is None or whole.rank < tally.rank):
                 views = self._views(request.job.consumer)
@@ -246,6 +246,8 @@ class _Page:
         """
         self.tally = Tally()
         self.cause: JobStep | None = None
+        self.has_replaced_steps = False
+        """Whether a step has steps of an earlier run. They are not listed, but the flow lasts while one can run."""
 
     def add_some(self, views: StepViews, walk: Walk) -> bool:
         """Adds steps until the page is complete or the work limit is reached. Returns whether the page is complete."""
@@ -263,6 +265,7 @@ class _Page:
             self._steps.append(step)
             self.tally.add(seen, views)
             self.cause = self.cause if self.tally.cause is cause else step
+            self.has_replaced_steps |= bool(seen.replaced)
             walk.descend(seen.forwards)
         return True
 

@@ -222,7 +222,7 @@ class FlowRunner:
         The task's walk stays at that step, so that the next check sees whether the cancellations have taken effect.
         """
         walk, first, marked = task.walk, None, set[Steps]()
-        for seen in steps.read(walk):
+        for seen in steps.read(walk, with_all_replaced=True):
             is_own = seen.job is not None and (not seen.branch.is_shared or seen.job.facts.first == row.first)
             found = list(_cancellations(seen.branch.job, seen.job)) if seen.job is not None and is_own else []
             unmarked = [] if seen.branch.steps in marked else list(steps.unmarked(seen.branch.steps, row.first))

@@ -6,9 +6,10 @@ the forward's idempotency key, so that is safe after an unknown outcome too. A d
 the job after the client's timeout, unless the disks are low.
 
 Each forward is first sent at once. Those that are refused wait in a queue, called a *line*, for each source and target.
-A line retries one of them at a time as a *probe*. It does so at least every `PROBE_S_MAX`, because the nodes report
-that a worker waits for room only while they keep refusing it. Each one that gets through lets two more follow, so a
-line empties quickly without flooding a topic that is still full.
+A partition key that is paused in the target has a line of its own. A line retries one forward at a time as a *probe*.
+It does so at least every `PROBE_S_MAX`, because the nodes report that a worker waits for room only while they keep
+refusing it. Each one that gets through lets two more follow, so a line empties quickly without flooding a topic that is
+still full.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ PROBES_PER_S, PROBE_S_MAX = 20, 4.0
 FOLLOWERS_MAX = 16
 """Once a topic has room again, at most this many of a consumer's refused forwards are sent to it at a time."""
 ASIDE_BYTES_MAX = 64 * 1024 * 1024
-"""A worker stops pulling while the jobs that wait for room in its own topics take this much, with their forwards."""
+"""A worker stops pulling while the jobs that are set aside take this much, with their forwards."""
 JOB_BYTES = 4096
 """Each job counts toward `ASIDE_BYTES_MAX` with this much more than its data, for its Python objects."""
 LOG_S, LOGS_MAX = 60.0, 10
@@ -57,9 +58,16 @@ class _Forward:
     """The size of the request."""
     lacks_room: bool = False
     """Whether its last refusal came from a limit."""
+    paused_key: str | None = None
+    """The partition key that a refusal has named as paused in the target."""
+    is_aside: bool = False
     line: _Line | None = None
     """The queue of refused forwards in which it waits for its retry, or None until it is first refused."""
     task: asyncio.Task[bool] = field(init=False)
+
+    @property
+    def line_name(self) -> tuple[Source, str, str | None]:
+        return self.source, self.target, self.paused_key
 
 
 class _Line:
@@ -116,8 +124,9 @@ class Forwards:
     """The forwards in progress of one engine. Only the engine's event loop may use it.
 
     A job that waits for room in a topic of its own worker is *set aside*: it no longer counts toward the worker's
-    concurrency, because the jobs that would free that room are behind it. Any other waiting job keeps its place, which
-    slows the worker down to the pace of the next topic.
+    concurrency, because the jobs that would free that room are behind it. So is a job whose key is paused in the next
+    topic, because the jobs of other keys could go on. Any other waiting job keeps its place, which slows the worker
+    down to the pace of the next topic.
     """
 
     def __init__(
@@ -136,7 +145,7 @@ class Forwards:
         self._send_progress, self._on_wait, self._on_ended = send_progress, on_wait, on_ended
         self._forwards: dict[str, _Forward] = {}
         """The forwards by the lease ids of their jobs."""
-        self._lines: dict[tuple[Source, str], _Line] = {}
+        self._lines: dict[tuple[Source, str, str | None], _Line] = {}
         self._logged_at: dict[tuple[str, str], float] = {}
         self._aside_bytes = 0
         self.aside_count = 0
@@ -222,31 +231,39 @@ class Forwards:
         return False
 
     def _refused(self, forward: _Forward, error: ProblemError) -> _Line:
-        key, is_aside = (forward.source, forward.target), forward.target in self._own_topics
+        if forward.paused_key is None and "pausedKey" in error.details:
+            self._leave_line(forward, is_answered=False)
+            forward.paused_key = str(error.details["pausedKey"])
         if (line := forward.line) is None:
-            line = forward.line = self._lines[key] = self._lines.get(key) or _Line(self._pause_s_max)
+            name = forward.line_name
+            line = forward.line = self._lines[name] = self._lines.get(name) or _Line(self._pause_s_max)
             line.members.add(forward)
-            if is_aside:
-                self._count_aside(forward, 1)
+        if not forward.is_aside and (forward.paused_key is not None or forward.target in self._own_topics):
+            forward.is_aside = True
+            self._count_aside(forward, 1)
         forward.lacks_room = is_lack_of_room(error)
         self._log_wait(forward, line, error)
-        self._on_wait(is_aside)
+        self._on_wait(forward.is_aside)
         return line
+
+    def _leave_line(self, forward: _Forward, *, is_answered: bool) -> None:
+        if (line := forward.line) is not None:
+            forward.line = None
+            line.leave(forward, is_answered=is_answered)
+            if not line.members:
+                del self._lines[forward.line_name]
 
     def _ended(self, forward: _Forward, leases: Leases, task: asyncio.Task[bool]) -> None:
         job, topic, line = forward.job, forward.source.topic, forward.line
         error = Released() if task.cancelled() else task.exception() or (None if task.result() else Released())
         del self._forwards[job.lease.id]
         leases.end_forward(job.lease.id, is_settled=error is None)
-        if line is not None:
-            line.leave(forward, is_answered=not isinstance(error, Released | NoRoom))
-            if forward.target in self._own_topics:
-                self._count_aside(forward, -1)
-            if not line.members:
-                del self._lines[forward.source, forward.target]
-                if line.is_logged and error is None:
-                    text = "The forwards of topic %s to topic %s go on after %.0f s."
-                    log.info(text, topic, forward.target, time.monotonic() - line.since)
+        self._leave_line(forward, is_answered=not isinstance(error, Released | NoRoom))
+        if forward.is_aside:
+            self._count_aside(forward, -1)
+        if line is not None and not line.members and line.is_logged and error is None:
+            text = "The forwards of topic %s to topic %s go on after %.0f s."
+            log.info(text, topic, forward.target, time.monotonic() - line.since)
         if isinstance(error, Exception) and not isinstance(error, NoRoom):
             log.error("Message %s of topic %s could not be forwarded.", job.id, topic, exc_info=error)
         self._on_ended(job, error)

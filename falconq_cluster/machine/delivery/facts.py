@@ -13,7 +13,12 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.deliver import TAG_BYTES, WorkerName
 from falconq_cluster.machine.delivery.flows import note_awaited_job, note_flow_job
-from falconq_cluster.machine.delivery.outcomes import has_room_for_outcomes, pages_of, runs_at
+from falconq_cluster.machine.delivery.outcomes import (
+    has_room_for_last_progress,
+    has_room_for_outcomes,
+    pages_of,
+    runs_at,
+)
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
     NO_LINKS,
@@ -37,7 +42,9 @@ Messages = tuple[int, int, int]
 """A partition, an offset and a count."""
 NO_NOTES = NotesRow()
 ERROR_CHARS_WITHOUT_ROOM = 64
-"""While outcomes fill a topic's `retention.bytes`, only this much of a job's error is kept, and no progress."""
+"""While outcomes fill a topic's `retention.bytes`, only this much of a job's error is kept."""
+REPLACED_MAX = 8
+"""A job that seeks have run again and again remembers the steps of this many earlier runs."""
 _OF_CONSUMERS = keys.JOB_ENDS, keys.JOB_TRIES
 
 
@@ -145,19 +152,24 @@ def note_success(
 ) -> None:
     """Reduces what is stored of these acknowledged jobs to their last error and their last progress.
 
+    If a seek has run a job again, its earlier steps count as replaced from now on.
+
     `error` comes from the lease's row, because an error from before cluster version 11 is not in the job's `NotesRow`.
     """
     noted = (tx.job_pages.read(key, TriesRow).noted & each for key, each in _pages(tx, topic, consumer, messages))
     for job in kept_at(tx, topic, messages) if progress or error or any(noted) else ():
-        notes = NotesRow(error or _notes(tx, topic, consumer, job).error, progress=progress)
-        _write_notes(tx, topic, consumer, job, notes)
+        old = _notes(tx, topic, consumer, job)
+        replaced = (*old.replaced, (old.steps, old.links)) if old.has_forwarded and tx.has_flows else old.replaced
+        notes = NotesRow(error or old.error, progress=progress, replaced=replaced[-REPLACED_MAX:])
+        _write_notes(tx, topic, consumer, job, notes, has_succeeded=True)
 
 
 def note_steps(
     tx: Transaction, topic: TopicState, consumer: str, job: JobRun, steps: Steps | None, links: Links = NO_LINKS
 ) -> None:
     """Links an acknowledged job with the messages that it has forwarded in this entry."""
-    _write_notes(tx, topic, consumer, job, replace(_notes(tx, topic, consumer, job), steps=steps, links=links))
+    notes = replace(_notes(tx, topic, consumer, job), steps=steps, links=links)
+    _write_notes(tx, topic, consumer, job, notes, has_succeeded=True)
 
 
 def note_origin(
@@ -188,7 +200,7 @@ def drop_notes(tx: Transaction, topic: TopicState, consumer: str, position: tupl
     """
     for job in kept_at(tx, topic, (*position, 1)):
         notes = _notes(tx, topic, consumer, job) if tx.has_flows else NO_NOTES
-        _write_notes(tx, topic, consumer, job, NotesRow(steps=notes.steps, links=notes.links))
+        _write_notes(tx, topic, consumer, job, notes.without_texts)
 
 
 def kept_at(tx: Transaction, topic: TopicState, messages: Messages) -> Iterator[JobRun]:
@@ -230,11 +242,14 @@ def _notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun) -> No
     return NO_NOTES if value is None else decode_row(value, NotesRow)
 
 
-def _write_notes(tx: Transaction, topic: TopicState, consumer: str, job: JobRun, notes: NotesRow) -> None:
+def _write_notes(
+    tx: Transaction, topic: TopicState, consumer: str, job: JobRun, notes: NotesRow, *, has_succeeded: bool = False
+) -> None:
     if notes != NO_NOTES and tx.forgets_singly:
         notes = replace(notes, is_counted=True)
         if not has_room_for_outcomes(tx, topic):
-            notes = NotesRow(notes.error[:ERROR_CHARS_WITHOUT_ROOM], steps=notes.steps, links=notes.links)
+            progress = notes.progress if has_succeeded and has_room_for_last_progress(tx, topic) else b""
+            notes = replace(notes.without_texts, error=notes.error[:ERROR_CHARS_WITHOUT_ROOM], progress=progress)
     if notes == _notes(tx, topic, consumer, job):
         return
     key = keys.job_key(keys.JOB_NOTES, topic.number, job.log_index, job.number, consumer)

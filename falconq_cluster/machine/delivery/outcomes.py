@@ -198,6 +198,17 @@ def has_room_for_outcomes(tx: Transaction, topic: TopicState, added_bytes: int =
     return not 0 < most <= topic.outcomes.size_bytes + added_bytes or tx.state.cluster.version < OUTCOME_ROOM_VERSION
 
 
+def has_room_for_last_progress(tx: Transaction, topic: TopicState) -> bool:
+    """Whether the outcomes without their results leave room for the progress of a job that has succeeded.
+
+    That progress may stand in for the job's message, as it does for a task of Django. So a topic that removes settled
+    messages allows twice its `retention.bytes`, which covers a backlog that had filled it and its reserve.
+    """
+    retention = topic.config.retention
+    most = retention.bytes * (2 if retention.acked else 1)
+    return tx.has_flows and topic.outcomes.size_bytes - topic.result_bytes < most
+
+
 def has_room_for_results(topic: TopicState, added_bytes: int = 0) -> bool:
     """Whether the results alone are below `retention.bytes`.
 

@@ -307,10 +307,17 @@ class NotesRow(Row, frozen=True):
     Once the outcome's time is over, the row keeps only the job's steps, and the size of the message covers it.
     """
     links: Links = NO_LINKS
+    replaced: tuple[tuple[Steps | None, Links], ...] = ()
+    """What the job forwarded in earlier runs, before a seek made it succeed again. The latest forward is the last."""
 
     @property
     def has_forwarded(self) -> bool:
         return self.steps is not None or self.links.final is not None
+
+    @property
+    def without_texts(self) -> NotesRow:
+        """This row with only the job's forwards, which keep its flow together."""
+        return NotesRow(steps=self.steps, links=self.links, replaced=self.replaced)
 
 
 class Stored(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -19,6 +19,12 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
+from falconq_cluster.machine.operations.paused_backlog import (
+    PAUSED_KEY,
+    first_paused_key,
+    paused_count,
+    pausing_consumers,
+)
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
 from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
@@ -34,7 +40,21 @@ TOPIC_FULL = "topic_full"
 def refusal_of_full(
     tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int = 0
 ) -> Refused | None:
-    """Returns a refusal if the topic has no room for these messages, of which `kept_count` are kept jobs.
+    """Returns a refusal if the topic has no room for these messages, of which `kept_count` are kept jobs."""
+    refusal = _refusal_with_mark(tx, topic, parts, kept_count)
+    if refusal is None or not tx.claim.is_accepted or not (consumers := pausing_consumers(tx, topic)):
+        return refusal
+    if (key := first_paused_key(tx, topic, consumers, parts)) is not None:
+        text = f"{refusal.detail}; the partition key {key!r} is paused in that topic"
+        return Refused(refusal.code, text, {**refusal.details, PAUSED_KEY: key})
+    share = paused_count(tx, topic, consumers), topic.retained_count
+    return _refusal(tx, topic, parts, kept_count, replace(tx.claim, paused_share=share)) if share[0] else refusal
+
+
+def _refusal_with_mark(
+    tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int
+) -> Refused | None:
+    """Returns a refusal if the topic has no room, and keeps its mark up to date.
 
     A circular write, such as a forward into the job's own topic, may pass where others are refused. The first one that
     does so records the topic's number and size of jobs as its *mark*, which bounds further growth. A write that fits in

@@ -79,8 +79,8 @@ def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str,
         key = keys.job_key(keys.JOB_NOTES, topic.number, page[0], _number(page, member), consumer)
         if (value := tx.key_store.rows.get(key)) is not None and (notes := decode_row(value, NotesRow)).is_counted:
             # Keep the steps in the row, or a lookup would show the job as having forwarded nothing.
-            rest = NotesRow(steps=notes.steps, is_counted=False, links=notes.links)
-            tx.put_outcome(topic, key, encode_row(rest) if rest.has_forwarded else None)
+            rest = replace(notes.without_texts, is_counted=False)
+            tx.put_outcome(topic, key, encode_row(rest) if rest.has_forwarded or rest.replaced else None)
         cost += 1
     if members & ~row.uncounted:
         row = tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)

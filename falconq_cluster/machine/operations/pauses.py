@@ -10,17 +10,22 @@ from __future__ import annotations
 
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, Ordering, PauseFor
-from falconq_cluster.machine.commands.deliver import SettleItem, SettleKind
+from falconq_cluster.machine.commands.deliver import AckAndAppend, SettleItem, SettleKind
 from falconq_cluster.machine.delivery.key_index import is_keyed
 from falconq_cluster.machine.delivery.key_queues import key_hash
 from falconq_cluster.machine.delivery.rates import KeyRates, key_usage, set_pause
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
+from falconq_cluster.machine.operations.paused_backlog import paused_for_ms, pausing_consumers
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
+
+FORWARD_PAUSE_MS = 5_000
+"""A refused forward pauses its key for at most this long. Workers repeat a forward at least every four seconds."""
+_FORWARD_REASON = "The key's jobs wait for room in a later topic, in which the key is paused."
 
 
 def can_pause_keys(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -47,16 +52,33 @@ def pause_with_job(
     Returns False if it asks to pause the key, but the job has no key or its key can't be paused.
     """
     key = None
-    if item.kind is SettleKind.PAUSE_KEY:
-        level = topic.partitions[held.partition].levels[held.row.level]
-        if not can_pause_keys(tx.state, topic, consumer) or level.is_trimmed(held.offset):
-            return False
-        batch = level.batch_of(tx.reader, held.row.batch_offset, held.offset)
-        records = batch_records(tx.stored(keys.batch_key(level.prefix, batch)), skip=held.offset - batch.base)
-        if (key := next(records).key) is None:
-            return False
+    if item.kind is SettleKind.PAUSE_KEY and (key := _key_to_pause(tx, topic, consumer, held)) is None:
+        return False
     _pause(tx, topic, consumer, key, min(max(item.ms, 1), RETURN_MS_MAX), item.reason[:PAUSE_REASON_CHARS_MAX])
     return True
+
+
+def pause_with_forward(tx: Transaction, operation: AckAndAppend, target_name: str, key: str) -> None:
+    """Pauses the key of a job whose forward must wait, because that key is paused in its full target.
+
+    It does not if the target's jobs wait for this topic too, or each pause could prolong the other for ever.
+    """
+    topic, target = tx.state.topics[operation.topic], tx.state.topics[target_name]
+    consumer = topic.consumers[operation.consumer]
+    held = consumer.in_flight.get(*operation.leases[0][:2])
+    if tx.claim.is_circular or held is None or _key_to_pause(tx, topic, consumer, held) != key:
+        return
+    if left_ms := paused_for_ms(tx, target, pausing_consumers(tx, target), key.encode()):
+        _pause(tx, topic, consumer, key, min(left_ms, FORWARD_PAUSE_MS), _FORWARD_REASON)
+
+
+def _key_to_pause(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> str | None:
+    """Returns the job's partition key, or None if it has none that can be paused."""
+    level = topic.partitions[held.partition].levels[held.row.level]
+    if not can_pause_keys(tx.state, topic, consumer) or level.is_trimmed(held.offset):
+        return None
+    batch = level.batch_of(tx.reader, held.row.batch_offset, held.offset)
+    return next(batch_records(tx.stored(keys.batch_key(level.prefix, batch)), skip=held.offset - batch.base)).key
 
 
 def _pause(

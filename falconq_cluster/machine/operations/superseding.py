@@ -6,6 +6,9 @@ does not matter why an older job is delivered late, as after a retry or a redriv
 A job that comes back is also left out if the same pull has its replacement, as at the end of a pause or an outage. The
 two would start together, and the older could end last. A replacement that only waits cancels nothing, because it may
 still expire or be cancelled, and then no job would run.
+
+A seek makes the consumer forget what it has received, so that it can replay the history of a key. But a job that had
+ended as superseded counts as one that comes back.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import UniqueRow
+from falconq_cluster.machine.format.job_rows import DeadRow, UniqueRow
 from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, batch_records, read_batch_header, read_headers
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.unique_rows import read_row, write_row
@@ -38,7 +41,10 @@ class _UniqueJob(NamedTuple):
     id: tuple[int, int]
     """The id that its publish has returned."""
     comes_back: bool
-    """Whether it is redelivered or redriven. That does not count in an ordered key, whose jobs never run together."""
+    """Whether it is redelivered, redriven, or replayed after it was superseded.
+
+    That does not count in an ordered key, whose jobs never run together.
+    """
 
 
 def superseded_in(
@@ -50,7 +56,7 @@ def superseded_in(
     """
     outdated: dict[tuple[int, int], str] = {}
     # Jobs that come back are checked last, so that they are compared with all first deliveries of this pull.
-    for position, key, job_id, _ in sorted(_unique_jobs(tx, topic, taken), key=attrgetter("comes_back")):
+    for position, key, job_id, _ in sorted(_unique_jobs(tx, topic, consumer, taken), key=attrgetter("comes_back")):
         if (row := read_row(tx, topic, key)) is None or not row.older_count:
             continue
         newest = row.received_by(consumer.number)
@@ -72,7 +78,7 @@ def received_successor(reader: Reader, topic: TopicState, consumer: ConsumerStat
     return "{}.{}".format(*newest) if (int(match[1]), int(match[2])) < min(newest, row.replacing) else None
 
 
-def _unique_jobs(tx: Transaction, topic: TopicState, taken: Taken) -> Iterator[_UniqueJob]:
+def _unique_jobs(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Iterator[_UniqueJob]:
     """Yields the unique jobs of a pull in the order of delivery."""
     plain: dict[tuple[int, int, int], int] = {}
     """The end offsets of the record batches that have no unique job, by partition, level and first offset."""
@@ -92,4 +98,10 @@ def _unique_jobs(tx: Transaction, topic: TopicState, taken: Taken) -> Iterator[_
                 before = taken.returned.get(position)
                 is_ordered = is_ranked(taken.order_keys.get(position, b"") if before is None else before.order_key)
                 job_id = (int(redriven[1]), int(redriven[2])) if redriven else own_id
-                yield _UniqueJob(position, key, job_id, comes_back=bool(before or redriven) and not is_ordered)
+                is_replayed = offset < consumer.replays_below and _was_superseded(tx, topic, consumer, own_id)
+                yield _UniqueJob(position, key, job_id, bool(before or redriven or is_replayed) and not is_ordered)
+
+
+def _was_superseded(tx: Transaction, topic: TopicState, consumer: ConsumerState, message_id: tuple[int, int]) -> bool:
+    value = tx.key_store.rows.get(keys.job_key(keys.DEAD_JOB, topic.number, *message_id, consumer.name))
+    return value is not None and bool(decode_row(value, DeadRow).successor)

@@ -159,6 +159,8 @@ class JobState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     progress: bytes = b""
     """This is JSON, or empty."""
     forwarded: Forwarded | None = None
+    replaced: tuple[Forwarded, ...] = ()
+    """What the job had forwarded in earlier runs, if it has succeeded again after a seek."""
     postponed_for: str = ""
     """The reason that the worker gave for postponing the job."""
     successor: str = ""
@@ -415,7 +417,8 @@ class _Message:
         if not state.is_held:  # If the consumer holds the job, the stored progress is from before a seek.
             state = replace(state, progress=state.progress or notes.progress)
         if state.status == "acked":
-            return replace(state, earlier_error=notes.error, forwarded=Forwarded.of(notes))
+            replaced = tuple(Forwarded(*each) for each in notes.replaced)
+            return replace(state, earlier_error=notes.error, forwarded=Forwarded.of(notes), replaced=replaced)
         return state if state.error or state.reason else replace(state, error=notes.error, traceback=notes.traceback)
 
     def _was_owed(self, name: str) -> bool:

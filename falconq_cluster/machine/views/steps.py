@@ -7,6 +7,8 @@ Rules (P25, P33):
 - The acknowledgement that ends a step stores its later steps, so a walk never sees a step end without seeing them.
 - A step whose outcome is gone has ended, and is no success. One whose topic is in another shard has not ended.
 - Before a final job, a step that has succeeded for a consumer is not failed by another one that was deleted.
+- If a job succeeds again after a seek, its earlier steps are *replaced*. They have no say in the results, but the flow
+  has not ended while one of them can still run.
 - Most steps are judged by the rows of their page alone, 64 at a time. All others are followed like any job.
 """
 
@@ -90,6 +92,8 @@ class Branch:
     joint: Joint | None = None
     """The nearest final job that waits for these steps, or for a step that they descend from."""
     is_shared: bool = False
+    is_replaced: bool = False
+    """Whether these steps, or a step that they descend from, are of an earlier run of the job that forwarded them."""
     done_count: int = 0
 
     @property
@@ -113,7 +117,7 @@ class Walk:
     def __init__(self, steps: Steps | None, order: Sequence[int] = ()) -> None:
         self._branches = [] if steps is None else [Branch(steps, order or range(steps.count))]
         """The stack of unfinished branches. The last one has the next step to visit."""
-        self._followed: dict[Forwarded, None] = {}
+        self._followed: dict[tuple[Forwarded, bool], None] = {}
 
     @property
     def branch(self) -> Branch | None:
@@ -132,19 +136,20 @@ class Walk:
         if branch.done_count >= len(branch.order):
             self._branches.pop()
 
-    def descend(self, forwards: Sequence[Forwarded]) -> None:
-        """Moves past the next step, and continues the walk with the steps that it has forwarded."""
+    def descend(self, forwards: Sequence[Forwarded], replaced: Sequence[Forwarded] = ()) -> None:
+        """Moves past the next step, and continues the walk with its steps, and then with its `replaced` ones."""
         parent, later, first = self._branches[-1], [], 0
         path, depth = parent.path, parent.depth + 1
-        for each in forwards:
-            final, is_shared = each.links.final, parent.is_shared or each.links.is_shared
-            if each.steps is not None and each not in self._followed:
+        for number, each in enumerate((*forwards, *replaced)):
+            final, is_replaced = each.links.final, parent.is_replaced or number >= len(forwards)
+            kind = parent.is_shared or each.links.is_shared, is_replaced
+            if each.steps is not None and (each, is_replaced) not in self._followed:
                 joint = parent.joint if final is None else Joint(final, parent.joint)
-                later.append(Branch(each.steps, each.order, first, path, depth, False, joint, is_shared))
-                self._followed[each] = None
+                later.append(Branch(each.steps, each.order, first, path, depth, False, joint, *kind))
+                self._followed[each, is_replaced] = None
             first += len(each.order)
             if final is not None:
-                later.append(Branch(Steps.of(final), (0,), first, path, depth, True, parent.joint, is_shared))
+                later.append(Branch(Steps.of(final), (0,), first, path, depth, True, parent.joint, *kind))
                 first += 1
         while len(self._followed) > _FOLLOWED_MAX:
             del self._followed[next(iter(self._followed))]
@@ -170,6 +175,8 @@ class Seen(NamedTuple):
     step_count: int = 1
     job: JobView | None = None
     forwards: Sequence[Forwarded] = ()
+    replaced: Sequence[Forwarded] = ()
+    """What the step has forwarded in earlier runs."""
 
     @property
     def has_ended(self) -> bool:
@@ -249,14 +256,19 @@ class StepViews:
         if job is None or not job.keep_ms:
             return Seen(branch, JobState(consumer="", status="unknown", id=step.id, reason=reason))
         forwards = [each.forwarded for each in job.consumers if each.forwarded]
-        if topic is not None and any(each.status != "acked" for each in job.consumers):
-            # A seek may be running it again, and the steps of its earlier run go on meanwhile.
-            forwards += [each for each in self._forwards(topic, step) if each not in forwards]
-            if job.facts.is_awaited and any(each.status == "acked" for each in job.consumers):
+        replaced = [forwarded for each in job.consumers for forwarded in each.replaced]
+        has_succeeded = all(each.status == "acked" for each in job.consumers)
+        if topic is not None and (not has_succeeded or any(each.redrive_count for each in job.consumers)):
+            # A seek may be running it again, and the steps of its earlier run go on meanwhile. If that run has died
+            # and the redrive has succeeded, they are replaced.
+            latest, earlier = self._forwards(topic, step)
+            (replaced if has_succeeded else forwards).extend(each for each in latest if each not in forwards)
+            replaced += earlier
+            if not has_succeeded and job.facts.is_awaited and any(each.status == "acked" for each in job.consumers):
                 # Nobody can retry the job for a deleted consumer, so its failure would fail the flow for good.
                 states = [each for each in job.consumers if each.status == "acked" or each.consumer in topic.consumers]
                 job = replace(job, together=overall_state(states), consumers=states)
-        return Seen(branch, job.together, 1, job, forwards)
+        return Seen(branch, job.together, 1, job, forwards, replaced)
 
     def is_handled(self, seen: Seen) -> bool:
         """Whether these steps have failed, but a final job that waited for them has succeeded all the same."""
@@ -270,17 +282,26 @@ class StepViews:
             joint, self.work = joint.outer, self.work + 1
         return False
 
-    def read(self, walk: Walk) -> Iterator[Seen]:
+    def read(self, walk: Walk, *, with_all_replaced: bool = False) -> Iterator[Seen]:
         """Yields steps until the walk ends or this iteration's work is used up.
+
+        By default, a replaced step is yielded only while it can still run.
 
         The walk moves past a step only when the caller asks for the next one.
         """
         while (branch := walk.branch) is not None and self.work < WORK_MAX:
-            yield (seen := self._next(branch))
-            if seen.forwards:
-                walk.descend(seen.forwards)
+            seen = self._next(branch)
+            if not branch.is_replaced or with_all_replaced or self._can_run(seen):
+                yield seen
+            if seen.forwards or seen.replaced:
+                walk.descend(seen.forwards, seen.replaced)
             else:
                 walk.skip(seen.step_count)
+
+    def _can_run(self, seen: Seen) -> bool:
+        """Whether the step has not ended, and has a consumer. A seek may have been meant to correct its topic."""
+        topic = topic_of(self._state, seen.branch.steps)
+        return not seen.has_ended and not seen.is_elsewhere and topic is not None and bool(topic.consumers)
 
     def _next(self, branch: Branch) -> Seen:
         topic = topic_of(self._state, branch.steps)
@@ -297,7 +318,7 @@ class StepViews:
         state = JobState(consumer="", status=status, id=branch.job.id)
         plain = known[status] & ~skimmed.noted if status in ENDED else known[status]
         if not plain >> order[start] & 1:
-            return Seen(branch, state, forwards=self._forwards(topic, branch.job))
+            return Seen(branch, state, 1, None, *self._forwards(topic, branch.job))
         end = next((at for at in range(start, len(order)) if not plain >> order[at] & 1), len(order))
         return Seen(branch, state, end - start)
 
@@ -362,11 +383,12 @@ class StepViews:
                     members |= run.members * (run.offset < start.received_to)
         return members
 
-    def _forwards(self, topic: TopicState, job: JobRef) -> list[Forwarded]:
-        """Returns what this message has forwarded, without following its redrives."""
-        rows = self._rows(topic, keys.JOB_NOTES, job.log_index, job.number, NotesRow)
-        self.work += _NOTES_WORK * (1 + len(rows))
-        return [forwarded for notes in rows.values() if (forwarded := Forwarded.of(notes))]
+    def _forwards(self, topic: TopicState, job: JobRef) -> tuple[list[Forwarded], list[Forwarded]]:
+        """Returns this message's latest forwards and its replaced ones, without following its redrives."""
+        rows = self._rows(topic, keys.JOB_NOTES, job.log_index, job.number, NotesRow).values()
+        replaced = [Forwarded(*each) for notes in rows for each in notes.replaced]
+        self.work += _NOTES_WORK * (1 + len(rows) + len(replaced))
+        return [forwarded for notes in rows if (forwarded := Forwarded.of(notes))], replaced
 
     def _row(self, key: bytes, kind: type[RowT]) -> RowT | None:
         return None if (value := self._reader.get(key)) is None else decode_row(value, kind)

@@ -258,6 +258,39 @@ def test_jobs_that_wait_for_room_in_another_topic_keep_their_handlers(stage):
     assert (len(worker.events("started")), stage.consumer().in_flight) == (2, 2)
 
 
+@pytest.mark.parametrize("is_paused_first", [True, False])
+@once_per_language
+def test_a_key_that_is_paused_in_a_full_topic_holds_back_no_other_key(stage, is_paused_first):
+    stage.declare({"fairness": "key"})
+    client, target = stage.client, f"{stage.topic}-next"
+    client.put_topic(target, {"workQueue": True, "fairness": "key", "retention": {"messages": 8}})
+    client.put_consumer(target, CONSUMER)
+    if is_paused_first:
+        client.pause(target, partition_key="acme", for_ms="1h")
+    stage.publish(["forward", target], count=60, key="acme")
+    worker = stage.start(concurrency=2)
+    worker.wait_for("the warning", lambda: worker.logged(WAIT, "topic_full"))
+    client.pause(target, partition_key="acme", for_ms="1h")
+    assert client.pull(target, CONSUMER) == []
+    stage.publish(["forward", target], count=30, key="birch")
+
+    def take(count):
+        jobs = []
+        while len(jobs) < count:
+            found = client.pull(target, CONSUMER, count=count, wait_ms=20_000)
+            assert found, f"only {len(jobs)} of {count} jobs were forwarded"
+            for job in found:
+                job.ack()
+            jobs += found
+        return {job.partition_key for job in jobs}
+
+    assert take(30) == {"birch"}
+    assert client.keys(stage.topic, CONSUMER).keys[0].waits_for == "pause"
+    client.resume(target, partition_key="acme")
+    assert take(60) == {"acme"}
+    stage.assert_each_ran_once(worker)
+
+
 @pytest.mark.parametrize("ordering", ["none", "key"])
 @once_per_language
 def test_jobs_that_wait_for_room_in_their_own_topic_let_those_behind_them_free_it(stage, ordering):

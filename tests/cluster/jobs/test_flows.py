@@ -202,7 +202,8 @@ def test_the_final_job_waits_for_a_chain_that_fails_early_and_for_its_redrive(al
     assert album.run_final() == ["a3", "b"]
 
 
-def test_the_final_job_waits_for_a_step_that_a_seek_runs_again_and_for_its_new_steps(album):
+@pytest.mark.parametrize("last", ["old", "new"])
+def test_the_final_job_waits_for_a_step_that_a_seek_runs_again_and_for_the_steps_of_both_runs(album, last):
     album.client.put_topic(album.photos, {"retention": {"acked": False}})
     first, later = album.begin(["a"]), f"{album.albums}.later"
     album.client.put_consumer(later, "c")
@@ -224,11 +225,46 @@ def test_the_final_job_waits_for_a_step_that_a_seek_runs_again_and_for_its_new_s
     let_the_leader_check()
     album.client.seek(album.photos, "c", "earliest")
     new = run_step("new")
-    album.complete(old)
+    album.complete(old if last == "new" else new)
     let_the_leader_check()
     assert album.final_status(first) == "delayed"
-    album.complete(new)
+    album.complete(new if last == "new" else old)
     assert album.run_final() == ["new"]
+
+
+@pytest.mark.parametrize("second_run", ["forwards", "forwards nothing", "dies and is retried"])
+def test_a_flow_lasts_while_a_step_of_an_earlier_run_can_run_and_that_step_decides_nothing(album, second_run):
+    client = album.client
+    client.put_topic(album.albums, {"retention": {"acked": False}})
+    first = client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.forward(album.albums, *album.take(album.albums), ["old"])
+    [old] = album.take(album.photos)
+    client.seek(album.albums, "c", "earliest")
+    [again] = album.take(album.albums)
+    if second_run == "dies and is retried":
+        again.reject("not yet")
+        client.retry_jobs(album.albums, "c", [first])
+        [again] = album.take(album.albums)
+    if second_run == "forwards nothing":
+        again.ack(result="new")
+    else:
+        album.forward(album.albums, again, ["new"])
+        album.complete(*album.take(album.photos))
+    steps = client.steps(album.albums, first)
+    assert (steps.ended, steps.status, client.flow_progress(album.albums, first).ended) == (False, "running", False)
+    old.reject("it is outdated")
+    assert client.wait_for_steps(album.albums, first).results == ["new"]
+    assert not any(failed for _, _, failed in album.counts(first))
+
+
+def test_a_seek_can_replace_steps_that_went_to_a_topic_without_consumers(album):
+    album.client.put_topic(album.albums, {"retention": {"acked": False}})
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], f"{album.albums}.fotos", ["old"])
+    album.client.seek(album.albums, "c", "earliest")
+    album.forward(album.albums, *album.take(album.albums), ["new"])
+    album.complete(*album.take(album.photos))
+    assert album.client.wait_for_steps(album.albums, first).results == ["new"]
 
 
 def test_the_next_try_of_a_final_job_sees_the_result_of_a_retried_step(album):

@@ -10,6 +10,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
+import urllib3
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
@@ -88,6 +89,44 @@ def test_a_drain_does_not_wait_for_a_pause(client, scope):
     worker.handler(refuse)
     assert worker.drain() == 0
     assert client.consumer("t", "c").lag["low"] > 0
+
+
+def forwarded_count(client, url, key, most):
+    """Forwards jobs of this key to the topic `t` until one is refused. Returns how many passed, and that refusal."""
+    client.put_topic(source := f"t.{key}", {"fairness": "key", "leaseMs": HOUR})
+    client.publish_batch(source, [NewMessage("x" * 52_400, partition_key=key)] * most)
+    for count, job in enumerate(client.pull(source, "c")[0] for _ in range(most)):
+        body = {"ack": [job.lease.id], "topic": "t", "messages": [{"message": job.message, "partitionKey": key}]}
+        response = urllib3.request("POST", f"{url}/v1/topics/{source}/consumers/c/forward", json=body)
+        if response.status == 429:
+            return count, response.json().get("details", {}).get("pausedKey")
+    return most, None
+
+
+@pytest.mark.rule("P29")
+@pytest.mark.parametrize(
+    "limit", [{"retention": {"messages": 20}}, {"retention": {"bytes": 1 << 20}}, {"quotas": {"storedBytes": 1 << 20}}]
+)
+def test_the_backlogs_of_paused_keys_leave_other_keys_their_room_up_to_four_times_the_limit(client, falconq_url, limit):
+    client.put_topic("t", {"workQueue": True, **limit})
+    counts = []
+    for key in "abcde":
+        count, paused_key = forwarded_count(client, falconq_url, key, 40)
+        assert paused_key is None
+        counts.append(count)
+        client.pause("t", partition_key=key, for_ms=HOUR)
+        assert pull(client) == []
+    assert all(23 <= count <= 26 for count in counts[:3]), counts
+    assert (counts[4], 78 <= sum(counts) <= 82) == (0, True), counts
+
+
+def test_a_forward_that_waits_for_a_paused_key_pauses_that_key_in_its_own_consumer_for_a_moment(client, falconq_url):
+    client.put_topic("t", {"workQueue": True, "retention": {"messages": 20}})
+    client.pause("t", partition_key="acme", for_ms=HOUR)
+    assert forwarded_count(client, falconq_url, "acme", 40) == (25, "acme")
+    [pause] = client.keys("t.acme", "c").pauses
+    assert (pause.partition_key, "later topic" in pause.reason) == ("acme", True)
+    assert len(client.pull("t.acme", "c", wait_ms=20_000)) == 1
 
 
 def test_a_key_is_paused_only_where_keys_take_turns(client):
@@ -215,6 +254,26 @@ def test_an_old_job_does_not_start_again_beside_its_replacement(client, fairness
     new_id = edit(client, "Hello")
     assert [job.message for job in pull(client)] == ["Hello"]
     assert client.job("t", old_id).replaced_by == new_id
+
+
+def test_a_superseded_job_does_not_start_beside_its_replacement_after_a_seek(client):
+    old_id, [old] = edit(client, "Hel"), pull(client)
+    new_id, [new] = edit(client, "Hello"), pull(client)
+    new.ack()
+    old.release()
+    assert pull(client) == []
+    for _ in range(2):
+        client.seek("t", "c", "earliest")
+        assert [job.message for job in pull(client)] == ["Hello"]
+        assert client.job("t", old_id).replaced_by == new_id
+
+
+def test_a_seek_replays_the_contents_that_had_run(client):
+    for text in ("Hel", "Hello"):
+        edit(client, text)
+        pull(client)[0].ack()
+    client.seek("t", "c", "earliest")
+    assert [job.message for job in pull(client)] == ["Hel", "Hello"]
 
 
 def test_an_old_job_is_retried_while_its_replacement_only_waits(client):

@@ -247,6 +247,24 @@ async def test_the_size_limit_of_a_topic_that_drops_its_oldest_messages_bounds_p
     assert MIB // 2 < (await exports.stored())["outcomeBytes"] < 3 * MIB // 2
 
 
+@pytest.mark.parametrize(("batch_count", "result_size"), [(2, 15_000), (26, 0)])
+async def test_every_job_that_a_work_queue_has_accepted_keeps_a_last_progress_like_its_message(
+    queue, batch_count, result_size
+):
+    tasks = queue(f"tasks-{result_size}")
+    await tasks.put(workQueue=True, retention={"bytes": MIB}, keepOutcomeMs=HOUR_MS)
+    for _ in range(batch_count):
+        await tasks.publish(*["m" * 700] * 50)
+    progress = "p" * 1000
+    for _ in range(batch_count):
+        leases = leases_of(jobs := await tasks.pull(50))
+        await tasks.settle(progress=[{"id": each, "progress": progress} for each in leases])
+        await tasks.settle(complete=[{"id": each, "result": "r" * result_size} for each in leases])
+        shown = await tasks.call("GET", f"/messages/{jobs[-1]['id']}")
+        assert (shown["status"], shown.get("progress")) == ("acked", progress)
+    assert (await tasks.stored())["outcomeBytes"] > MIB
+
+
 async def test_a_run_of_a_schedule_waits_for_room(queue):
     reports = queue("reports")
     await reports.put(workQueue=True, retention={"messages": 2})

@@ -6,13 +6,15 @@
  * the forward's idempotency key, so that is safe after an unknown outcome too. A drain must end, so it gives up after
  * the client's timeout, unless the disks are low.
  *
- * Each forward is first sent at once. Those that are refused form a line for each target. A line sends one of them at a
- * time as a probe, at least every four seconds, because the nodes report a wait only while they see it. Each one that
- * gets through lets two more follow, so a line empties quickly without flooding a topic that is still full.
+ * Each forward is first sent at once. Those that are refused form a line for each target, and for each partition key
+ * that is paused there. A line sends one of them at a time as a probe, at least every four seconds, because the nodes
+ * report a wait only while they see it. Each one that gets through lets two more follow, so a line empties quickly
+ * without flooding a topic that is still full.
  *
  * A job that waits for room in the worker's own topic is set aside: it gives up its place among the handlers, because
- * the jobs that would free that room are behind it. Any other waiting job keeps its place, which slows the worker down
- * to the pace of the next topic.
+ * the jobs that would free that room are behind it. So is a job whose key is paused in the next topic, because the jobs
+ * of other keys could go on. Any other waiting job keeps its place, which slows the worker down to the pace of the next
+ * topic.
  */
 
 import { clearTimeout, performance, setTimeout } from "../clock.js";
@@ -52,6 +54,8 @@ interface Sending extends Forward {
   abandoned: AbortController;
   /** The line that it has joined after its first refusal. */
   line?: Line;
+  /** The partition key that a refusal has named as paused in the target. */
+  pausedKey?: string;
   size: number;
   asideSize: number;
 }
@@ -165,9 +169,8 @@ export class Forwards {
       this.#leases.endForward(forward.lease, isSettled);
       this.#asideSize -= forward.asideSize;
       const { line, to } = forward;
-      line?.leave(forward, isAnswered);
+      this.#leaveLine(forward, isAnswered);
       if (line?.members.size === 0) {
-        this.#lines.delete(to);
         const text = `The forwards of ${this.#queue.name} to topic ${to} go on after ${secondsSince(line.since)} s.`;
         if (line.isLogged && isSettled) this.#logger.info(text);
       }
@@ -216,7 +219,7 @@ export class Forwards {
         mayBeDone ||= error instanceof UnknownOutcome;
         leftMs = refusal.code === "disk_low" ? Number.POSITIVE_INFINITY : deadline - performance.now();
         if (leftMs <= 0) throw new ForwardTimeout(`${refusal.message} (${refusal.code})`);
-        line = forward.line ?? this.#join(forward);
+        line = this.#refused(forward, refusal);
         this.#logWait(to, line, refusal);
       }
       if (!mayBeDone) this.#leases.endForward(lease, false); // An extension that now finds it gone has found a loss.
@@ -226,21 +229,37 @@ export class Forwards {
     return false;
   }
 
-  #join(forward: Sending): Line {
-    const { lease, delivery, to, texts, final } = forward;
-    const pauseMsMax = () => Math.min(Math.max(this.#lines.size * BETWEEN_PROBES_MS, PROBE_MS.usual), PROBE_MS.most);
-    const line = this.#lines.get(to) ?? new Line(pauseMsMax);
-    this.#lines.set(to, line);
-    line.members.add(forward);
-    forward.line = line;
-    forward.size = texts.reduce((sum, text) => sum + text.length, final?.text.length ?? 0);
-    lease.signal.addEventListener("abort", () => line.wake(forward));
-    if ([to, final?.to].includes(this.#queue.topic)) {
+  #refused(forward: Sending, { details }: FalconQError): Line {
+    const { delivery, to, final } = forward;
+    if (forward.pausedKey === undefined && typeof details.pausedKey === "string") {
+      this.#leaveLine(forward, false);
+      forward.pausedKey = details.pausedKey;
+    }
+    const line = forward.line ?? this.#join(forward);
+    if (forward.asideSize === 0 && (forward.pausedKey !== undefined || [to, final?.to].includes(this.#queue.topic))) {
       forward.asideSize = JOB_SIZE + delivery.raw.length + forward.size;
       this.#asideSize += forward.asideSize;
       forward.setAside();
     }
     return line;
+  }
+
+  #join(forward: Sending): Line {
+    const { lease, texts, final } = forward;
+    const pauseMsMax = () => Math.min(Math.max(this.#lines.size * BETWEEN_PROBES_MS, PROBE_MS.usual), PROBE_MS.most);
+    const line = this.#lines.get(lineName(forward)) ?? new Line(pauseMsMax);
+    this.#lines.set(lineName(forward), line);
+    line.members.add(forward);
+    forward.line = line;
+    forward.size = texts.reduce((sum, text) => sum + text.length, final?.text.length ?? 0);
+    lease.signal.addEventListener("abort", () => line.wake(forward));
+    return line;
+  }
+
+  #leaveLine(forward: Sending, isAnswered: boolean): void {
+    forward.line?.leave(forward, isAnswered);
+    if (forward.line?.members.size === 0) this.#lines.delete(lineName(forward));
+    delete forward.line;
   }
 
   #logWait(to: string, line: Line, { code, status, message }: FalconQError): void {
@@ -254,6 +273,10 @@ export class Forwards {
     const what = `${described(line.members.size, to)}${age}`;
     this.#logger.warn(`The worker of ${this.#queue.name} waits with ${what}, which costs no try (${code}): ${message}`);
   }
+}
+
+function lineName({ to, pausedKey }: Sending): string {
+  return JSON.stringify([to, pausedKey]);
 }
 
 function described(count: number, to: string): string {

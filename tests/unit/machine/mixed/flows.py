@@ -3,7 +3,7 @@
 It requires this:
 
 - A job has its own steps in the order of its forward, and a walk that skims pages sees what single lookups see.
-- A final job is released only when every step before it has ended.
+- A final job is released only when every step before it has ended, even the steps of a run that a seek has repeated.
 - A cancelled flow forwards nothing and makes no dead letter, and no step of it waits once that has taken effect.
   No job that it had then is ever delivered again, even when the first job's outcome is gone.
 - No limit and no deletion of outcomes takes a result from a final job that waits for it.
@@ -14,12 +14,14 @@ A seek or a new consumer runs ended jobs again, unless a cancellation has reache
 
 from __future__ import annotations
 
+from collections import defaultdict
 from itertools import zip_longest
 from types import SimpleNamespace
 
 from falconq_cluster.broker.upkeep.flows import FlowRunner
 from falconq_cluster.machine.commands.codec import decode_command
 from falconq_cluster.machine.commands.flows import JobRef
+from falconq_cluster.machine.delivery.facts import REPLACED_MAX
 from falconq_cluster.machine.delivery.flows import task_key
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
@@ -45,6 +47,8 @@ class Flows:
         """The jobs that have forwarded, and are no steps themselves."""
         self._awaited = {}
         """The steps of each final job."""
+        self._runs = defaultdict(list)
+        """By job and consumer, the steps of each run that has forwarded since there are flows."""
         self._stopped = set()
         """The jobs that an effective cancellation has reached."""
 
@@ -79,6 +83,7 @@ class Flows:
             )
             end.later, end.steps = own + new[len(steps) :], end.steps if own else None
             self.firsts[first] = None
+            self._runs[job, operation.consumer] += [end.later] * bool(tx.has_flows and end.later)
             for step in end.later if tx.has_flows and (sources or is_one_flow) else ():
                 step.flow = first
             if has_final:
@@ -144,8 +149,10 @@ class Flows:
                 and not message.is_expired(tx.log_time_ms)
             ):
                 yield message
-            for later in end.later if end and end.status == "acked" and self._is_known(tx, job) else ():
-                yield from self._pending(tx, later, first, is_cancelled=is_cancelled)
+            if end and end.status == "acked" and self._is_known(tx, job):
+                earlier = (each for run in self._runs[job, name][-REPLACED_MAX:] for each in run)
+                for later in dict.fromkeys([*end.later, *(each for each in earlier if each.topic.consumers)]):
+                    yield from self._pending(tx, later, first, is_cancelled=is_cancelled)
 
     def check(self, node, first):
         """Walks through a flow in this replica."""
@@ -163,7 +170,9 @@ class Flows:
         walk, skimmed = Walk(start), []
         while walk.branch is not None:
             for seen in StepViews(node.views.jobs(node.machine.elapsed_ms)).read(walk):
-                places = seen.branch.order[seen.branch.done_count :][: seen.step_count]
+                places = (
+                    () if seen.branch.is_replaced else seen.branch.order[seen.branch.done_count :][: seen.step_count]
+                )
                 skimmed += [(seen.branch.steps.job(n), seen.has_ended, seen.state.status == "acked") for n in places]
         for n, (told, found) in enumerate(zip_longest(skimmed, followed)):
             assert told == found, (

@@ -99,7 +99,9 @@ from falconq_cluster.machine.format.records import batch_records, iter_records, 
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.operations.pauses import can_pause_keys
+from falconq_cluster.machine.operations.later_stages import LATER_STAGE
+from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, can_pause_keys
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row
 from falconq_cluster.machine.room import NO_ROOM
@@ -562,8 +564,27 @@ class Model:
                 message.has_expired = message.is_expired(now_ms + step_ms)
                 message.stamp_ms -= step_ms
 
+    def _follow_paused_key(self, operation, refusal):
+        """A write is refused for a paused key only if it has one, and a forward may then pause that key briefly."""
+        key, now_ms = refusal.details[PAUSED_KEY], self._tx.elapsed_ms
+        is_forward = isinstance(operation, AckAndAppend)
+        target = refusal.details.get(LATER_STAGE, operation.append.topic if is_forward else operation.topic)
+        until_ms = max(each.paused_until.get(key, 0) for each in self.topics[target].consumers.values())
+        assert until_ms > now_ms, f"{operation} was refused for the key {key}, which is not paused"
+        if is_forward and not self._tx.claim.is_circular:
+            topic = self.topics[operation.topic]
+            consumer, message = topic.consumers[operation.consumer], topic.messages[operation.leases[0][:2]]
+            if (
+                message.key == key
+                and not message.is_gone
+                and can_pause_keys(self._tx.state, topic.state, consumer.state)
+            ):
+                self._pause(consumer, key, min(until_ms - now_ms, FORWARD_PAUSE_MS))
+
     def _follow_refusal(self, operation, refusal):
-        if isinstance(operation, RedriveFromQueue):
+        if PAUSED_KEY in refusal.details:
+            self._follow_paused_key(operation, refusal)
+        elif isinstance(operation, RedriveFromQueue):
             if refusal.code == "already_delivered":
                 topic = self.topics[operation.topic]
                 held = topic.consumers[SQS_CONSUMER].in_flight[topic.with_id((operation.log_index, operation.number))]
