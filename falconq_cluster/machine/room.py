@@ -38,8 +38,8 @@ OVERRUN_FACTOR_MAX = 4
 """The multiple of a limit at which the exceptions for accepted work end.
 
 If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait unless it is awaited. If the
-jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds, or because they are
-paused.
+jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds, or because other
+keys are paused.
 """
 
 
@@ -90,8 +90,8 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     The results that fill a limit may be that flow's, so making the write wait for them could be a deadlock.
     """
-    paused_share: tuple[int, int] = (0, 1)
-    """The fraction of the written topic's backlog that belongs to paused keys, none of which is a key of this write."""
+    counted_share: tuple[int, int] = (1, 1)
+    """The fraction of the written topic's backlog that counts for this write. It is less if other keys are paused."""
 
     @property
     def is_accepted(self) -> bool:
@@ -111,7 +111,7 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
 
     def freeing(self, source: str, count: int, size: int) -> Claim:
         """Returns this claim for a write that removes `count` messages of `size` bytes from the topic `source`."""
-        return Claim(self.reserve_percent, source, self.is_circular, count, size, self.is_awaited, self.paused_share)
+        return Claim(self.reserve_percent, source, self.is_circular, count, size, self.is_awaited, self.counted_share)
 
     def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
         """Returns how far the write may go beyond a limit. The arguments have that limit's unit."""
@@ -142,7 +142,7 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     elif claim.is_accepted and claim.source:
         used -= usage.remains
     if claim.is_accepted and used <= OVERRUN_FACTOR_MAX * most:
-        used -= usage.backlog * claim.paused_share[0] // claim.paused_share[1]
+        used -= usage.backlog - usage.backlog * claim.counted_share[0] // claim.counted_share[1]
     used -= freed
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE

@@ -21,6 +21,7 @@ from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
+from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format.job_rows import Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.jobs import JobView
@@ -41,6 +42,7 @@ class StepLookups:
     ) -> None:
         self._engine, self._waits, self._lookups, self._confirm_read = engine, waits, lookups, confirm_read
         self._tallies = Tallies(engine.clock, waits, self._views)
+        engine.listen(lambda _: self._tallies.forget(), frozenset((ConsumerUnlinked,)))
 
     async def look_up(self, request: StepsRequest) -> JobSteps:
         """Returns steps once all have ended, or else when the wait is over."""
@@ -50,13 +52,15 @@ class StepLookups:
         while not page.add_some(self._views(request.job.consumer), walk):
             await self._waits.rest(0)
         tally, cause = page.tally, page.cause
-        if walk.branch is not None or request.start not in (None, FIRST_PAGE) or page.has_replaced_steps:
+        if walk.branch is not None or request.start not in (None, FIRST_PAGE) or tally.has_replaced_steps:
             whole = await self._tallies.count(start, request.job.consumer)
             if whole.cause is not None and (cause is None or whole.rank < tally.rank):
                 views = self._views(request.job.consumer)
                 cause = page.shown(views.follow(whole.cause))
                 cause = replace(cause, job=JobReport(replace(cause.job.state, status=whole.status)))
                 tally.status = whole.status
+                if whole.cause.is_replaced and request.start is None:
+                    page.add_replaced(cause)
             tally.stages, tally.has_ended = whole.stages, tally.has_ended and whole.has_ended
         self._check(request, tally)
         steps, following = page.finish(walk)
@@ -84,8 +88,9 @@ class StepLookups:
         is_step = self._first(asked).facts.first is not None
         if is_step or self._cancellation(first) is None:
             # This also checks that the caller may access the topics of all steps.
-            before = await self._progress(request, start, first, may_lag=False)
-            if before.status == "acked" and not is_step:
+            tally = await self._tallies.count(start, asked.consumer)
+            before = self._shown(request, tally, None)
+            if before.status == "acked" and not is_step and not tally.has_replaced_steps:
                 return before
             assert start.steps is not None
             named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
@@ -99,6 +104,9 @@ class StepLookups:
     async def _progress(self, request: StepsRequest, start: Awaited, first: JobRef, *, may_lag: bool) -> FlowProgress:
         cancellation = self._cancellation(first)
         tally = await self._tallies.count(start, request.job.consumer, may_lag=may_lag)
+        return self._shown(request, tally, cancellation)
+
+    def _shown(self, request: StepsRequest, tally: Tally, cancellation: Cancellation | None) -> FlowProgress:
         self._check(request, tally)
         return FlowProgress(
             status=tally.status,
@@ -246,8 +254,6 @@ class _Page:
         """
         self.tally = Tally()
         self.cause: JobStep | None = None
-        self.has_replaced_steps = False
-        """Whether a step has steps of an earlier run. They are not listed, but the flow lasts while one can run."""
 
     def add_some(self, views: StepViews, walk: Walk) -> bool:
         """Adds steps until the page is complete or the work limit is reached. Returns whether the page is complete."""
@@ -265,9 +271,12 @@ class _Page:
             self._steps.append(step)
             self.tally.add(seen, views)
             self.cause = self.cause if self.tally.cause is cause else step
-            self.has_replaced_steps |= bool(seen.replaced)
             walk.descend(seen.forwards)
         return True
+
+    def add_replaced(self, cause: JobStep) -> None:
+        """Lists the replaced step that gives the flow its status, because clients of 0.5.0 look for it there."""
+        self._steps.append(replace(cause, parent=0, is_last=False))
 
     @property
     def _is_full(self) -> bool:

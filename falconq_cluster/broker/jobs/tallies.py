@@ -22,7 +22,7 @@ LAG_MS = 800
 REMEMBERED_MAX, REMEMBERED_MS = 100, 30_000
 """The counts of at most this many flows are remembered, each for this long.
 
-After that a flow is counted from its start again, because a seek may have made succeeded steps wait again.
+After that a flow is counted from its start again, because a new consumer may have made succeeded steps wait again.
 """
 _NO_STEPS = StepCounts()
 
@@ -37,6 +37,8 @@ class Tally:
     rank: int = 0
     have_all_succeeded: bool = True
     """This may be false while the status is `acked`, if final jobs have handled the failures."""
+    has_replaced_steps: bool = False
+    """Whether a step has steps of an earlier run. They are not listed, but the flow lasts while one can run."""
 
     def add(self, seen: Seen, views: StepViews) -> None:
         topic, count, is_success = seen.branch.steps.topic, seen.step_count, seen.state.status == "acked"
@@ -49,6 +51,7 @@ class Tally:
         )
         self.has_ended &= seen.has_ended
         self.have_all_succeeded &= is_success
+        self.has_replaced_steps |= bool(seen.replaced)
         if not is_success and (self.cause is None or seen.rank < self.rank) and not views.is_handled(seen):
             self.status, self.cause, self.rank = seen.state.status, replace(seen.branch), seen.rank
 
@@ -73,12 +76,16 @@ class Tallies:
         self._clock, self._waits, self._views = clock, waits, views
         self._remembered: dict[tuple[Awaited, str | None], _Remembered] = {}
 
+    def forget(self) -> None:
+        """Forgets all counts, because a seek may have revived or replaced any of their steps."""
+        self._remembered = {}  # The counts in progress go on with the old dictionary.
+
     async def count(self, start: Awaited, consumer: str | None, *, may_lag: bool = False) -> Tally:
         """Counts these steps with all that descend from them."""
-        key, asked_ms = (start, consumer), self._clock.monotonic_ms()
-        known = self._remembered.get(key)
+        key, asked_ms, remembered = (start, consumer), self._clock.monotonic_ms(), self._remembered
+        known = remembered.get(key)
         if known is None or asked_ms - known.since_ms > REMEMBERED_MS:
-            self._remembered.pop(key, None)
+            remembered.pop(key, None)
             known = _Remembered(asked_ms, (Walk(start.steps, start.order), Tally()))
         async with known.lock:
             if known.last is not None and known.last[0] > asked_ms - LAG_MS * may_lag:
@@ -86,9 +93,9 @@ class Tallies:
             began_ms, (walk, tally) = self._clock.monotonic_ms(), known.succeeded
             walk, tally = walk.copy(), tally.copy()
             while not self._count_some(known, walk, tally, self._views(consumer)):
-                self._remembered.setdefault(key, known)
-                if len(self._remembered) > REMEMBERED_MAX:
-                    del self._remembered[next(iter(self._remembered))]
+                remembered.setdefault(key, known)
+                if len(remembered) > REMEMBERED_MAX:
+                    del remembered[next(iter(remembered))]
                 await self._waits.rest(0)
             known.last = began_ms, tally
             return tally

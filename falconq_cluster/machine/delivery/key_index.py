@@ -125,9 +125,14 @@ def index_appended(tx: Transaction) -> None:
             consumer = topic.consumers[name]
             if not is_keyed(tx.state, topic, consumer):
                 continue
-            backlog = sum(cursor.unindexed_count(level) for _, _, level, cursor in _levels(topic, consumer))
+            backlog = unsorted_count(topic, consumer)
             if backlog >= INDEX_BACKLOG_MIN and (not tx.key_work.may_index or any(update_index(tx, topic, consumer))):
                 tx.events.append(LeftUndone(((topic.name, name),), ()))
+
+
+def unsorted_count(topic: TopicState, consumer: ConsumerState) -> int:
+    """Returns how many of the consumer's new messages are in no key queue yet."""
+    return sum(cursor.unindexed_count(level) for _, _, level, cursor in _levels(topic, consumer))
 
 
 def open_index(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> KeyIndex:

@@ -19,12 +19,7 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
-from falconq_cluster.machine.operations.paused_backlog import (
-    PAUSED_KEY,
-    first_paused_key,
-    paused_count,
-    pausing_consumers,
-)
+from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY, PausedBacklog
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
 from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
@@ -42,13 +37,12 @@ def refusal_of_full(
 ) -> Refused | None:
     """Returns a refusal if the topic has no room for these messages, of which `kept_count` are kept jobs."""
     refusal = _refusal_with_mark(tx, topic, parts, kept_count)
-    if refusal is None or not tx.claim.is_accepted or not (consumers := pausing_consumers(tx, topic)):
+    if refusal is None or not tx.claim.is_accepted or not (paused := PausedBacklog(tx, topic, parts)):
         return refusal
-    if (key := first_paused_key(tx, topic, consumers, parts)) is not None:
+    if (key := paused.paused_key()) is not None:
         text = f"{refusal.detail}; the partition key {key!r} is paused in that topic"
         return Refused(refusal.code, text, {**refusal.details, PAUSED_KEY: key})
-    share = paused_count(tx, topic, consumers), topic.retained_count
-    return _refusal(tx, topic, parts, kept_count, replace(tx.claim, paused_share=share)) if share[0] else refusal
+    return _refusal(tx, topic, parts, kept_count, replace(tx.claim, counted_share=paused.counted_share()))
 
 
 def _refusal_with_mark(

@@ -1,8 +1,9 @@
 """Keeps the backlog of a paused key from holding back the accepted work of other keys (P29, P34).
 
-No worker frees the room of that backlog until the pause ends. So there are three rules for a topic that is full:
+No worker frees the room of that backlog until the pause ends. So there are three rules for a full topic with such keys:
 
-- The waiting messages of paused keys are not counted for the accepted work of other keys.
+- The accepted work of another key is judged by that key's own backlog, and passes while that is nearly empty. The
+  paused backlog is not measured, because it may be waiting, postponed or leased, and belong to any number of keys.
 - The refusal of a paused key's own write names the key, so that its worker can go on with other jobs.
 - If that write is the forward of a job with the same key, the key is paused in the job's consumer too, for as long as
   the forward is repeated. Otherwise the worker would take all of the key's jobs, only to wait with them.
@@ -10,61 +11,81 @@ No worker frees the room of that backlog until the pause ends. So there are thre
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import islice
 
 from falconq_cluster.machine.commands.append import Append, Part
-from falconq_cluster.machine.delivery.key_index import current_index
-from falconq_cluster.machine.delivery.key_queues import key_hash
+from falconq_cluster.machine.delivery.key_index import current_index, is_keyed, unsorted_count
+from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash
 from falconq_cluster.machine.delivery.rates import key_usage
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import RecordError, record_keys
+from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 
 PAUSED_KEY = "pausedKey"
 """The detail of a refusal that names the partition key of a refused message, if that key is paused in its topic."""
-CONSUMERS_MAX, KEYS_MAX = 4, 32
-"""At most this many consumers with paused keys are examined, and the backlog of this many keys of each is counted."""
+PAUSE_GAP_MS = 5_000
+"""A key counts as paused for this long after its pause has run out, because a handler may pause it again and again."""
+CONSUMERS_MAX, ROWS_MAX = 4, 16
+"""At most this many consumers of a topic are examined, and this many rows of each are read to find a paused key."""
 
 
-def pausing_consumers(tx: Transaction, topic: TopicState) -> list[ConsumerState]:
-    """Returns the topic's consumers that may have paused keys."""
-    consumers = (topic.consumers[name] for name in topic.consumers.sorted_names)
-    return list(islice((each for each in consumers if each.keys_paused_ms > tx.elapsed_ms), CONSUMERS_MAX))
+class PausedBacklog:
+    """What the paused keys of a topic mean for one write. It is false if the topic has none."""
+
+    def __init__(self, tx: Transaction, topic: TopicState, parts: Sequence[Append | Part]) -> None:
+        self._tx, self._topic, self._since_ms = tx, topic, max(tx.elapsed_ms - PAUSE_GAP_MS, 0)
+        consumers = (topic.consumers[name] for name in topic.consumers.sorted_names)
+        candidates = islice((each for each in consumers if each.keys_paused_ms > self._since_ms), CONSUMERS_MAX)
+        self._consumers = [each for each in candidates if self._may_have_paused_key(each)]
+        self._written = {key_hash(key): key for key in _keys_of(parts)} if self._consumers else {}
+        """The partition keys of the write, by their hashes."""
+
+    def __bool__(self) -> bool:
+        return bool(self._consumers)
+
+    def paused_key(self) -> str | None:
+        """Returns the first key of the write that is paused, or None."""
+        for name, key in self._written.items():
+            if key is not None and any(self._is_paused(each, name) for each in self._consumers):
+                return key.decode(errors="replace")
+        return None
+
+    def counted_share(self) -> tuple[int, int]:
+        """Returns the fraction of the topic's backlog that counts for the write, if none of its keys is paused."""
+        total = max(self._topic.retained_count, 1)
+        return min(NEARLY_EMPTY_SHARE * max(map(self._own_count, self._consumers)), total), total
+
+    def _own_count(self, consumer: ConsumerState) -> int:
+        """Returns how many of the consumer's waiting messages may have the keys of the write."""
+        count = unsorted_count(self._topic, consumer)
+        if (index := current_index(self._tx.state, self._topic, consumer)) is not None:
+            queues = KeyQueues(self._tx.key_store, self._topic, consumer, index)
+            count += sum(queues.entry(name).count for name in self._written)
+        return count
+
+    def _is_paused(self, consumer: ConsumerState, name: bytes) -> bool:
+        pause = key_usage(self._tx.key_store.rows, self._topic, consumer, name).pause
+        return pause is not None and pause.until_ms > self._since_ms
+
+    def _may_have_paused_key(self, consumer: ConsumerState) -> bool:
+        """Reads the rows of its keys, because `keys_paused_ms` stays when a pause is ended early."""
+        if not is_keyed(self._tx.state, self._topic, consumer):
+            return False
+        start, end = keys.consumer_range(keys.KEY_USAGE, self._topic.number, consumer.number)
+        for _ in range(ROWS_MAX):
+            if (found := self._tx.key_store.rows.first_key(start, end)) is None:
+                return False
+            if self._is_paused(consumer, found[-keys.KEY_HASH_BYTES :]):
+                break
+            start = found + b"\0"
+        return True
 
 
-def first_paused_key(
-    tx: Transaction, topic: TopicState, consumers: Sequence[ConsumerState], parts: Sequence[Append | Part]
-) -> str | None:
-    """Returns the first partition key of these messages that one of the consumers has paused, or None."""
+def _keys_of(parts: Sequence[Append | Part]) -> list[bytes | None]:
     try:
-        written = dict.fromkeys(key for part in parts for key in record_keys(part.records, 0) if key is not None)
+        return list(dict.fromkeys(key for part in parts for key in record_keys(part.records, 0)))
     except RecordError:
-        return None  # Only a faulty proposer sends malformed records, and they must not stop the process.
-    return next((key.decode(errors="replace") for key in written if paused_for_ms(tx, topic, consumers, key)), None)
-
-
-def paused_for_ms(tx: Transaction, topic: TopicState, consumers: Sequence[ConsumerState], key: bytes) -> int:
-    """Returns for how much longer any of the consumers has paused this key, or 0."""
-    pauses = (key_usage(tx.key_store.rows, topic, each, key_hash(key)).pause for each in consumers)
-    return max([0, *(each.until_ms - tx.elapsed_ms for each in pauses if each is not None)])
-
-
-def paused_count(tx: Transaction, topic: TopicState, consumers: Sequence[ConsumerState]) -> int:
-    """Returns about how many of the topic's messages wait because their keys are paused."""
-    return min(max(sum(islice(_backlogs(tx, topic, each), KEYS_MAX)) for each in consumers), topic.retained_count)
-
-
-def _backlogs(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> Iterator[int]:
-    """Yields the number of waiting messages of each paused key, once a pull has found that key paused."""
-    if (index := current_index(tx.state, topic, consumer)) is None or consumer.rates is None:
-        return
-    owner, rate = keys.owner(topic.number, index.number), consumer.rates.per_key
-    prefix = keys.THROTTLE_TIMER + owner
-    # A key that must wait longer than one period of the rate is paused, and not limited by the rate.
-    start = keys.timer_key(prefix, (tx.elapsed_ms + 1 + (rate.per_ms if rate.messages else 0), b""))
-    while (name := tx.key_store.rows.first_key(start, prefix + b"\xff")) is not None:
-        entry = tx.key_store.entry(owner, keys.read_timer_key(name)[1][1])
-        yield entry.count + sum(queue.count for queue in entry.retries)
-        start = name + b"\0"
+        return []  # Only a faulty proposer sends malformed records, and they must not stop the process.

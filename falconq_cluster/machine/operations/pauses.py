@@ -17,14 +17,13 @@ from falconq_cluster.machine.delivery.rates import KeyRates, key_usage, set_paus
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
-from falconq_cluster.machine.operations.paused_backlog import paused_for_ms, pausing_consumers
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
 
 FORWARD_PAUSE_MS = 5_000
-"""A refused forward pauses its key for at most this long. Workers repeat a forward at least every four seconds."""
+"""A refused forward pauses its key for this long. Workers repeat a forward at least every four seconds."""
 _FORWARD_REASON = "The key's jobs wait for room in a later topic, in which the key is paused."
 
 
@@ -58,18 +57,16 @@ def pause_with_job(
     return True
 
 
-def pause_with_forward(tx: Transaction, operation: AckAndAppend, target_name: str, key: str) -> None:
+def pause_with_forward(tx: Transaction, operation: AckAndAppend, key: str) -> None:
     """Pauses the key of a job whose forward must wait, because that key is paused in its full target.
 
     It does not if the target's jobs wait for this topic too, or each pause could prolong the other for ever.
     """
-    topic, target = tx.state.topics[operation.topic], tx.state.topics[target_name]
+    topic = tx.state.topics[operation.topic]
     consumer = topic.consumers[operation.consumer]
     held = consumer.in_flight.get(*operation.leases[0][:2])
-    if tx.claim.is_circular or held is None or _key_to_pause(tx, topic, consumer, held) != key:
-        return
-    if left_ms := paused_for_ms(tx, target, pausing_consumers(tx, target), key.encode()):
-        _pause(tx, topic, consumer, key, min(left_ms, FORWARD_PAUSE_MS), _FORWARD_REASON)
+    if not tx.claim.is_circular and held is not None and _key_to_pause(tx, topic, consumer, held) == key:
+        _pause(tx, topic, consumer, key, FORWARD_PAUSE_MS, _FORWARD_REASON)
 
 
 def _key_to_pause(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> str | None:

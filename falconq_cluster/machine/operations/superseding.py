@@ -7,8 +7,8 @@ A job that comes back is also left out if the same pull has its replacement, as 
 two would start together, and the older could end last. A replacement that only waits cancels nothing, because it may
 still expire or be cancelled, and then no job would run.
 
-A seek makes the consumer forget what it has received, so that it can replay the history of a key. But a job that had
-ended as superseded counts as one that comes back.
+A seek makes the consumer forget what it has received, so that it can replay the history of a key. But a job that has
+ended as superseded stays so.
 """
 
 from __future__ import annotations
@@ -41,10 +41,7 @@ class _UniqueJob(NamedTuple):
     id: tuple[int, int]
     """The id that its publish has returned."""
     comes_back: bool
-    """Whether it is redelivered, redriven, or replayed after it was superseded.
-
-    That does not count in an ordered key, whose jobs never run together.
-    """
+    """Whether it is redelivered or redriven. That does not count in an ordered key, whose jobs never run together."""
 
 
 def superseded_in(
@@ -56,17 +53,28 @@ def superseded_in(
     """
     outdated: dict[tuple[int, int], str] = {}
     # Jobs that come back are checked last, so that they are compared with all first deliveries of this pull.
-    for position, key, job_id, _ in sorted(_unique_jobs(tx, topic, consumer, taken), key=attrgetter("comes_back")):
+    for position, key, job_id, _ in sorted(_unique_jobs(tx, topic, taken), key=attrgetter("comes_back")):
         if (row := read_row(tx, topic, key)) is None or not row.older_count:
             continue
         newest = row.received_by(consumer.number)
         if job_id < min(newest, row.replacing):
             outdated[position] = "{}.{}".format(*newest)
+        elif job_id < row.replacing and (successor := _earlier_successor(tx, topic, consumer, position[1], job_id)):
+            outdated[position] = successor
         elif job_id > newest:
             numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
             received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
             write_row(tx, topic, key, replace(row, received=received))
     return outdated
+
+
+def _earlier_successor(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, offset: int, job_id: tuple[int, int]
+) -> str:
+    """Returns the id of the job for which this one was cancelled before a seek, or an empty string."""
+    key = keys.job_key(keys.DEAD_JOB, topic.number, *job_id, consumer.name)
+    value = tx.key_store.rows.get(key) if offset < consumer.replays_below else None
+    return "" if value is None else decode_row(value, DeadRow).successor
 
 
 def received_successor(reader: Reader, topic: TopicState, consumer: ConsumerState, key: str, job_id: str) -> str | None:
@@ -78,7 +86,7 @@ def received_successor(reader: Reader, topic: TopicState, consumer: ConsumerStat
     return "{}.{}".format(*newest) if (int(match[1]), int(match[2])) < min(newest, row.replacing) else None
 
 
-def _unique_jobs(tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken) -> Iterator[_UniqueJob]:
+def _unique_jobs(tx: Transaction, topic: TopicState, taken: Taken) -> Iterator[_UniqueJob]:
     """Yields the unique jobs of a pull in the order of delivery."""
     plain: dict[tuple[int, int, int], int] = {}
     """The end offsets of the record batches that have no unique job, by partition, level and first offset."""
@@ -98,10 +106,4 @@ def _unique_jobs(tx: Transaction, topic: TopicState, consumer: ConsumerState, ta
                 before = taken.returned.get(position)
                 is_ordered = is_ranked(taken.order_keys.get(position, b"") if before is None else before.order_key)
                 job_id = (int(redriven[1]), int(redriven[2])) if redriven else own_id
-                is_replayed = offset < consumer.replays_below and _was_superseded(tx, topic, consumer, own_id)
-                yield _UniqueJob(position, key, job_id, bool(before or redriven or is_replayed) and not is_ordered)
-
-
-def _was_superseded(tx: Transaction, topic: TopicState, consumer: ConsumerState, message_id: tuple[int, int]) -> bool:
-    value = tx.key_store.rows.get(keys.job_key(keys.DEAD_JOB, topic.number, *message_id, consumer.name))
-    return value is not None and bool(decode_row(value, DeadRow).successor)
+                yield _UniqueJob(position, key, job_id, comes_back=bool(before or redriven) and not is_ordered)

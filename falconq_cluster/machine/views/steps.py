@@ -263,7 +263,7 @@ class StepViews:
             # and the redrive has succeeded, they are replaced.
             latest, earlier = self._forwards(topic, step)
             (replaced if has_succeeded else forwards).extend(each for each in latest if each not in forwards)
-            replaced += earlier
+            replaced += [each for each in earlier if each not in replaced]
             if not has_succeeded and job.facts.is_awaited and any(each.status == "acked" for each in job.consumers):
                 # Nobody can retry the job for a deleted consumer, so its failure would fail the flow for good.
                 states = [each for each in job.consumers if each.status == "acked" or each.consumer in topic.consumers]
@@ -299,9 +299,13 @@ class StepViews:
                 walk.skip(seen.step_count)
 
     def _can_run(self, seen: Seen) -> bool:
-        """Whether the step has not ended, and has a consumer. A seek may have been meant to correct its topic."""
-        topic = topic_of(self._state, seen.branch.steps)
-        return not seen.has_ended and not seen.is_elsewhere and topic is not None and bool(topic.consumers)
+        """Whether the step has not ended, and has a consumer. A seek may have been meant to correct its topic.
+
+        A final job that still waits does not count, because its own steps may be unable to run.
+        """
+        if seen.has_ended or seen.is_elsewhere or (seen.branch.is_final and seen.state.status == "delayed"):
+            return False
+        return (topic := topic_of(self._state, seen.branch.steps)) is not None and bool(topic.consumers)
 
     def _next(self, branch: Branch) -> Seen:
         topic = topic_of(self._state, branch.steps)
@@ -310,7 +314,8 @@ class StepViews:
         if (skimmed := self._skimmed.get(branch.steps)) is None:
             skimmed = self._skimmed[branch.steps] = self._skim(topic, branch.steps)
         order, start = branch.order, branch.done_count
-        known: dict[Status, int] = skimmed.ended | {"waiting": skimmed.open} if self.may_guess else skimmed.ended
+        may_guess = self.may_guess and not branch.is_replaced
+        known: dict[Status, int] = skimmed.ended | {"waiting": skimmed.open} if may_guess else skimmed.ended
         status = next((status for status, members in known.items() if members >> order[start] & 1), None)
         if status is None:
             return self.follow(branch)

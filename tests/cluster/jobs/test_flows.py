@@ -252,19 +252,42 @@ def test_a_flow_lasts_while_a_step_of_an_earlier_run_can_run_and_that_step_decid
         album.complete(*album.take(album.photos))
     steps = client.steps(album.albums, first)
     assert (steps.ended, steps.status, client.flow_progress(album.albums, first).ended) == (False, "running", False)
+    assert [each.id for each in steps.steps if each.status == "running"] == [old.id]
     old.reject("it is outdated")
     assert client.wait_for_steps(album.albums, first).results == ["new"]
     assert not any(failed for _, _, failed in album.counts(first))
 
 
-def test_a_seek_can_replace_steps_that_went_to_a_topic_without_consumers(album):
+def test_a_seek_replaces_the_failure_of_a_large_flow_at_once(album):
+    client = Client(album.urls[0], token=ADMIN)  # Each node remembers its own counts.
+    client.put_topic(album.albums, {"retention": {"acked": False}})
+    first = client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.forward(album.albums, *album.take(album.albums), range(400))
+    broken, *others = album.take(album.photos, 400)
+    broken.reject("it is broken")
+    for job in others:
+        client.forward(album.photos, "c", [job.lease.id], album.zips, ["old"])
+    client.settle(album.zips, "c", ack=[each.lease.id for each in album.take(album.zips, len(others))])
+    assert client.flow_progress(album.albums, first).status == "dead"
+    client.seek(album.albums, "c", "earliest")
+    assert client.flow_progress(album.albums, first).status == "waiting"
+    album.forward(album.albums, *album.take(album.albums), ["new"])
+    album.complete(*album.take(album.photos))
+    assert client.wait_for_steps(album.albums, first).results == ["new"]
+
+
+@pytest.mark.parametrize("has_final_job", [False, True])
+def test_a_seek_can_replace_steps_that_went_to_a_topic_without_consumers(album, has_final_job):
     album.client.put_topic(album.albums, {"retention": {"acked": False}})
-    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
-    album.client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], f"{album.albums}.fotos", ["old"])
+    first, wrong = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id, f"{album.albums}.fotos"
+    leases, final_job = [album.take(album.albums)[0].lease.id], (album.zips, "zip") if has_final_job else None
+    album.client.forward(album.albums, "c", leases, wrong, ["old"], final_job=final_job)
     album.client.seek(album.albums, "c", "earliest")
     album.forward(album.albums, *album.take(album.albums), ["new"])
     album.complete(*album.take(album.photos))
     assert album.client.wait_for_steps(album.albums, first).results == ["new"]
+    album.cancel(first)
+    assert album.client.pull(wrong, "late") == []
 
 
 def test_the_next_try_of_a_final_job_sees_the_result_of_a_retried_step(album):

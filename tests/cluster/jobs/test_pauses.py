@@ -107,17 +107,44 @@ def forwarded_count(client, url, key, most):
 @pytest.mark.parametrize(
     "limit", [{"retention": {"messages": 20}}, {"retention": {"bytes": 1 << 20}}, {"quotas": {"storedBytes": 1 << 20}}]
 )
-def test_the_backlogs_of_paused_keys_leave_other_keys_their_room_up_to_four_times_the_limit(client, falconq_url, limit):
+def test_a_paused_backlog_leaves_each_other_key_a_little_room_until_it_is_resumed(client, falconq_url, limit):
     client.put_topic("t", {"workQueue": True, **limit})
-    counts = []
-    for key in "abcde":
-        count, paused_key = forwarded_count(client, falconq_url, key, 40)
-        assert paused_key is None
-        counts.append(count)
-        client.pause("t", partition_key=key, for_ms=HOUR)
+    assert forwarded_count(client, falconq_url, "acme", 30) in ((24, None), (25, None))
+    client.pause("t", partition_key="acme", for_ms=HOUR)
+    for key in ("birch", "cedar"):
         assert pull(client) == []
-    assert all(23 <= count <= 26 for count in counts[:3]), counts
-    assert (counts[4], 78 <= sum(counts) <= 82) == (0, True), counts
+        assert forwarded_count(client, falconq_url, key, 5) == (2, None)
+        client.pause("t", partition_key=key, for_ms=HOUR)
+    for key in ("acme", "birch", "cedar"):
+        client.resume("t", partition_key=key)
+    assert forwarded_count(client, falconq_url, "daisy", 1) == (0, None)
+
+
+@pytest.mark.parametrize("backlog", ["waiting", "behind a lease", "postponed", "under a slow rate"])
+def test_other_keys_pass_a_paused_backlog_of_any_kind_up_to_four_times_the_limit(client, falconq_url, backlog):
+    client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
+    if backlog == "behind a lease":
+        client.put_topic("t", {"maxInFlightPerKey": 1})
+    elif backlog == "under a slow rate":
+        client.put_consumer("t", "c", {"ratePerKey": {"messages": 1000, "perMs": 7_200_000}})
+    assert forwarded_count(client, falconq_url, "acme", 6) == (5, None)
+    for job in pull(client) if backlog in ("behind a lease", "postponed") else ():
+        if backlog == "postponed":
+            job.postpone(HOUR)
+    client.pause("t", partition_key="acme", for_ms=HOUR)
+    counts = []
+    for number in range(13):
+        pull(client)
+        counts.append(forwarded_count(client, falconq_url, f"key{number}", 1)[0])
+    assert counts == [1] * 12 + [0]
+
+
+def test_a_key_that_is_paused_again_and_again_counts_as_paused_in_between(client, falconq_url):
+    client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
+    assert forwarded_count(client, falconq_url, "acme", 6) == (5, None)
+    pull(client, 1)[0].postpone("1ms", pause="key")
+    assert client.pull("t", "c", wait_ms=20_000)
+    assert forwarded_count(client, falconq_url, "acme", 1) == (0, "acme")
 
 
 def test_a_forward_that_waits_for_a_paused_key_pauses_that_key_in_its_own_consumer_for_a_moment(client, falconq_url):
@@ -256,7 +283,7 @@ def test_an_old_job_does_not_start_again_beside_its_replacement(client, fairness
     assert client.job("t", old_id).replaced_by == new_id
 
 
-def test_a_superseded_job_does_not_start_beside_its_replacement_after_a_seek(client):
+def test_a_superseded_job_stays_so_after_a_seek(client):
     old_id, [old] = edit(client, "Hel"), pull(client)
     new_id, [new] = edit(client, "Hello"), pull(client)
     new.ack()
@@ -264,7 +291,7 @@ def test_a_superseded_job_does_not_start_beside_its_replacement_after_a_seek(cli
     assert pull(client) == []
     for _ in range(2):
         client.seek("t", "c", "earliest")
-        assert [job.message for job in pull(client)] == ["Hello"]
+        assert [job.message for job in client.pull("t", "c", wait_ms=20_000)] == ["Hello"]
         assert client.job("t", old_id).replaced_by == new_id
 
 

@@ -127,11 +127,12 @@ class Flows:
         is_stopped = is_stopped and job.keep_ms and not job.topic.state.is_dead_letters
         assert not is_stopped, f"{job.message} was delivered after the cancellation of its flow"
 
-    def _pending(self, tx, step, first, *, is_cancelled=False):
+    def _pending(self, tx, step, first, *, is_cancelled=False, is_replaced=False):
         """Yields those of the step and its later steps that have certainly not ended."""
         if not self._is_known(tx, step) or (is_cancelled and first_of(step) is not first):
             return
-        if step.message.id in step.topic.delayed:
+        counts = not is_replaced or step.topic.consumers
+        if step.message.id in step.topic.delayed and counts and not (is_replaced and step in self._awaited):
             yield step.message
         for name, consumer in step.topic.consumers.items():
             if index_of(consumer.state.number) >= step.message.id[0]:
@@ -151,8 +152,9 @@ class Flows:
                 yield message
             if end and end.status == "acked" and self._is_known(tx, job):
                 earlier = (each for run in self._runs[job, name][-REPLACED_MAX:] for each in run)
-                for later in dict.fromkeys([*end.later, *(each for each in earlier if each.topic.consumers)]):
-                    yield from self._pending(tx, later, first, is_cancelled=is_cancelled)
+                for later in dict.fromkeys([*end.later, *earlier]):
+                    is_of_earlier_run = is_replaced or later not in end.later
+                    yield from self._pending(tx, later, first, is_cancelled=is_cancelled, is_replaced=is_of_earlier_run)
 
     def check(self, node, first):
         """Walks through a flow in this replica."""

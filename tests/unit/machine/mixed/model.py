@@ -100,7 +100,7 @@ from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.later_stages import LATER_STAGE
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.operations.paused_backlog import PAUSE_GAP_MS, PAUSED_KEY
 from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, can_pause_keys
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row
@@ -570,7 +570,9 @@ class Model:
         is_forward = isinstance(operation, AckAndAppend)
         target = refusal.details.get(LATER_STAGE, operation.append.topic if is_forward else operation.topic)
         until_ms = max(each.paused_until.get(key, 0) for each in self.topics[target].consumers.values())
-        assert until_ms > now_ms, f"{operation} was refused for the key {key}, which is not paused"
+        assert until_ms > max(now_ms - PAUSE_GAP_MS, 0), (
+            f"{operation} was refused for the key {key}, which is not paused"
+        )
         if is_forward and not self._tx.claim.is_circular:
             topic = self.topics[operation.topic]
             consumer, message = topic.consumers[operation.consumer], topic.messages[operation.leases[0][:2]]
@@ -579,7 +581,7 @@ class Model:
                 and not message.is_gone
                 and can_pause_keys(self._tx.state, topic.state, consumer.state)
             ):
-                self._pause(consumer, key, min(until_ms - now_ms, FORWARD_PAUSE_MS))
+                self._pause(consumer, key, FORWARD_PAUSE_MS)
 
     def _follow_refusal(self, operation, refusal):
         if PAUSED_KEY in refusal.details:

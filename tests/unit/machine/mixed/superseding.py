@@ -26,6 +26,8 @@ class Superseding:
         A topic that is created again shares the list, because a redrive brings it the jobs of the deleted one.
         """
         self._replacing = set()
+        self._ended = set()
+        """The jobs that were ended for a successor, each with its consumer's name. They stay so after a seek."""
         self.count = 0
         """The number of jobs that were ended for a successor."""
         self.has_used_a_turn = False
@@ -78,7 +80,9 @@ class Superseding:
                 continue
             if row.successor:
                 later = self._jobs[self._key_of[job]][self._jobs[self._key_of[job]].index(job) + 1 :]
-                assert {*later} & received, f"{message} was cancelled, although nothing has overtaken it"
+                is_overtaken = {*later} & received or (job, consumer.state.name) in self._ended
+                assert is_overtaken, f"{message} was cancelled, although nothing has overtaken it"
+                self._ended.add((job, consumer.state.name))
                 assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
                 self.count += 1
             elif not first_of(job).is_flow_cancelled:
