@@ -46,6 +46,8 @@ USAGE_KEPT_MS = 60_000
 
 The delay means that the deletion timer of a busy key is seldom rewritten.
 """
+PAUSE_ROWS_MAX = 256
+"""When the longest pause of a key is ended early, this many rows are read to find the next longest."""
 NEVER_MS = 1 << 62
 RECHECK_MS = 1_000
 """A wait for a rate lasts at most this long before it is checked again, because the rate may have been raised."""
@@ -255,8 +257,21 @@ class KeyRates:
             self._unthrottle(KeyQueues(self._tx.key_store, self._topic, consumer, consumer.key_index), key)
         until_ms = pause.until_ms if pause else 0
         self._put(key, before, _paused_usage(self._rates.per_key, before, self._tx.elapsed_ms, until_ms), pause)
+        if pause is None and before.pause is not None and before.pause.until_ms >= consumer.keys_paused_ms:
+            consumer.keys_paused_ms = self._last_pause_ms() or consumer.keys_paused_ms
         consumer.keys_paused_ms = max(consumer.keys_paused_ms, until_ms)
         self._tx.consumer_changed(self._topic, consumer)
+
+    def _last_pause_ms(self) -> int | None:
+        """Returns the end of the last pause of any key, 1 if there is none, or None if there are too many rows."""
+        start, end = keys.consumer_range(keys.KEY_USAGE, self._topic.number, self._consumer.number)
+        last_ms = 1
+        for _ in range(PAUSE_ROWS_MAX):
+            if (found := self._rows.first_key(start, end)) is None:
+                return last_ms
+            pause, start = self._usage(found[-keys.KEY_HASH_BYTES :]).pause, found + b"\0"
+            last_ms = max(last_ms, pause.until_ms if pause else 0)
+        return None
 
     def _put(self, key: bytes, before: KeyUsageRow, usage: UsageRow, pause: Pause | None) -> None:
         row = usage if pause is None else KeyUsageRow(usage.at_ms, usage.amount, pause)

@@ -42,7 +42,10 @@ def refusal_of_full(
     if (key := paused.paused_key()) is not None:
         text = f"{refusal.detail}; the partition key {key!r} is paused in that topic"
         return Refused(refusal.code, text, {**refusal.details, PAUSED_KEY: key})
-    return _refusal(tx, topic, parts, kept_count, replace(tx.claim, counted_share=paused.counted_share()))
+    refusal = _refusal(tx, topic, parts, kept_count, replace(tx.claim, counted_share=paused.counted_share()))
+    if refusal is None:
+        _set_mark(tx, topic, ())  # This growth must not use up the room above the mark, which a circle may need.
+    return refusal
 
 
 def _refusal_with_mark(
@@ -62,10 +65,14 @@ def _refusal_with_mark(
         if (refusal := _refusal(tx, topic, parts, kept_count, claim)) is not None:
             return refusal
         mark = topic.mark or _jobs_of(tx.state, topic)
+    _set_mark(tx, topic, mark)
+    return None
+
+
+def _set_mark(tx: Transaction, topic: TopicState, mark: tuple[int, ...]) -> None:
     if mark != topic.mark:
         topic.mark = mark
         tx.topic_changed(topic)
-    return None
 
 
 def refusal_of_awaiting(topic: TopicState | None) -> Refused | None:

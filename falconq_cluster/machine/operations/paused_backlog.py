@@ -18,7 +18,6 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed, unsorted_count
 from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash
 from falconq_cluster.machine.delivery.rates import key_usage
-from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import RecordError, record_keys
 from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -28,18 +27,18 @@ PAUSED_KEY = "pausedKey"
 """The detail of a refusal that names the partition key of a refused message, if that key is paused in its topic."""
 PAUSE_GAP_MS = 5_000
 """A key counts as paused for this long after its pause has run out, because a handler may pause it again and again."""
-CONSUMERS_MAX, ROWS_MAX = 4, 16
-"""At most this many consumers of a topic are examined, and this many rows of each are read to find a paused key."""
+CONSUMERS_MAX = 4
+"""At most this many of a topic's consumers with paused keys are examined."""
 
 
 class PausedBacklog:
     """What the paused keys of a topic mean for one write. It is false if the topic has none."""
 
     def __init__(self, tx: Transaction, topic: TopicState, parts: Sequence[Append | Part]) -> None:
-        self._tx, self._topic, self._since_ms = tx, topic, max(tx.elapsed_ms - PAUSE_GAP_MS, 0)
+        self._tx, self._topic, self._since_ms = tx, topic, max(tx.elapsed_ms - PAUSE_GAP_MS, 1)
         consumers = (topic.consumers[name] for name in topic.consumers.sorted_names)
-        candidates = islice((each for each in consumers if each.keys_paused_ms > self._since_ms), CONSUMERS_MAX)
-        self._consumers = [each for each in candidates if self._may_have_paused_key(each)]
+        paused = (each for each in consumers if each.keys_paused_ms > self._since_ms)
+        self._consumers = list(islice((each for each in paused if is_keyed(tx.state, topic, each)), CONSUMERS_MAX))
         self._written = {key_hash(key): key for key in _keys_of(parts)} if self._consumers else {}
         """The partition keys of the write, by their hashes."""
 
@@ -69,19 +68,6 @@ class PausedBacklog:
     def _is_paused(self, consumer: ConsumerState, name: bytes) -> bool:
         pause = key_usage(self._tx.key_store.rows, self._topic, consumer, name).pause
         return pause is not None and pause.until_ms > self._since_ms
-
-    def _may_have_paused_key(self, consumer: ConsumerState) -> bool:
-        """Reads the rows of its keys, because `keys_paused_ms` stays when a pause is ended early."""
-        if not is_keyed(self._tx.state, self._topic, consumer):
-            return False
-        start, end = keys.consumer_range(keys.KEY_USAGE, self._topic.number, consumer.number)
-        for _ in range(ROWS_MAX):
-            if (found := self._tx.key_store.rows.first_key(start, end)) is None:
-                return False
-            if self._is_paused(consumer, found[-keys.KEY_HASH_BYTES :]):
-                break
-            start = found + b"\0"
-        return True
 
 
 def _keys_of(parts: Sequence[Append | Part]) -> list[bytes | None]:

@@ -24,7 +24,6 @@ from falconq_cluster.machine.transaction import Transaction
 
 FORWARD_PAUSE_MS = 5_000
 """A refused forward pauses its key for this long. Workers repeat a forward at least every four seconds."""
-_FORWARD_REASON = "The key's jobs wait for room in a later topic, in which the key is paused."
 
 
 def can_pause_keys(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -57,7 +56,7 @@ def pause_with_job(
     return True
 
 
-def pause_with_forward(tx: Transaction, operation: AckAndAppend, key: str) -> None:
+def pause_with_forward(tx: Transaction, operation: AckAndAppend, target: str, key: str) -> None:
     """Pauses the key of a job whose forward must wait, because that key is paused in its full target.
 
     It does not if the target's jobs wait for this topic too, or each pause could prolong the other for ever.
@@ -66,7 +65,8 @@ def pause_with_forward(tx: Transaction, operation: AckAndAppend, key: str) -> No
     consumer = topic.consumers[operation.consumer]
     held = consumer.in_flight.get(*operation.leases[0][:2])
     if not tx.claim.is_circular and held is not None and _key_to_pause(tx, topic, consumer, held) == key:
-        _pause(tx, topic, consumer, key, FORWARD_PAUSE_MS, _FORWARD_REASON)
+        reason = f"The key is paused in a full topic, for which its jobs wait: {target}"
+        _pause(tx, topic, consumer, key, FORWARD_PAUSE_MS, reason[:PAUSE_REASON_CHARS_MAX])
 
 
 def _key_to_pause(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> str | None:

@@ -258,8 +258,9 @@ def test_a_flow_lasts_while_a_step_of_an_earlier_run_can_run_and_that_step_decid
     assert not any(failed for _, _, failed in album.counts(first))
 
 
-def test_a_seek_replaces_the_failure_of_a_large_flow_at_once(album):
+def test_a_seek_replaces_the_failure_of_a_large_flow_at_once(album, request):
     client = Client(album.urls[0], token=ADMIN)  # Each node remembers its own counts.
+    request.addfinalizer(client.close)
     client.put_topic(album.albums, {"retention": {"acked": False}})
     first = client.publish(album.albums, "album", keep_outcome_ms="1h").id
     album.forward(album.albums, *album.take(album.albums), range(400))

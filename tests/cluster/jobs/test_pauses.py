@@ -115,7 +115,10 @@ def test_a_paused_backlog_leaves_each_other_key_a_little_room_until_it_is_resume
         assert pull(client) == []
         assert forwarded_count(client, falconq_url, key, 5) == (2, None)
         client.pause("t", partition_key=key, for_ms=HOUR)
-    for key in ("acme", "birch", "cedar"):
+    idle = [f"idle{number}" for number in range(20)]
+    for key in idle:
+        client.pause("t", partition_key=key, for_ms=HOUR)
+    for key in ("acme", *idle[::-1], "birch", "cedar"):
         client.resume("t", partition_key=key)
     assert forwarded_count(client, falconq_url, "daisy", 1) == (0, None)
 
@@ -139,6 +142,23 @@ def test_other_keys_pass_a_paused_backlog_of_any_kind_up_to_four_times_the_limit
     assert counts == [1] * 12 + [0]
 
 
+@pytest.mark.rule("P29")
+def test_the_keys_that_pass_a_paused_one_leave_a_circle_its_room(client, falconq_url):
+    client.put_topic("t", {"workQueue": True, "retention": {"messages": 20}})
+    assert forwarded_count(client, falconq_url, "acme", 26) == (25, None)
+
+    def publish_as_own_job():
+        url, headers = f"{falconq_url}/v1/topics/t/messages", {"Use-Reserve": "t/c"}
+        return urllib3.request("POST", url, json={"message": 0, "partitionKey": "acme"}, headers=headers).status
+
+    assert publish_as_own_job() == 201
+    client.pause("t", partition_key="idle", for_ms=HOUR)
+    pull(client, 100)
+    assert sum(forwarded_count(client, falconq_url, f"key{n}", 1)[0] + len(pull(client)) for n in range(10)) == 20
+    client.resume("t", partition_key="idle")
+    assert publish_as_own_job() == 201
+
+
 def test_a_key_that_is_paused_again_and_again_counts_as_paused_in_between(client, falconq_url):
     client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
     assert forwarded_count(client, falconq_url, "acme", 6) == (5, None)
@@ -152,7 +172,7 @@ def test_a_forward_that_waits_for_a_paused_key_pauses_that_key_in_its_own_consum
     client.pause("t", partition_key="acme", for_ms=HOUR)
     assert forwarded_count(client, falconq_url, "acme", 40) == (25, "acme")
     [pause] = client.keys("t.acme", "c").pauses
-    assert (pause.partition_key, "later topic" in pause.reason) == ("acme", True)
+    assert (pause.partition_key, pause.reason.endswith("wait: t")) == ("acme", True)
     assert len(client.pull("t.acme", "c", wait_ms=20_000)) == 1
 
 

@@ -35,6 +35,7 @@ from falconq_cluster.machine.operations.admission import TOPIC_FULL
 from falconq_cluster.machine.operations.append import append_many
 from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dedupe import first_result
+from falconq_cluster.machine.operations.later_stages import LATER_STAGE
 from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.kept_forward import KeptForward, kept_like
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
@@ -75,7 +76,8 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
         if not isinstance(result, Refused):
             _acknowledge(tx, operation, {})
     if isinstance(result, Refused) and PAUSED_KEY in result.details:
-        pause_with_forward(tx, operation, str(result.details[PAUSED_KEY]))
+        target = result.details.get(LATER_STAGE, operation.append.topic)
+        pause_with_forward(tx, operation, str(target), str(result.details[PAUSED_KEY]))
     return result
 
 
