@@ -7,6 +7,8 @@ tries again.
 Every accepted job must then end, and only those that were meant to fail may count a failure. The pipeline may stand
 still for two reasons, which an operator has to mend: jobs multiply in a circle until the reserve is used up, or dead
 letters fill a limit. In the end all room must have returned.
+
+In some seeds one key is paused until the pipeline stands still. The other keys pass it, which must block nothing later.
 """
 
 from __future__ import annotations
@@ -21,15 +23,18 @@ from falconq_cluster.machine.commands.append import Appended, AppendedMany, Appe
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.cluster import RaiseVersion
-from falconq_cluster.machine.commands.consumers import Expire
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, PauseFor, SetConsumer
 from falconq_cluster.machine.commands.deliver import ForwardJobs, Leased, LeasePull, SettleItem, SettleJobs, SettleKind
 from falconq_cluster.machine.commands.directory import Home
 from falconq_cluster.machine.commands.topics import ANY_VERSION, ConfigureTopic, Purge, RemoveSettled
+from falconq_cluster.machine.delivery.key_index import has_index_work
 from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.room import NO_ROOM
+from falconq_cluster.machine.operations.paused_backlog import PAUSE_GAP_MS
+from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS
+from falconq_cluster.machine.room import NO_ROOM, OVERRUN_FACTOR_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, REJECT, Quotas, Retention, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import problems_of
@@ -39,8 +44,10 @@ from tests.unit.machine.scans import trim_now
 FAMILY, CONSUMER = "line", "workers"
 RESERVE_PERCENT = 50
 JOB_BYTES = 200
-KEEP_MS, WINDOW_MS = 2000, 1000
+KEEP_MS, WINDOW_MS, WEEK_MS = 2000, 1000, 7 * 86_400_000
 FAN_OUT_MAX = 3
+PAUSED_ROUNDS = 8
+"""Publishers go on for this long beside a paused key, so that the other keys can go far beyond the limits."""
 HISTORY_BYTES_MAX = HISTORY_BYTES + 50
 
 
@@ -117,6 +124,9 @@ class Pipeline:
             stage.fan_out, stage.publishes = pick(1, 1, FAN_OUT_MAX), pick(False, False, True)
         self.quotas = Quotas(remembered_keys=pick(0, 0, 5), in_flight=pick(0, 0, 4))
         self.capacity = WithinCapacity(Capacity(held_max=pick(0, 0, 4), dedupe_per_topic_max=pick(0, 0, 5)))
+        self.paused = pick(None, None, pick(*self.stages))
+        """The stage in which the first of the keys is paused."""
+        self.keys = [f"key{number}" for number in range(pick(2, 30))] if self.paused else [None]
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -128,13 +138,15 @@ class Pipeline:
     def judge(self):
         self._set_up()
         self._fill()
+        self._pause(WEEK_MS)
         if all(each is stage or not each.reaches(stage) for stage in self.stages for each in stage.targets):
             # No reserve covers a lower limit, so only the credit or the mark lets a job write to its own topic then.
             for stage in (each for each in self.stages if each.limit == "messages"):
                 stage.capacity = self.pick(1, stage.capacity)
                 self._configure(stage)
-        self._work()
-        self._fill()
+        for _ in range(PAUSED_ROUNDS if self.paused else 1):
+            self._work()
+            self._fill()
         idle_count = 0
         while any(stage.unfinished for stage in self.stages):
             idle_count = 0 if self._work() else idle_count + 1
@@ -153,6 +165,12 @@ class Pipeline:
         for stage in self.stages:
             self._configure(stage)
 
+    def _pause(self, duration_ms):
+        if self.paused:
+            self._commit(SetConsumer(0, self.paused.name, CONSUMER, ConsumerSettings()))
+            (result,) = self._commit(PauseFor(0, self.paused.name, CONSUMER, self.keys[0], duration_ms, ""))
+            assert not isinstance(result, Refused), result
+
     def _configure(self, stage):
         stage.highest_capacity = max(stage.highest_capacity, stage.capacity)
         size = stage.capacity * JOB_BYTES
@@ -160,15 +178,16 @@ class Pipeline:
         given = TopicSettings(retention=retention, overflow=REJECT, dedupe_window_ms=WINDOW_MS)
         quotas = replace(self.quotas, stored_bytes=size * (stage.limit == "storedBytes"))
         later = LaterTopicSettings(quotas, is_work_queue=True, keep_outcome_ms=stage.keep_ms)
+        later = replace(later, fairness="key") if any(self.keys) else later
         (result,) = self._commit(ConfigureTopic(0, stage.name, ANY_VERSION, False, given, later=later))
         assert not isinstance(result, Refused), result
 
     def _batch(self, stage, count, keep_ms):
         """Returns an append of new jobs, which all have the same size."""
-        bodies = [
-            b"%-*d" % (JOB_BYTES - len(pack_record(b"", None, None)), self.run.workload.serial()) for _ in range(count)
-        ]
-        records = b"".join(pack_record(body, None, None) for body in bodies)
+        key = self.pick(*self.keys) if any(self.keys) else None
+        size = JOB_BYTES - len(pack_record(b"", key, None))
+        bodies = [b"%-*d" % (size, self.run.workload.serial()) for _ in range(count)]
+        records = b"".join(pack_record(body, key, None) for body in bodies)
         dedupe_id = DedupeId(bodies[0].decode().strip(), 0, digest_of((0, records)))
         return AppendManyKept(0, stage.name, [Part(0, 0, count, records)], False, (), dedupe_id, keeps_ms=[keep_ms])
 
@@ -178,6 +197,7 @@ class Pipeline:
             stage.unfinished[records[start : start + JOB_BYTES]] = hops
         # One write of any size passes below the limit, and one more at the mark.
         most = stage.highest_capacity * (100 + RESERVE_PERCENT) // 100 + 2 * FAN_OUT_MAX
+        most += OVERRUN_FACTOR_MAX * stage.highest_capacity if any(self.keys) else 0
         assert len(stage.unfinished) <= most, f"{stage} has grown beyond its reserve"
 
     def _fill(self):
@@ -208,7 +228,8 @@ class Pipeline:
             return 0
         items, messages = [], self.node.views.read_ranges(stage.name, [each.messages for each in leased.ranges])
         for message in messages:
-            lease, record = (message.partition, message.offset, leased.nonce), pack_record(message.message, None, None)
+            lease = message.partition, message.offset, leased.nonce
+            record = pack_record(message.message, message.key, None)
             hops = stage.unfinished[record]
             if self.random.random() < stage.failure_rate:
                 items.append(SettleItem(SettleKind.REJECT, *lease, reason="bad"))
@@ -263,8 +284,8 @@ class Pipeline:
             names, operations = self.state.topics.sorted_names, []
             if (trim := trim_now(self.node.machine, names, self.node.now_ms)).topics or trim.scans:
                 operations.append(trim)
-            if dying := [(each.name, CONSUMER) for each in self.stages if self._letter_count(each) < each.letter_count]:
-                operations.append(Expire(dying, []))
+            if due := [(each.name, CONSUMER) for each in self.stages if self._needs_expire(each)]:
+                operations.append(Expire(due, []))
             for operation in operations:
                 self._commit(operation)
             for stage in (each for each in self.stages if each.held and is_thorough):
@@ -273,12 +294,22 @@ class Pipeline:
             if not operations:
                 return
 
+    def _needs_expire(self, stage):
+        topic = self.state.topics[stage.name]
+        has_index = any(has_index_work(self.state, topic, each) for each in topic.consumers.values())
+        return has_index or self._letter_count(stage) < stage.letter_count
+
     def _letter_count(self, stage):
         letters = self.state.topics.get(f"{stage.name}.dead")
         return 0 if letters is None else letters.retained_count
 
     def _step_in(self):
         """Mends what an operator would be told to mend. Any other standstill is a fault."""
+        if self.paused:
+            self._pause(0)
+            self.paused = None
+            self._upkeep(FORWARD_PAUSE_MS + PAUSE_GAP_MS, is_thorough=True)
+            return
         waits = [(stage, held, self._stage(held.forward.topic)) for stage in self.stages for held in stage.held]
         circles = [each for each in waits if each[2].reaches(each[0])]
         has_multiplied = any(each.fan_out > 1 for stage, _, _ in circles for each in self.stages if each.reaches(stage))
