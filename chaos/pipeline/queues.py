@@ -57,8 +57,8 @@ class Queues:
         stored = [(await self._read(self._path(stage)))["stored"] for stage in STAGES]
         return sum(each["messages"] + each["delayed"] for each in stored)
 
-    async def audit(self, kept: Mapping[str, Planned], ids: Mapping[str, str]) -> None:
-        """Records the outcomes of the jobs that are still stored, of the dead letters, and of the kept jobs."""
+    async def outcomes(self, kept: Mapping[str, Planned], ids: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+        """Reads the outcomes of the jobs that are still stored, of the dead letters, and of the kept jobs."""
         outcomes: dict[str, dict[str, Any]] = {}
         for stage in STAGES:
             for status in (*UNFINISHED, DEAD):
@@ -70,6 +70,9 @@ class Queues:
                 outcomes[name] = await self._task_state(name)
             elif name in ids:
                 outcomes[name] = await self._read(f"{self._path(job.stage)}/messages/{ids[name]}")
+        return outcomes
+
+    def record(self, outcomes: Mapping[str, Mapping[str, Any]]) -> None:
         for name, found in outcomes.items():
             status = found.get("status", UNKNOWN)
             error = str(found.get("resultError") or found.get("error") or found.get("reason") or "")

@@ -129,13 +129,12 @@ class PipelineRun:
             if case.has_ballast:
                 await self._fill_disks()
             await self._inject_faults(publishers)
-            if await self._drain():
+            if is_drained := await self._drain():
                 clients.note("info", "pipeline drained")
                 with suppress(TimeoutError):  # The judge finds the refusals in the history.
                     for stage in STAGES:
                         await self._cluster.until("there is room", partial(publishers.has_room, stage))
-                await self._drain()
-            await queues.audit(publishers.kept, workers.ids)
+            await self._audit(publishers, can_drain=is_drained)
         if not (self._trial.has_faults or case.has_ballast) and self._exit_count() > exit_count:
             clients.note("info", "not whole", detail="a node has exited, although the run had no fault")
         if not case.disk_room_bytes:  # The copies of the stores would need room.
@@ -213,6 +212,21 @@ class PipelineRun:
                 for turn in range(options.times or 1):
                     await cluster.round(experiment, turn, None if options.times else options.seconds, self._clients)
         self._clients.note("info", "dropped", index=cluster.injector.disks.dropped_bytes - dropped_bytes)
+
+    async def _audit(self, publishers: Publishers, *, can_drain: bool) -> None:
+        """Records the outcomes of a time at which the pipeline is empty, unless it is stuck.
+
+        A publish with an unknown outcome may arrive while they are read, because TCP retransmits it after its timeout.
+        """
+        queues, ids = self._queues, self._workers.ids
+        while True:
+            can_drain = can_drain and await self._drain()
+            ran_count = len(ids)
+            is_empty = not await queues.stored_count()
+            outcomes = await queues.outcomes(publishers.kept, ids)
+            if not can_drain or (is_empty and not await queues.stored_count() and len(ids) == ran_count):
+                queues.record(outcomes)
+                return
 
     async def _drain(self) -> bool:
         """Returns whether the queues have become empty. Only a job's first run and a smaller backlog are progress."""
