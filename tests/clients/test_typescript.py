@@ -1549,3 +1549,22 @@ def test_steps_progress_and_cancellation_are_followed(script):
       await client.deleteOutcomes(later);
       await until(async () => !(await client.job(later, a.id)).hasResult);
     """)
+
+
+@pytest.mark.rule("P31")
+def test_a_request_that_is_given_up_resets_its_connection_so_that_it_is_not_retransmitted(script):
+    script("""
+      const { createServer } = await import("node:net");
+      const ends = [];
+      const silent = createServer((socket) => {
+        socket.on("error", () => {}).once("data", (data) => {
+          if (String(data).startsWith("PUT")) socket.on("close", (hasError) => ends.push(hasError));
+        });
+      }).listen(0, "127.0.0.1");
+      await once(silent, "listening");
+      const leaving = connect(`http://127.0.0.1:${silent.address().port}`, { timeoutMs: 3000 });
+      await assert.rejects(leaving.putTopic(topic, {}), { name: "UnknownOutcome" });
+      await until(() => ends.length);
+      assert.equal(ends[0], true);
+      process.exit();
+    """)

@@ -28,6 +28,7 @@ LAYERS = (
     "environment",
     "installation",
     "units",
+    "sockets",
     "client",
     "clock",
     "tls",

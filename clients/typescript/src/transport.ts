@@ -18,6 +18,7 @@ import { connectionError, readResponse, retryAfterMs } from "./responses.js";
 import { Health, type SendProbe, Watch } from "./silence.js";
 import type { CallOptions } from "./types.js";
 import { inRange, sleep, timeoutAt, waitAtMost } from "./waiting.js";
+import { watchSockets, withdraw } from "./withdrawing.js";
 
 interface TryLimits {
   deadline: number;
@@ -148,6 +149,7 @@ export class Transport {
     this.#silenceMs = inRange("silenceMs", silenceMs, 1);
     this.#token = token;
     this.#fetch = fetch;
+    watchSockets();
     // Clients that start together spread over the nodes.
     this.#current = Math.floor(Math.random() * this.#addresses.length);
   }
@@ -309,10 +311,10 @@ export class Transport {
     const { json, waitMs = 0, signal, isRepeatable = true } = call;
     const { health } = address;
     const attempt = new AbortController();
-    const abort = () => attempt.abort(new Error("timed out"));
+    const abort = () => attempt.abort();
     const [all, uploadMs] = [this.#healths, (json?.length ?? 0) / UPLOADED_CHARS_PER_MS];
     const sentAt = performance.now();
-    const watch = new Watch({ health, all, waitMs, uploadMs, isRepeatable, ...limits }, abort);
+    const watch = new Watch({ health, all, waitMs, uploadMs, isRepeatable, ...limits }, () => withdraw(attempt));
     signal?.addEventListener("abort", abort);
     try {
       const response = await (this.#fetch ?? fetch)(address.url + call.path, {

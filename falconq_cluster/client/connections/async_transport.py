@@ -319,13 +319,15 @@ class AsyncTransport:
                     reply = await connection.request(send, data, timer, is_stream=is_stream)
                 finally:
                     timer.cancel()
-        except BaseException as error:
+        except OSError as error:
+            if connection is not None:
+                connection.withdraw()
+                connection.close()
+                pool.close_idle(send.node)
+            return send.broken(error, was_sent=connection is not None)
+        except BaseException:
             if connection is not None:
                 connection.close()
-            if isinstance(error, OSError):
-                if connection is not None:
-                    pool.close_idle(send.node)
-                return send.broken(error, was_sent=connection is not None)
             raise
         connection.heard(send, reply, began_at)
         if streams is not None and is_stream and reply.is_success:

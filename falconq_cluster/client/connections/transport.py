@@ -211,11 +211,13 @@ class Transport:
             return send.broken(error, was_sent=False)
         try:
             reply = connection.request(send, data, deadline, is_stream=is_stream)
-        except BaseException as error:
+        except OSError as error:
+            connection.withdraw()
             connection.close()
-            if isinstance(error, OSError):
-                self._close_idle(send.node)
-                return send.broken(error, was_sent=True)
+            self._close_idle(send.node)
+            return send.broken(error, was_sent=True)
+        except BaseException:
+            connection.close()
             raise
         connection.heard(send, reply, began_at)
         if streams is not None and is_stream and reply.is_success:

@@ -20,6 +20,7 @@ from falconq_cluster import __version__
 from falconq_cluster.client.connections.exchange import Probe, Reply, Send, Steps
 from falconq_cluster.client.connections.nodes import Node
 from falconq_cluster.client.connections.silence import Watch
+from falconq_cluster.sockets import discard_on_close
 
 CONNECT_S = 2.0
 IDLE_S = 30.0
@@ -96,6 +97,10 @@ class BaseConnection:
         member = self.response.head().member or self.member
         is_stream, is_undelivered = self._stream is not None, _loses_packets(self._connected)
         return Watch(send, member, self._start, time.monotonic, is_stream=is_stream, is_undelivered=is_undelivered)
+
+    def withdraw(self) -> None:
+        """Keeps the system from delivering the failed request after the connection has been closed."""
+        discard_on_close(self._connected)
 
     def heard(self, send: Send, reply: Reply, began_at: float) -> None:
         """Records the response to a request that began at this monotonic time."""

@@ -30,6 +30,7 @@ from falconq_cluster.shards.transport.wire import (
     frame,
     mac,
 )
+from falconq_cluster.sockets import discard_on_close
 from falconq_cluster.tls import BUFFER_BYTES, READ_COPIES, RECORD_BYTES, TlsReadBuffer
 
 STREAM_BUFFER_BYTES = 65_536
@@ -181,6 +182,8 @@ class Link(asyncio.Protocol):
         if self._opening is not None and not self._opening.expired():
             self._opening.reschedule(asyncio.get_running_loop().time())
         if hasattr(self, "_transport"):
+            if self._done is not None and not self._transport.is_closing():
+                discard_on_close(self._transport.get_extra_info("socket"))
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -26,6 +26,7 @@ from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import LIVE, Probe, Reply
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.transport import Transport
+from falconq_cluster.shards.transport.links import Contact, Link
 from tests.clients.balancer import balancer
 from tests.clients.workers.link import link
 
@@ -59,7 +60,7 @@ class Server:
                     continue
                 body = json.dumps({"topic": "t", "count": 1, "padding": self.padding}).encode()
                 writer.write(b"HTTP/1.1 200 OK\r\nFalconQ-Node: n1\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
-        except asyncio.IncompleteReadError:
+        except (asyncio.IncompleteReadError, ConnectionResetError):
             pass
         finally:
             writer.close()
@@ -177,6 +178,12 @@ def drop_all_packets(connected: Any) -> None:
     connected.setsockopt(socket.SOL_SOCKET, so_attach_filter, struct.pack("HP", 1, ctypes.addressof(return_zero)))
 
 
+def is_sending_to(accepted: Any) -> bool:
+    """Returns whether Linux still has the other end of this connection, even if its process has closed it."""
+    ends = f":{accepted.getpeername()[1]:04X} 0100007F:{accepted.getsockname()[1]:04X} "
+    return ends in Path("/proc/net/tcp").read_text()
+
+
 if sys.platform == "linux":
 
     @pytest.mark.parametrize("kind", [Client, AsyncClient])
@@ -192,6 +199,34 @@ if sys.platform == "linux":
             await call(client.ask, replace(queues.pull("t", "c", wait_ms=20_000), read=lambda _: None))
             await call(client.close)
             assert len(server.requests) == 2
+
+    @pytest.mark.rule("P31")
+    @pytest.mark.parametrize("kind", [Client, AsyncClient])
+    async def test_the_system_does_not_retransmit_a_deletion_after_its_retry(
+        kind: type, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(silence, "OVERDUE_S", 0.1)
+        async with serving() as (server, url), asyncio.timeout(60):
+            client = kind(url, timeout_s=90)
+            await call(client.publish, "t", 1)
+            first = server.sockets[0]
+            drop_all_packets(first)
+            await call(client.ask, exchange.Call("DELETE", "/v1/topics/t", lambda _: None))
+            assert not is_sending_to(first)
+            await call(client.close)
+
+    @pytest.mark.rule("P31")
+    async def test_the_system_does_not_retransmit_a_relayed_request_whose_link_was_closed() -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listening:
+            loop, relaying = asyncio.get_running_loop(), Link(Contact("127.0.0.1:1"))
+            relaying._dialler, relaying._reader, ended = MagicMock(tls=None), None, loop.create_future()
+            await loop.create_connection(lambda: relaying, *listening.getsockname())
+            with listening.accept()[0] as accepted:
+                drop_all_packets(accepted)
+                relaying.send(b"a deletion", lambda _, response: ended.set_result(response))
+                relaying.close()
+                assert await asyncio.wait_for(ended, 60) is None
+                assert not is_sending_to(accepted)
 
 
 async def test_a_response_that_arrived_while_the_event_loop_was_blocked_is_read() -> None:
