@@ -209,6 +209,8 @@ STARTS_VERSION = 12
 """A redelivery stores the log time at which it began."""
 CONTINUED_SWEEPS_VERSION = 12
 """A request to delete outcomes continues a running sweep instead of restarting it."""
+LINK_PROBES_VERSION = 12
+"""All members know the frames with which followers replace a slow leader (raft/elections/slow_links.py)."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -20,6 +20,7 @@ from falconq_cluster.raft.contact import ANSWERS, DECLINED, PROBE, Contact
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.divergence.reaction import DivergenceReaction
 from falconq_cluster.raft.elections.handover import Handover
+from falconq_cluster.raft.elections.slow_links import SlowLinks
 from falconq_cluster.raft.elections.voting import Voting
 from falconq_cluster.raft.fitness import Fitness
 from falconq_cluster.raft.leadership.heartbeats import BeatTimer, Heartbeats
@@ -92,7 +93,8 @@ class RaftDriver:
         self.leading = LeaderDuties(core, self.replication)
         self.comparing = DivergenceReaction(core, self.leading)
         self.rest = LeaderRest(core, self.leading, self.replication)
-        self.heartbeats = Heartbeats(core, self.leading, self.rest, observe=self._observe_and_tell)
+        self.links = SlowLinks(core, self.voting, self.fitness)
+        self.heartbeats = Heartbeats(core, self.leading, self.rest, self.links, observe=self._observe_and_tell)
         self.beat_timer = BeatTimer(core, self.rest, self._beat)
         self.handover = Handover(core, self.leading, self.voting, lambda: self.live_leader, lambda: self.is_stopped)
         self._handlers = self._make_handlers()
@@ -115,6 +117,9 @@ class RaftDriver:
             f.HashReply: self.comparing.reply_received,
             f.Diverged: self.comparing.diverged_received,
             f.TransferWanted: self.handover.wanted,
+            f.LinkProbe: self.links.probe_received,
+            f.LinkEcho: self.links.echo_received,
+            f.ReplaceLeader: self._replacement_received,
             f.Bulletin: self.core.mailbox.received,
         }
 
@@ -205,6 +210,8 @@ class RaftDriver:
             return
         if type(frame) in ANSWERS:
             self._answered(peer)
+        elif type(frame) is f.AppendEntries:
+            self.links.entries_received(frame)
         elif type(frame) is f.PreVoteReply:
             if frame == DECLINED:
                 self.contact.declined(peer)
@@ -233,6 +240,10 @@ class RaftDriver:
             self.voting.pre_vote_received(peer, frame)
         elif self.contact.probed(peer, frame):
             self.beat_timer.wake()
+
+    def _replacement_received(self, peer: str, frame: f.ReplaceLeader) -> None:
+        self.links.verdict_received(peer, frame)
+        self._observe_and_tell()  # No step runs during a sync.
 
     def _handle(self, peer: str, frame: f.Frame) -> None:
         handler = self._handlers.get(type(frame))

@@ -328,12 +328,35 @@ class Bulletin(Frame, frozen=True, tag=29):
     content: bytes
 
 
+class LinkProbe(Frame, frozen=True, tag=30):
+    """Asks another follower in this term to echo the padding, which measures the link in both directions (P7)."""
+
+    term: int
+    began_ms: int
+    """The sender's monotonic time at the first probe of this comparison."""
+    padding: bytes
+
+
+class LinkEcho(Frame, frozen=True, tag=31):
+    began_ms: int
+    last_index: int
+    padding: bytes
+
+
+class ReplaceLeader(Frame, frozen=True, tag=32):
+    """The leader of this term has a much slower link than a majority has without it, so the successor campaigns."""
+
+    term: int
+    leader: str
+    successor: str
+
+
 AnyFrame = (
     Hello | AppendEntries | AppendReply | RequestVote | Vote | PreVote | PreVoteReply | Keepalive | KeepaliveReply |
     StaleTerm
     | TimeoutNow | Status | Forward | Expected | Propose | FreshIndexQuery | FreshIndex | SnapshotOffer | SnapshotFetch
     | SnapshotChunk | SnapshotFailed | SnapshotInstalled | HashQuery | HashReply | Diverged
-    | ReadIndexQuery | ReadIndex | TransferWanted | Bulletin
+    | ReadIndexQuery | ReadIndex | TransferWanted | Bulletin | LinkProbe | LinkEcho | ReplaceLeader
 )  # fmt: skip
 
 BROKER_FRAMES = frozenset((Forward, Expected, Propose, FreshIndexQuery, FreshIndex, ReadIndexQuery, ReadIndex))

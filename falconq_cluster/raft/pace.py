@@ -25,6 +25,8 @@ from falconq_cluster.raft.times import RaftTimes
 
 TURNS_PER_WRITE = 3
 """A write needs the event loop for its request, for the end of its sync, and for its commit."""
+TRIPS_PER_JOB = 2
+"""A worker at a follower waits for the leader once for a job's pull, and once for its acknowledgement."""
 IDLE_FACTOR = 4
 """A late heartbeat counts only if its delay is this many times the CPU time used. Otherwise the node is just busy."""
 
@@ -63,12 +65,19 @@ class Pace:
         self._commits = CommitTimes()
         self._round_trip_ms = 0
         """How long the last keepalive and the reply before it were on their way."""
+        self._keepalive_ms = self._echo_ms = 0
+        """When the last keepalive arrived, and its echo of this node's clock, which is 0 if it had none."""
+        self._lags_until_ms = 0
         self._is_outrun = False
         self.has_slow_disk = self.is_starved = self.is_lagging = False
 
     @property
     def is_slow(self) -> bool:
         return self.has_slow_disk or self.is_starved
+
+    @property
+    def is_lag_assumed(self) -> bool:
+        return self._clock.monotonic_ms() < self._lags_until_ms
 
     @property
     def is_alert(self) -> bool:
@@ -114,13 +123,21 @@ class Pace:
         self._commits.note(known_commit_index, now_ms)
         disk, others = self._disk, self._others
         self.has_slow_disk = disk.is_suspect and self._is_behind(disk.pace_ms())
-        if others is None:
-            self.is_lagging = False
+        if others is None or self.is_lag_assumed:
+            self.is_lagging = self.is_lag_assumed and leader != self._membership.node_id
             return
         # A lagging node recovers only at half of `lag_ms_max`, so that its clients don't move back and forth.
         limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)
-        lag_ms = self._apply_lag_ms() + (self._round_trip_ms if self._is_outrun else 0)
-        self.is_lagging = leader not in (None, self._membership.node_id) and lag_ms >= limit_ms
+        round_trip_ms = self._round_trip_ms if self._is_outrun else 0
+        lag_ms = max(self._apply_lag_ms() + round_trip_ms, TRIPS_PER_JOB * round_trip_ms)
+        # While the next keepalive waits behind large entries, the figures are too old to show a recovery.
+        is_unproven = self.is_lagging and now_ms - self._keepalive_ms >= self._times.election_timeout_min_ms
+        self.is_lagging = leader not in (None, self._membership.node_id) and (lag_ms >= limit_ms or is_unproven)
+
+    def assume_lag(self) -> None:
+        """Counts this node as lagging until it has had the time to measure its link to the next leader."""
+        self._lags_until_ms = self._clock.monotonic_ms() + self._times.lag_ms_max
+        self.is_lagging = True
 
     def _apply_lag_ms(self) -> int:
         return self._commits.lag_ms(self._applied_index(), self._clock.monotonic_ms())
@@ -135,12 +152,20 @@ class Pace:
         now_ms = self._clock.monotonic_ms()
         if frame.term != self._term:
             self._term, self._term_heard_ms = frame.term, now_ms
+            self._reports.clear()  # If this node leads again, their echoes would tell of links as they used to be.
+        if self.is_lag_assumed and not frame.echo_ms:
+            self.assume_lag()  # Its replies still wait behind the entries that it sent as the leader.
         if frame.others_pace_ms is not None:
             self._others = Figures(frame.others_pace_ms, frame.others_lag_ms)
         elif now_ms - self._term_heard_ms >= self._times.election_timeout_min_ms:
             self._others = None  # Before that, a new leader may only lack the members' first replies.
         self._round_trip_ms = frame.echo_ms and max(now_ms - frame.echo_ms, 0)
-        self._is_outrun, self._compared_ms = frame.is_outrun, now_ms
+        self._echo_ms, self._is_outrun = frame.echo_ms, frame.is_outrun
+        self._keepalive_ms = self._compared_ms = now_ms
+
+    def is_leader_far(self) -> bool:
+        """Whether the round trip is long, including the time that the next keepalive has waited behind other frames."""
+        return 0 < self._echo_ms <= self._clock.monotonic_ms() - self._times.long_round_trip_ms
 
     def reply(self, term: int, number: int, wall_ms: int = 0) -> KeepaliveReply:
         lag_ms = self._apply_lag_ms() + self._round_trip_ms

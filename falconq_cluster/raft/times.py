@@ -50,6 +50,14 @@ class RaftTimes:
         return self.election_timeout_min_ms - self.heartbeat_ms
 
     @property
+    def long_round_trip_ms(self) -> int:
+        """From this round trip to the leader on, a follower compares that link with its others (P7).
+
+        That happens well before the follower would count itself as lagging, since the leader may be the cause.
+        """
+        return max(self.lag_ms_max // 4, self.election_timeout_min_ms)
+
+    @property
     def slow_margin_ms(self) -> int:
         """The duration from which a sync or a stall is slow (P7).
 

@@ -88,7 +88,8 @@ class Voting:
         core, disk = self._core, self._core.disk_health
         if len(core.membership.voters) == 1:
             return False
-        if (disk.is_suspect or core.pace.is_slow) and core.election.passed_count < SLOW_TIMEOUTS:
+        is_slow = disk.is_suspect or core.pace.is_slow or core.pace.is_lag_assumed
+        if is_slow and core.election.passed_count < SLOW_TIMEOUTS:
             return True
         sync_ms = min(disk.pace_ms(), HUNG_STALLS * core.times.sync_stall_ms)
         if sync_ms < core.times.slow_margin_ms:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from falconq_cluster.clock import Timer, until_tick_ms
 from falconq_cluster.raft.core import Core
+from falconq_cluster.raft.elections.slow_links import SlowLinks
 from falconq_cluster.raft.frames import NO_ROUND, Keepalive, StaleTerm, Status
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.leadership.rest import LeaderRest
@@ -79,11 +80,14 @@ class BeatTimer:
 class Heartbeats:
     """One node's periodic tasks, and its replies to those of others."""
 
-    def __init__(self, core: Core, leading: LeaderDuties, rest: LeaderRest, *, observe: Callable[[], None]) -> None:
+    def __init__(
+        self, core: Core, leading: LeaderDuties, rest: LeaderRest, links: SlowLinks, *, observe: Callable[[], None]
+    ) -> None:
         """`observe` is called when what this node knows of the leader may have changed outside a step."""
         self._core = core
         self._leading = leading
         self._rest = rest
+        self._links = links
         self._observe = observe
         self._last_status: Status | None = None
         self._last_status_ms = 0
@@ -136,6 +140,7 @@ class Heartbeats:
                 core.library.mark_alive(peer)
         elif core.library.leader == peer:
             core.election.leader_heard()
+            self._links.leader_heard()
             now = core.clock.monotonic_ms()
             if now - self._replied_ms >= core.times.election_timeout_min_ms and not core.disk_health.is_hung():
                 self._replied_ms = now
@@ -154,6 +159,7 @@ class Heartbeats:
             library.follow(peer)
         if frame.term == library.term and library.leader == peer:
             core.election.leader_heard()
+            self._links.leader_heard()
             core.log_time.heard(frame.log_time_ms, frame.elapsed_ms, frame.term)
             core.log_time.excess_ms, core.log_time.led_ms = frame.excess_ms, frame.elapsed_ms
             # Requests may be waiting for a leader or for log time, and an idle leader triggers no step here.

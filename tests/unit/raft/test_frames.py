@@ -101,6 +101,9 @@ GOLDEN: list[tuple[Frame, str]] = [
     (ReadIndex(7, 9), "931b0709"),
     (TransferWanted("n2"), "921ca26e32"),
     (frames.Bulletin(b"news"), "921dc4046e657773"),
+    (frames.LinkProbe(4, 9, bytes(2)), "941e0409c4020000"),
+    (frames.LinkEcho(9, 40, bytes(2)), "941f0928c4020000"),
+    (frames.ReplaceLeader(4, "n1", "n2"), "942004a26e31a26e32"),
 ]
 """A frame of each kind and its bytes. A line never changes while `PROTOCOL_VERSION` is 1: fields are only added."""
 
