@@ -134,6 +134,7 @@ def test_a_follower_behind_a_slow_link_measures_its_lag_in_time_and_so_does_the_
         leader, (slow, other) = cluster.leader, cluster.followers
         link = cluster.network.link(leader.name, slow.name)
         link.bytes_per_s, lags_ms, reasons = 10_000, [], []
+        cluster.network.link(other.name, slow.name).bytes_per_s = 10_000  # Otherwise the other follower would lead.
         for _ in range(12):
             for _ in range(10):
                 cluster.run_.clients.publish(leader, lambda _: None, deadline_ms=10_000)

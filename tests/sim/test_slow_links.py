@@ -61,6 +61,17 @@ def test_a_member_with_a_slow_network_sends_its_clients_to_a_sound_leader(role, 
         assert terms(cluster) == {term + (role == "leader")}
 
 
+def test_beside_one_slow_link_the_member_leads_that_does_not_need_it():
+    with loaded() as (cluster, _):
+        leader, (far, other) = cluster.leader, cluster.followers
+        cluster.run(500)
+        narrow(cluster, [], other)
+        cluster.network.link(leader.name, far.name).bytes_per_s = MEGABIT
+        cluster.run(SICK_MS)
+        assert cluster.leader is other
+        assert [raft_of(host).readiness() for host in cluster.hosts.values()] == [[], [], []]
+
+
 def test_a_replaced_leader_is_not_ready_while_its_writes_would_wait_behind_its_old_entries():
     with loaded() as (cluster, _):
         sick = cluster.leader
