@@ -377,7 +377,7 @@ def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(s
 def test_a_new_client_leaves_a_silent_node_that_a_balancer_gives_its_retry_too(script, client, topic, probes_hang):
     text = """
     import { createServer } from "node:net";
-    const server = createServer((socket) => socket.unref()).listen(0, "127.0.0.1").unref();
+    const server = createServer((socket) => socket.on("error", () => {}).unref()).listen(0, "127.0.0.1").unref();
     await once(server, "listening");
     let [publishCount, probeCount] = [0, 0];
     async function balance(to, init) {
@@ -398,7 +398,7 @@ def test_a_dead_or_silent_node_is_passed_over_and_no_call_outlives_its_timeout_o
     (port,) = free_ports(1)
     text = """
     import { createServer } from "node:net";
-    const server = createServer((socket) => socket.unref()).listen(0, "127.0.0.1").unref();
+    const server = createServer((socket) => socket.on("error", () => {}).unref()).listen(0, "127.0.0.1").unref();
     await once(server, "listening");
     const silent = `127.0.0.1:${server.address().port}`;
     Math.random = () => 0;
