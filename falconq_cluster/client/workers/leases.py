@@ -97,6 +97,8 @@ class Leases:
         self._extensions: list[tuple[Source, list[str]]] = []
         self._extend_at: float = time.monotonic() + self._interval_s
         self._settle_at = math.inf
+        self._requested_at = -math.inf
+        """When the last request was handed out."""
         self._has_just_settled = False
         self._progress: dict[str, tuple[Source, Progress]] = {}
         """The latest progress of each lease, until a node has responded to it."""
@@ -255,7 +257,7 @@ class Leases:
     def next_request(self) -> LeaseRequest | None:
         """Returns a request that is due. Extensions, progress and settlements take turns, so that none can starve."""
         with self._lock:
-            now = time.monotonic()
+            now = self._requested_at = time.monotonic()
             if self._extend_at <= now and not self._extensions:
                 self._extend_at = now + self._interval_s
                 self._plan_extensions()
@@ -292,6 +294,10 @@ class Leases:
             lost = [each for each in failed if self._held.pop(each.id, None)]
         _warn(lost, topic, "lost its lease while it was processed")
         return [each.id for each in lost]
+
+    def _retry_at(self) -> float:
+        """Returns when to settle again after a failure. The time that the request took counts, as leases run out."""
+        return self._requested_at + min(PAUSE_S, self._interval_s)
 
     def _add_unsettled(self, count: int) -> None:
         self._unsettled_count += count
@@ -354,7 +360,7 @@ class Leases:
             if is_retried:
                 self._report_at = now + PROGRESS_S
                 if self.has_outcomes:
-                    self._settle_at = now + min(PAUSE_S, self._interval_s)
+                    self._settle_at = self._retry_at()
             else:
                 for sent in request.progress:
                     # One that has changed meanwhile goes to the end, so that the others get their turn.
@@ -392,7 +398,7 @@ class Leases:
         with self._lock:
             if is_retried:
                 self._outcomes[source].extend(outcomes)
-                self._settle_at = time.monotonic() + min(PAUSE_S, self._interval_s)
+                self._settle_at = self._retry_at()
             else:
                 self._unsettled_count -= len(outcomes)
                 self._result_bytes -= result_bytes

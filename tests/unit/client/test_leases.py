@@ -42,6 +42,19 @@ def test_a_lease_is_extended_while_its_ack_waits_in_a_pull(monkeypatch):
     assert leases.next_request() is None
 
 
+@pytest.mark.parametrize(("took_s", "idle_s"), [(0, 1), (0.25, 0.75), (1.25, 0)])
+def test_the_time_that_a_failed_settlement_took_counts_toward_the_pause_before_its_retry(monkeypatch, took_s, idle_s):
+    now = 1000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    leases = Leases(30_000)
+    leases.hold(SOURCE, ["a"])
+    leases.acknowledge(SOURCE, ["a"])
+    request = leases.next_request()
+    now += took_s
+    leases.complete(request, Unreachable("no node responds"))
+    assert leases.idle_s() == idle_s
+
+
 def test_only_successive_leases_of_one_pull_become_a_range():
     ids = ["0.8.ab", "0.9.ab", "0.10.ab", "0.12.ab", "0.13.cd", "1.14.cd", "1.15.cd", "other"]
     assert as_ranges(ids) == ["0.8-10.ab", "0.12.ab", "0.13.cd", "1.14-15.cd", "other"]
