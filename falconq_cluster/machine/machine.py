@@ -117,6 +117,8 @@ from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each, lease_pull, settle
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.overflow import drop_overflow
+from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.operations.pauses import pause_in_source
 from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.pull import pull
 from falconq_cluster.machine.operations.retention import apply_retention, purge
@@ -307,7 +309,11 @@ class Machine:
         note_jump(tx, self._meta)
         if not self._is_next(tx, command):
             return self._finish(tx, term, header, None)
-        results = [_apply_operation(tx, operation) for operation in command.operations]
+        results = []
+        for operation in command.operations:
+            results.append(result := _apply_operation(tx, operation))
+            if type(result) is Refused and PAUSED_KEY in result.details:
+                pause_in_source(tx, operation, result)
         if self._version < CLOCK_STEPS_VERSION:
             # Check again: the first entry after an outage may just have raised the cluster to the version that records
             # clock jumps.
@@ -387,7 +393,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return ack_and_append(tx, operation)
         case UseReserve():
             percent = min(max(operation.percent, 0), RESERVE_PERCENT_MAX)
-            tx.claim = Claim(percent, operation.source, operation.is_circular, is_awaited=operation.is_awaited)
+            source, is_awaited, consumer = operation.source, operation.is_awaited, operation.consumer
+            tx.claim = Claim(percent, source, operation.is_circular, is_awaited=is_awaited, consumer=consumer)
         case RetryJobs():
             return act_on_jobs(tx, operation)
         case ChangeMessage():

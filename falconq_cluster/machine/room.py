@@ -32,14 +32,15 @@ import msgspec
 
 NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
 """The codes of the refusals that end once there is room."""
+LATER_STAGE = "laterStage"
+"""The detail of a refusal that names the topic without room, if that is a later stage or that of a final job."""
 NEARLY_EMPTY_SHARE = 16
 """A topic is nearly empty if its messages take at most 1/NEARLY_EMPTY_SHARE of the limit."""
 OVERRUN_FACTOR_MAX = 4
 """The multiple of a limit at which the exceptions for accepted work end.
 
 If dead letters and outcomes (`Usage.remains`) alone exceed it, accepted work must wait unless it is awaited. If the
-jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds, or because other
-keys are paused.
+jobs themselves exceed it, accepted work no longer passes just because it frees as much as it adds.
 """
 
 
@@ -91,7 +92,9 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
     The results that fill a limit may be that flow's, so making the write wait for them could be a deadlock.
     """
     counted_share: tuple[int, int] = (1, 1)
-    """The fraction of the written topic's backlog that counts for this write. It is less if other keys are paused."""
+    """The fraction of the written topic's due messages that counts for this write, which paused keys can lower."""
+    consumer: str = ""
+    """The consumer whose jobs need this write, if the writer has named it."""
 
     @property
     def is_accepted(self) -> bool:
@@ -141,8 +144,8 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
         used -= usage.remains + usage.delayed
     elif claim.is_accepted and claim.source:
         used -= usage.remains
-    if claim.is_accepted and used <= OVERRUN_FACTOR_MAX * most:
-        used -= usage.backlog - usage.backlog * claim.counted_share[0] // claim.counted_share[1]
+    due = usage.backlog - usage.delayed
+    used -= due - due * claim.counted_share[0] // claim.counted_share[1]
     used -= freed
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE

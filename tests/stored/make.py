@@ -436,7 +436,7 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     A full work queue forwards into its reserve, forgets jobs beside a dead one, and loses a dead letter by its age.
     Another topic keeps a job whose outcome has had its time, and in a third a job crashes its worker.
     A flow is cancelled, a unique job supersedes another, and a key and its consumer are paused.
-    A job forwards again after a seek.
+    A job forwards again after a seek, and a key passes a paused one in a full topic.
     """
     yield 0, [RaiseVersion(12)]
     given = TopicSettings(retention=Retention(messages=4, acked=True), overflow=REJECT)
@@ -491,6 +491,13 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
         steps = AppendManyKept(0, "replayed", parts[:1], False, (), DedupeId(f"run{run}", 0, bytes(16)), keeps_ms=[0])
         yield 0, [ForwardJobs(0, "replayed", "c", [(0, 0, NONCE)], steps, {})]
         yield 0, [Seek(0, "replayed", "c", Start(StartKind.EARLIEST)), lease("replayed", "c", 1)]
+    given = TopicSettings(retention=Retention(messages=2, acked=True), overflow=REJECT)
+    yield 0, [ConfigureTopic(0, "tenants", 0, False, given, later=LaterTopicSettings(fairness="key"))]
+    yield 0, [SetConsumer(0, "tenants", "c", ConsumerSettings()), PauseFor(0, "tenants", "c", "acme", 10**8, "")]
+    for key, count in (("acme", 4), ("birch", 1)):
+        append = AppendMany(0, "tenants", [Part(0, 0, count, records("1", key=key) * count)], may_create=False)
+        yield 0, [UseReserve(50, "drafts", consumer="c"), append, lease("tenants", "c", 1)]
+    assert machine.state.topics["tenants"].passing_mark
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

@@ -114,7 +114,7 @@ def batch_operations(
     for waiter in waiters:
         if waiter.claim is not claim and waiter.claim != claim:
             claim = waiter.claim
-            use = UseReserve(claim.reserve_percent, claim.source, claim.is_circular, claim.is_awaited)
+            use = UseReserve(claim.reserve_percent, claim.source, claim.is_circular, claim.is_awaited, claim.consumer)
             batched.append(BatchedOperation(use, []))
         remaining_ms = max(0, waiter.deadline_ms - now_ms) + limits.expiry_allowance_ms
         not_after_ms = -(-(log_time_ms + remaining_ms) // EXPIRY_GRAIN_MS) * EXPIRY_GRAIN_MS

@@ -90,10 +90,11 @@ class Publisher:
         return replace(append, routed_by=0)  # With `routed_by=0`, the append stays valid if the topic gains partitions.
 
     def _claim_of(self, batch: PublishBatch, account: Account | None) -> tuple[Claim, Passes | None]:
-        engine, source = self._engine, "" if batch.source is None else batch.source[0]
+        engine, (source, consumer) = self._engine, batch.source or ("", "")
         held_up = engine.room_waits.held_up_by(source)
         is_awaited, passes = self._awaited.judge(batch, held_up, None if account is None else account.usage)
-        return Claim(engine.limits.reserve_percent, source, batch.topic in held_up, is_awaited=is_awaited), passes
+        percent, is_circular = engine.limits.reserve_percent, batch.topic in held_up
+        return Claim(percent, source, is_circular, is_awaited=is_awaited, consumer=consumer), passes
 
     def _note_result(
         self, batch: PublishBatch, passes: Passes | None, done: Done, result: PublishResult | FalconQError

@@ -80,6 +80,8 @@ class UseReserve(Operation, frozen=True, tag=191):
     """
     is_awaited: bool = False
     """Whether an open flow may have to wait until the jobs of `source` have made these writes."""
+    consumer: str = ""
+    """The consumer of `source` that runs those jobs."""
 
 
 def capacity_of(limits: dict[str, int], own: MachineLimits) -> Capacity:

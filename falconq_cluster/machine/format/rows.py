@@ -419,6 +419,11 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """Until then it may have a final job or a step before one, whose flow still keeps its results."""
     full_stages: tuple[str, ...] = ()
     """The full topics to which its jobs have led. They hold back its new jobs (machine/operations/later_stages.py)."""
+    passing_mark: tuple[int, ...] = ()
+    """The number and the size of the topic's due jobs when other keys began to pass a paused one, or ().
+
+    It bounds what those keys add (machine/operations/paused_backlog.py).
+    """
 
     def is_awaited(self, elapsed_ms: int) -> bool:
         """Whether an open flow may need one of its jobs in order to end."""

@@ -19,7 +19,7 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY, PausedBacklog
+from falconq_cluster.machine.operations.paused_backlog import PASSING_FACTOR_MAX, PAUSED_KEY, PausedBacklog
 from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
 from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
@@ -42,36 +42,54 @@ def refusal_of_full(
     if (key := paused.paused_key()) is not None:
         text = f"{refusal.detail}; the partition key {key!r} is paused in that topic"
         return Refused(refusal.code, text, {**refusal.details, PAUSED_KEY: key})
+    backlog = topic.retained_count - settled_count(tx.state, topic), topic.retained_bytes
+    passing_mark = tuple(map(min, topic.passing_mark or backlog, backlog))
+    if _has_grown_too_far(topic, backlog[0] - passing_mark[0], backlog[1] - passing_mark[1]):
+        return refusal
     refusal = _refusal(tx, topic, parts, kept_count, replace(tx.claim, counted_share=paused.counted_share()))
     if refusal is None:
-        _set_mark(tx, topic, ())  # This growth must not use up the room above the mark, which a circle may need.
+        # This growth must not use up the room above the other mark, which a circle may need.
+        _set_marks(tx, topic, (), passing_mark)
     return refusal
+
+
+def _has_grown_too_far(topic: TopicState, count: int, size: int) -> bool:
+    """Whether the writes that pass a paused backlog must stop, because they have added this much to the topic."""
+    retention = topic.config.retention
+    limits = (count, retention.messages), (size, retention.bytes), (size, topic.quotas.stored_bytes)
+    return any(most and added >= PASSING_FACTOR_MAX * most for added, most in limits)
+
+
+def note_due(tx: Transaction, topic: TopicState, part: Part) -> None:
+    """Keeps delayed messages of a paused key, which have become due, from using up the room of the passing writes."""
+    if topic.passing_mark and PausedBacklog(tx, topic, [part]).paused_key() is not None:
+        count, size = topic.passing_mark
+        _set_marks(tx, topic, topic.mark, (count + part.count, size + len(part.records)))
 
 
 def _refusal_with_mark(
     tx: Transaction, topic: TopicState, parts: Sequence[Append | Part], kept_count: int
 ) -> Refused | None:
-    """Returns a refusal if the topic has no room, and keeps its mark up to date.
+    """Returns a refusal if the topic has no room, and keeps its marks up to date.
 
     A circular write, such as a forward into the job's own topic, may pass where others are refused. The first one that
     does so records the topic's number and size of jobs as its *mark*, which bounds further growth. A write that fits in
-    the ordinary way removes the mark (machine/room.py).
+    the ordinary way removes the marks (machine/room.py).
     """
     claim = tx.claim
-    if not topic.mark and not claim.is_circular:
+    if not topic.mark and not topic.passing_mark and not claim.is_circular:
         return _refusal(tx, topic, parts, kept_count, claim)
-    mark: tuple[int, ...] = ()
-    if _refusal(tx, topic, parts, kept_count, claim.ordinary) is not None:
-        if (refusal := _refusal(tx, topic, parts, kept_count, claim)) is not None:
-            return refusal
-        mark = topic.mark or _jobs_of(tx.state, topic)
-    _set_mark(tx, topic, mark)
-    return None
+    if _refusal(tx, topic, parts, kept_count, claim.ordinary) is None:
+        _set_marks(tx, topic, (), ())
+        return None
+    if (refusal := _refusal(tx, topic, parts, kept_count, claim)) is None:
+        _set_marks(tx, topic, topic.mark or _jobs_of(tx.state, topic), topic.passing_mark)
+    return refusal
 
 
-def _set_mark(tx: Transaction, topic: TopicState, mark: tuple[int, ...]) -> None:
-    if mark != topic.mark:
-        topic.mark = mark
+def _set_marks(tx: Transaction, topic: TopicState, mark: tuple[int, ...], passing_mark: tuple[int, ...]) -> None:
+    if (mark, passing_mark) != (topic.mark, topic.passing_mark):
+        topic.mark, topic.passing_mark = mark, passing_mark
         tx.topic_changed(topic)
 
 

@@ -13,12 +13,10 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.operations.admission import refusal_of_full, refusal_of_remains
 from falconq_cluster.machine.operations.delayed.waiting import due_ms_of, refusal_of_more
-from falconq_cluster.machine.room import NEW_WORK
+from falconq_cluster.machine.room import LATER_STAGE, NEW_WORK
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
-LATER_STAGE = "laterStage"
-"""The detail of a refusal that names the topic without room, if that is a later stage or that of a final job."""
 _FULL_STAGES_MAX = 16
 """A topic names at most this many full stages. Any one holds new work back, and others are noted afterwards."""
 

@@ -4,9 +4,11 @@ No worker frees the room of that backlog until the pause ends. So there are thre
 
 - The accepted work of another key is judged by that key's own backlog, and passes while that is nearly empty. The
   paused backlog is not measured, because it may be waiting, postponed or leased, and belong to any number of keys.
+  Instead the topic notes its size when the first write passes, and such writes may add `PASSING_FACTOR_MAX` limits.
 - The refusal of a paused key's own write names the key, so that its worker can go on with other jobs.
-- If that write is the forward of a job with the same key, the key is paused in the job's consumer too, for as long as
-  the forward is repeated. Otherwise the worker would take all of the key's jobs, only to wait with them.
+- For as long as that write is repeated, the key of its job counts as paused in the job's own topic. So these rules
+  reach back through a whole pipeline. If a forward keeps its job's key, the deliveries of that key are paused too, so
+  that the worker does not take all its jobs only to wait with them. Any other key may be shared by several tenants.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ PAUSED_KEY = "pausedKey"
 """The detail of a refusal that names the partition key of a refused message, if that key is paused in its topic."""
 PAUSE_GAP_MS = 5_000
 """A key counts as paused for this long after its pause has run out, because a handler may pause it again and again."""
+PASSING_FACTOR_MAX = 3
+"""The writes that pass a paused backlog may together add this multiple of a limit to the topic."""
 CONSUMERS_MAX = 4
 """At most this many of a topic's consumers with paused keys are examined."""
 

@@ -9,6 +9,7 @@ Rules:
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, Ordering, PauseFor
 from falconq_cluster.machine.commands.deliver import AckAndAppend, SettleItem, SettleKind
 from falconq_cluster.machine.delivery.key_index import is_keyed
@@ -17,6 +18,9 @@ from falconq_cluster.machine.delivery.rates import KeyRates, key_usage, set_paus
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.room import LATER_STAGE
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
@@ -24,6 +28,9 @@ from falconq_cluster.machine.transaction import Transaction
 
 FORWARD_PAUSE_MS = 5_000
 """A refused forward pauses its key for this long. Workers repeat a forward at least every four seconds."""
+MOMENT_MS = 1
+"""A pause of this length holds back no job, but its key then counts as paused for room during `PAUSE_GAP_MS`."""
+_WAITS_FOR_PAUSE = "The jobs of this key wait for a key that is paused in a full topic."
 
 
 def can_pause_keys(state: State, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -56,17 +63,30 @@ def pause_with_job(
     return True
 
 
-def pause_with_forward(tx: Transaction, operation: AckAndAppend, target: str, key: str) -> None:
-    """Pauses the key of a job whose forward must wait, because that key is paused in its full target.
+def pause_in_source(tx: Transaction, operation: AnyOperation, refusal: Refused) -> None:
+    """Pauses the key of the job whose write was refused for a paused key (machine/operations/paused_backlog.py).
 
     It does not if the target's jobs wait for this topic too, or each pause could prolong the other for ever.
     """
-    topic = tx.state.topics[operation.topic]
-    consumer = topic.consumers[operation.consumer]
-    held = consumer.in_flight.get(*operation.leases[0][:2])
-    if not tx.claim.is_circular and held is not None and _key_to_pause(tx, topic, consumer, held) == key:
+    forward = operation if isinstance(operation, AckAndAppend) else None
+    name, consumer_name = (forward.topic, forward.consumer) if forward else (tx.claim.source, tx.claim.consumer)
+    topic = None if tx.claim.is_circular or misplaced(tx.state, name) else tx.state.topics.get(name)
+    consumer = None if topic is None else topic.consumers.get(consumer_name)
+    if topic is None or consumer is None or not can_pause_keys(tx.state, topic, consumer):
+        return
+    key = str(refusal.details[PAUSED_KEY])
+    if forward is None:
+        # A handler's own publish does not name its job, which is taken to have the key of the message.
+        _pause(tx, topic, consumer, key, MOMENT_MS, _WAITS_FOR_PAUSE)
+        return
+    held = consumer.in_flight.get(*forward.leases[0][:2])
+    own_key = None if held is None else _key_to_pause(tx, topic, consumer, held)
+    if own_key == key:
+        target = refusal.details.get(LATER_STAGE, forward.append.topic)
         reason = f"The key is paused in a full topic, for which its jobs wait: {target}"
         _pause(tx, topic, consumer, key, FORWARD_PAUSE_MS, reason[:PAUSE_REASON_CHARS_MAX])
+    elif own_key is not None:
+        _pause(tx, topic, consumer, own_key, MOMENT_MS, _WAITS_FOR_PAUSE)
 
 
 def _key_to_pause(tx: Transaction, topic: TopicState, consumer: ConsumerState, held: InFlightMessage) -> str | None:

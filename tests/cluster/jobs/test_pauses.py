@@ -124,7 +124,7 @@ def test_a_paused_backlog_leaves_each_other_key_a_little_room_until_it_is_resume
 
 
 @pytest.mark.parametrize("backlog", ["waiting", "behind a lease", "postponed", "under a slow rate"])
-def test_other_keys_pass_a_paused_backlog_of_any_kind_up_to_four_times_the_limit(client, falconq_url, backlog):
+def test_other_keys_add_three_times_the_limit_to_a_paused_backlog_of_any_kind(client, falconq_url, backlog):
     client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
     if backlog == "behind a lease":
         client.put_topic("t", {"maxInFlightPerKey": 1})
@@ -140,6 +140,76 @@ def test_other_keys_pass_a_paused_backlog_of_any_kind_up_to_four_times_the_limit
         pull(client)
         counts.append(forwarded_count(client, falconq_url, f"key{number}", 1)[0])
     assert counts == [1] * 12 + [0]
+
+
+@pytest.mark.rule("P34")
+@pytest.mark.parametrize("backlog", ["one forward", "due before", "due afterwards"])
+def test_other_keys_have_that_room_however_large_the_paused_backlog_is(client, falconq_url, backlog):
+    def make_due():
+        for each in delayed:
+            client.change_message("t", each.id, delay_ms=0)
+        wait_for("all are due", lambda: not client.topic("t").delayed_count)
+
+    client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
+    client.pause("t", partition_key="acme", for_ms=HOUR)
+    if backlog == "one forward":
+        client.publish("source", 0)
+        worker = client.worker("source", "c")
+        worker.handler(lambda job: job.forward("t", [NewMessage(0, partition_key="acme")] * 100))
+        assert worker.drain() == 1
+    else:
+        delayed = [client.publish("t", 0, partition_key="acme", delay_ms=HOUR) for _ in range(30)]
+        assert forwarded_count(client, falconq_url, "acme", 6) == (5, "acme")
+    counts = []
+    for number in range(13):
+        if (backlog, number) in (("due before", 0), ("due afterwards", 1)):
+            make_due()
+        wait_for("the keys are sorted", lambda: not pull(client) and not client.keys("t", "c").unsorted)
+        counts.append(forwarded_count(client, falconq_url, f"key{number}", 1)[0])
+    assert counts == [1] * 12 + [0]
+
+
+@pytest.mark.rule("P34")
+@pytest.mark.parametrize("way", ["changes the key", "publishes"])
+def test_a_paused_key_holds_back_no_other_key_in_any_earlier_stage(client, way):
+    def second_stage(job):
+        if way == "publishes":
+            client.publish("c", 0, partition_key=job.partition_key)
+        else:
+            job.forward("c", [NewMessage(0, partition_key=job.partition_key.upper())])
+
+    acme, birch = ("acme", "birch") if way == "publishes" else ("ACME", "BIRCH")
+    ended = Counter()
+    for topic in "abc":
+        limit = {} if topic == "a" else {"retention": {"messages": 8}}
+        client.put_topic(topic, {"workQueue": True, "fairness": "key", **limit})
+        client.put_consumer(topic, "c")
+    if way == "publishes":
+        client.put_topic("b", {"maxInFlightPerKey": 1})
+    client.pause("c", partition_key=acme, for_ms=HOUR)
+    workers = [
+        client.worker(topic, "c", concurrency=concurrency) for topic, concurrency in (("a", 2), ("b", 2), ("c", 1))
+    ]
+    workers[0].handler(lambda job: job.forward("b", [0], keep_key=True))
+    workers[1].handler(second_stage)
+    workers[2].handler(lambda job: ended.update([job.partition_key]))
+    client.publish_batch("a", [NewMessage(0, partition_key="acme")] * 40)
+    threads = [threading.Thread(target=each.run) for each in workers]
+    for thread in threads:
+        thread.start()
+    try:
+        wait_for("the paused key fills both stages", lambda: min(client.topic(t).stored_count for t in "bc") >= 10)
+        client.publish_batch("a", [NewMessage(0, partition_key="birch")] * 10)
+        wait_for("the other key's jobs have ended", lambda: ended[birch] == 10)
+        assert not ended[acme]
+        client.resume("c", partition_key=acme)
+        wait_for("the paused key's jobs have ended", lambda: ended[acme] == 40)
+    finally:
+        for each in workers:
+            each.stop()
+        for thread in threads:
+            thread.join()
+    assert [client.consumer(topic, "c").failed for topic in "abc"] == [0, 0, 0]
 
 
 @pytest.mark.rule("P29")

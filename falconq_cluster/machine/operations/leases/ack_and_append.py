@@ -8,7 +8,6 @@ Rules:
 - There is one exception to "all or nothing". If a job belongs to a cancelled flow, the forward is refused with
   `lease_lost`, but that job still ends as cancelled.
 - A forward is accepted work, so it may use the reserve and the room of the messages that it settles (machine/room.py).
-- One that is refused because its key is paused pauses that key here too (machine/operations/paused_backlog.py).
 """
 
 from __future__ import annotations
@@ -35,12 +34,9 @@ from falconq_cluster.machine.operations.admission import TOPIC_FULL
 from falconq_cluster.machine.operations.append import append_many
 from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dedupe import first_result
-from falconq_cluster.machine.operations.later_stages import LATER_STAGE
 from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.kept_forward import KeptForward, kept_like
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
-from falconq_cluster.machine.operations.pauses import pause_with_forward
 from falconq_cluster.machine.operations.preamble import advance, refused_early
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.machine.state.leases_in_flight import Phase
@@ -70,14 +66,10 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
         for job in kept_at(tx, topic, (partition, offset, 1))
     }
     if jobs or (isinstance(operation, ForwardSteps) and (operation.final or operation.is_only_final)):
-        result = _forward_kept(tx, topic, operation, jobs)
-    else:
-        result = _append_steps(tx, topic, operation, kept_like(tx, operation.append, ()))
-        if not isinstance(result, Refused):
-            _acknowledge(tx, operation, {})
-    if isinstance(result, Refused) and PAUSED_KEY in result.details:
-        target = result.details.get(LATER_STAGE, operation.append.topic)
-        pause_with_forward(tx, operation, str(target), str(result.details[PAUSED_KEY]))
+        return _forward_kept(tx, topic, operation, jobs)
+    result = _append_steps(tx, topic, operation, kept_like(tx, operation.append, ()))
+    if not isinstance(result, Refused):
+        _acknowledge(tx, operation, {})
     return result
 
 

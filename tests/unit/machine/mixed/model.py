@@ -99,12 +99,11 @@ from falconq_cluster.machine.format.records import batch_records, iter_records, 
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.operations.later_stages import LATER_STAGE
 from falconq_cluster.machine.operations.paused_backlog import PAUSE_GAP_MS, PAUSED_KEY
-from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, can_pause_keys
+from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, MOMENT_MS, can_pause_keys
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row
-from falconq_cluster.machine.room import NO_ROOM
+from falconq_cluster.machine.room import LATER_STAGE, NO_ROOM
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, LATEST, REJECT, STRICT, dead_letter_topic
 from falconq_cluster.machine.versions import (
@@ -565,7 +564,7 @@ class Model:
                 message.stamp_ms -= step_ms
 
     def _follow_paused_key(self, operation, refusal):
-        """A write is refused for a paused key only if it has one, and a forward may then pause that key briefly."""
+        """A write is refused for a paused key only if it has one, and its job's key is then paused briefly."""
         key, now_ms = refusal.details[PAUSED_KEY], self._tx.elapsed_ms
         is_forward = isinstance(operation, AckAndAppend)
         target = refusal.details.get(LATER_STAGE, operation.append.topic if is_forward else operation.topic)
@@ -573,15 +572,16 @@ class Model:
         assert until_ms > max(now_ms - PAUSE_GAP_MS, 0), (
             f"{operation} was refused for the key {key}, which is not paused"
         )
-        if is_forward and not self._tx.claim.is_circular:
-            topic = self.topics[operation.topic]
-            consumer, message = topic.consumers[operation.consumer], topic.messages[operation.leases[0][:2]]
-            if (
-                message.key == key
-                and not message.is_gone
-                and can_pause_keys(self._tx.state, topic.state, consumer.state)
-            ):
-                self._pause(consumer, key, FORWARD_PAUSE_MS)
+        claim = self._tx.claim
+        name, consumer_name = (operation.topic, operation.consumer) if is_forward else (claim.source, claim.consumer)
+        topic = self.topics.get(name)
+        consumer = topic and topic.consumers.get(consumer_name)
+        if claim.is_circular or not consumer or not can_pause_keys(self._tx.state, topic.state, consumer.state):
+            return
+        if not is_forward:
+            self._pause(consumer, key, MOMENT_MS)
+        elif (message := topic.messages[operation.leases[0][:2]]).key is not None and not message.is_gone:
+            self._pause(consumer, message.key, FORWARD_PAUSE_MS if message.key == key else MOMENT_MS)
 
     def _follow_refusal(self, operation, refusal):
         if PAUSED_KEY in refusal.details:

@@ -257,7 +257,8 @@ class Pipeline:
                 else ForwardJobs(0, stage.name, CONSUMER, [held.lease], held.forward, {})
                 for held in jobs
             ]
-            results = self._apply(*writes, claim=UseReserve(RESERVE_PERCENT, stage.name, target.waits_for(stage)))
+            claim = UseReserve(RESERVE_PERCENT, stage.name, target.waits_for(stage), consumer=CONSUMER)
+            results = self._apply(*writes, claim=claim)
             for held, result in zip(jobs, results, strict=True):
                 self._forwarded(stage, held, result)
         return count - len(stage.held)

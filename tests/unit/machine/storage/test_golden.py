@@ -305,7 +305,7 @@ JOB_OPERATIONS = [
         ConfigureConsumer(1000, "t", "c", ConsumerSettings(), later=LaterConsumerSettings(messages_per_key=2)),
         "98ccbecd03e8a174a16395c0c0c0c0c090c281b06d657373616765735f7065725f6b657902",
     ),
-    (UseReserve(50, "t", is_circular=True), "95ccbf32a174c3c2"),
+    (UseReserve(50, "t", is_circular=True, consumer="c"), "96ccbf32a174c3c2a163"),
     (
         ForwardSteps(1000, "t", "c", [(1, 2, b"n")], KEPT, {}, (1, 0), (0, 0), KEPT, steps_max=9),
         (
