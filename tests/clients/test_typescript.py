@@ -1555,10 +1555,10 @@ def test_steps_progress_and_cancellation_are_followed(script):
 def test_a_request_that_is_given_up_resets_its_connection_so_that_it_is_not_retransmitted(script):
     script("""
       const { createServer } = await import("node:net");
-      const ends = [];
+      const [puts, ends] = [[], []];
       const silent = createServer((socket) => {
         socket.on("error", () => {}).once("data", (data) => {
-          if (String(data).startsWith("PUT")) socket.on("close", (hasError) => ends.push(hasError));
+          if (String(data).startsWith("PUT")) puts.push(socket.on("close", (hasError) => ends.push(hasError)));
         });
       }).listen(0, "127.0.0.1");
       await once(silent, "listening");
@@ -1566,5 +1566,14 @@ def test_a_request_that_is_given_up_resets_its_connection_so_that_it_is_not_retr
       await assert.rejects(leaving.putTopic(topic, {}), { name: "UnknownOutcome" });
       await until(() => ends.length);
       assert.equal(ends[0], true);
+      const count = puts.length;
+      const caller = new AbortController();
+      const patient = connect(`http://127.0.0.1:${silent.address().port}`);
+      const aborted = patient.putTopic(topic, {}, { signal: caller.signal });
+      await until(() => puts.length > count);
+      caller.abort();
+      await assert.rejects(aborted, { name: "AbortError" });
+      await until(() => ends.length > count);
+      assert.equal(ends[count], true);
       process.exit();
     """)

@@ -311,10 +311,10 @@ export class Transport {
     const { json, waitMs = 0, signal, isRepeatable = true } = call;
     const { health } = address;
     const attempt = new AbortController();
-    const abort = () => attempt.abort();
+    const abort = () => withdraw(attempt);
     const [all, uploadMs] = [this.#healths, (json?.length ?? 0) / UPLOADED_CHARS_PER_MS];
     const sentAt = performance.now();
-    const watch = new Watch({ health, all, waitMs, uploadMs, isRepeatable, ...limits }, () => withdraw(attempt));
+    const watch = new Watch({ health, all, waitMs, uploadMs, isRepeatable, ...limits }, abort);
     signal?.addEventListener("abort", abort);
     try {
       const response = await (this.#fetch ?? fetch)(address.url + call.path, {

@@ -322,12 +322,11 @@ class AsyncTransport:
         except OSError as error:
             if connection is not None:
                 connection.withdraw()
-                connection.close()
                 pool.close_idle(send.node)
             return send.broken(error, was_sent=connection is not None)
         except BaseException:
             if connection is not None:
-                connection.close()
+                connection.withdraw()
             raise
         connection.heard(send, reply, began_at)
         if streams is not None and is_stream and reply.is_success:

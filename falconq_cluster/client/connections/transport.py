@@ -213,11 +213,10 @@ class Transport:
             reply = connection.request(send, data, deadline, is_stream=is_stream)
         except OSError as error:
             connection.withdraw()
-            connection.close()
             self._close_idle(send.node)
             return send.broken(error, was_sent=True)
         except BaseException:
-            connection.close()
+            connection.withdraw()
             raise
         connection.heard(send, reply, began_at)
         if streams is not None and is_stream and reply.is_success:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -70,7 +71,7 @@ def wanted_member(send: Send) -> str | None:
     return send.member if isinstance(send, Probe) and not send.node.health.is_proxy else None
 
 
-class BaseConnection:
+class BaseConnection(ABC):
     """What both transports know of an open connection."""
 
     def __init__(self, node: Node, connected: Any, start: Callable[[Steps[None]], None]) -> None:
@@ -98,9 +99,14 @@ class BaseConnection:
         is_stream, is_undelivered = self._stream is not None, _loses_packets(self._connected)
         return Watch(send, member, self._start, time.monotonic, is_stream=is_stream, is_undelivered=is_undelivered)
 
+    @abstractmethod
+    def close(self) -> None:
+        """Closes the connection at once."""
+
     def withdraw(self) -> None:
-        """Keeps the system from delivering the failed request after the connection has been closed."""
+        """Closes the connection of a request that has failed or was cancelled, so that it can't arrive later."""
         discard_on_close(self._connected)
+        self.close()
 
     def heard(self, send: Send, reply: Reply, began_at: float) -> None:
         """Records the response to a request that began at this monotonic time."""

@@ -29,6 +29,7 @@ from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.shards.transport.links import Contact, Link
 from tests.clients.balancer import balancer
 from tests.clients.workers.link import link
+from tests.cluster.support.waiting import wait_for
 
 
 class Server:
@@ -214,6 +215,16 @@ if sys.platform == "linux":
             await call(client.ask, exchange.Call("DELETE", "/v1/topics/t", lambda _: None))
             assert not is_sending_to(first)
             await call(client.close)
+
+    @pytest.mark.rule("P31")
+    async def test_the_system_does_not_retransmit_the_request_of_a_cancelled_call() -> None:
+        async with serving() as (server, url), asyncio.timeout(60), AsyncClient(url, timeout_s=90) as client:
+            await client.publish("t", 1)
+            first = server.sockets[0]
+            drop_all_packets(first)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.ask(exchange.Call("DELETE", "/v1/topics/t", lambda _: None)), 0.5)
+            await asyncio.to_thread(wait_for, "the connection is gone", lambda: not is_sending_to(first), timeout=20)
 
     @pytest.mark.rule("P31")
     async def test_the_system_does_not_retransmit_a_relayed_request_whose_link_was_closed() -> None:
