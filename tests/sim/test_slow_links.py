@@ -72,6 +72,18 @@ def test_beside_one_slow_link_the_member_leads_that_does_not_need_it():
         assert [raft_of(host).readiness() for host in cluster.hosts.values()] == [[], [], []]
 
 
+def test_a_load_that_follows_the_leader_does_not_drive_it_from_node_to_node():
+    with loaded() as (cluster, _):
+        (term,) = terms(cluster)
+        for _ in range(3):
+            cluster.run(500)
+            cure = narrow(cluster, [cluster.leader], cluster.followers[0])
+            cluster.run(SICK_MS)
+            cure()
+            cluster.until(lambda: not any(raft_of(host).readiness() for host in cluster.hosts.values()))
+        assert terms(cluster) == {term + 1}
+
+
 def test_a_replaced_leader_is_not_ready_while_its_writes_would_wait_behind_its_old_entries():
     with loaded() as (cluster, _):
         sick = cluster.leader

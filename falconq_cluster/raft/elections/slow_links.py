@@ -104,7 +104,6 @@ class SlowLinks:
         # Only the longest log gets all their votes. This node is last among equals, since its link alone may be slow.
         logs = delay.proven | {core.node_id: core.journal.last_index}
         if len(logs) >= core.membership.grants_needed():
-            self._delay, self._may_compare_ms = None, now_ms + STEP_ASIDE_PAUSE_MS
             verdict = ReplaceLeader(delay.term, str(core.library.leader), max(logs, key=logs.__getitem__))
             core.send_to_others(verdict)
             self.verdict_received(core.node_id, verdict)
@@ -112,6 +111,8 @@ class SlowLinks:
     def verdict_received(self, peer: str, frame: ReplaceLeader) -> None:
         """The successor campaigns. The leader steps down, and sends its clients away without waiting for its lag."""
         core, library = self._core, self._core.library
+        # Every member waits, because a load that follows the leader would otherwise drive it from node to node.
+        self._delay, self._may_compare_ms = None, core.clock.monotonic_ms() + STEP_ASIDE_PAUSE_MS
         if frame.leader == core.node_id:
             if library.leads and library.term == frame.term:
                 core.log("leader_stepped_down", reason="its network is slow", term=library.term)

@@ -181,7 +181,8 @@ class Voting:
         if not core.membership.may_vote_for(peer):
             return
         if frame.is_transfer:
-            core.log("leadership_transferred", leader=core.library.leader, to=peer, term=frame.term)
+            if core.library.leader is not None:  # A leader that was replaced has logged its reason already.
+                core.log("leadership_transferred", leader=core.library.leader, to=peer, term=frame.term)
         elif self._hears_leader():
             return
         core.library.deliver(
