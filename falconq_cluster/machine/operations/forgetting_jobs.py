@@ -53,10 +53,14 @@ def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int,
         members, cost = members & ~member, cost + 1
     if not members:
         return max(keys_left - cost, 1)
-    for _, key in _keys_of(tx, topic, keys.JOB_NOTES, page, members):
+    wanted, last = members, 0
+    for member, key in _keys_of(tx, topic, keys.JOB_NOTES, page, members):
+        # Stop only between two jobs, because a job without its notes would seem to have forwarded nothing.
+        if keys_left < 1 and last not in (0, member):
+            members &= member - 1
+            break
         tx.put_outcome(topic, key, None)
-        if (keys_left := keys_left - 1) < 1:
-            return 0
+        keys_left, last = keys_left - 1, member
     row = tx.job_pages.change(keys.job_key(keys.JOBS, topic.number, *page), JobsRow)
     before_bytes = row.counted_bytes
     row.runs = [part for run in row.runs for part in _without(run, members)]
@@ -64,7 +68,8 @@ def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int,
     row.uncounted, row.forgotten = row.uncounted & ~members, row.forgotten | members
     tx.count_outcomes(topic, 0, row.counted_bytes - before_bytes)
     note_jobs_gone(tx, topic, members.bit_count())
-    return max(keys_left - cost - _forget_facts(tx, topic, page, members) - 3 * SEEK_KEYS, 1)
+    keys_left -= cost + _forget_facts(tx, topic, page, members) + 3 * SEEK_KEYS
+    return max(keys_left, 1) if members == wanted else 0
 
 
 def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str, members: int) -> int:

@@ -315,7 +315,9 @@ class Outcomes:
             )
         if state.status == "dead" and state.redrive_count and end is None:
             return  # The consumer has abandoned the redriven message, so the facts are those of the death.
-        if end is None or (state.status == "acked" and state.ended_ms >= tries.started_ms):
+        # After a reset of the clock, a try may seem to have begun after the job's end. It is then left out.
+        is_left_out = self.is_clock_set_back and 0 < state.ended_ms < tries.started_ms and not state.started_ms
+        if (end is None and not is_left_out) or (state.status == "acked" and state.ended_ms >= tries.started_ms):
             assert state.started_ms == tries.started_ms, f"{what} and began at {state.started_ms}, not as in {tries}"
             assert not tries.started_ms or tries.worker in (None, state.worker), f"{what} by {state.worker}"
 

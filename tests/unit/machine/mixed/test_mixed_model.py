@@ -57,6 +57,12 @@ def test_a_unique_job_is_followed_beyond_a_deleted_consumer_or_topic_and_through
     kind(seed).run()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1828400024), (Run, 1828400112)])
+def test_a_lookup_is_right_while_jobs_are_being_forgotten_and_after_a_reset_of_the_clock(kind, seed):
+    kind(seed).run()
+
+
 @pytest.mark.parametrize("seed", KEPT_SEEDS)
 def test_a_kept_seed_passes_with_the_operations_that_it_had(monkeypatch, seed):
     for kind in OPERATIONS:
