@@ -117,7 +117,6 @@ from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.pull_and_settle import lease_each, lease_pull, settle
 from falconq_cluster.machine.operations.members import change_record
 from falconq_cluster.machine.operations.overflow import drop_overflow
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
 from falconq_cluster.machine.operations.pauses import pause_in_source
 from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.pull import pull
@@ -312,7 +311,7 @@ class Machine:
         results = []
         for operation in command.operations:
             results.append(result := _apply_operation(tx, operation))
-            if type(result) is Refused and PAUSED_KEY in result.details:
+            if tx.claim.reserve_percent:
                 pause_in_source(tx, operation, result)
         if self._version < CLOCK_STEPS_VERSION:
             # Check again: the first entry after an outage may just have raised the cluster to the version that records

@@ -46,6 +46,8 @@ USAGE_KEPT_MS = 60_000
 
 The delay means that the deletion timer of a busy key is seldom rewritten.
 """
+PAUSE_GAP_MS = 5_000
+"""For a topic's room, a key counts as paused for this long after its pause, which a handler may renew at any time."""
 PAUSE_ROWS_MAX = 256
 """When the longest pause of a key is ended early, this many rows are read to find the next longest."""
 NEVER_MS = 1 << 62
@@ -243,7 +245,11 @@ class KeyRates:
         if self._rates.per_key.messages:
             before = self._usage(key)
             usage = _charged(self._rates.per_key, before, self._tx.elapsed_ms, count)
-            self._put(key, before, usage, None)
+            self._put(key, before, usage, self._recent_pause(before))
+
+    def _recent_pause(self, usage: KeyUsageRow) -> Pause | None:
+        """Returns the key's pause for as long as its row must keep it."""
+        return usage.pause if usage.pause and usage.pause.until_ms + PAUSE_GAP_MS > self._tx.elapsed_ms else None
 
     def set_pause(self, key: bytes, pause: Pause | None) -> None:
         """Pauses the key, or ends its pause.
@@ -319,7 +325,7 @@ class KeyRates:
         due, rates.first_usage = self._take_due(keys.USAGE_TIMER + self._owner, rates.first_usage, count_max)
         for key in due:
             usage = self._usage(key)
-            pause = usage.pause if usage.pause and usage.pause.until_ms > self._tx.elapsed_ms else None
+            pause = self._recent_pause(usage)
             if pause or (rates.per_key != NO_RATE and _used(rates.per_key, usage, self._tx.elapsed_ms)):
                 self._keep(key, usage, pause)
             else:

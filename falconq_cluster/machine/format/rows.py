@@ -420,7 +420,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     full_stages: tuple[str, ...] = ()
     """The full topics to which its jobs have led. They hold back its new jobs (machine/operations/later_stages.py)."""
     passing_mark: tuple[int, ...] = ()
-    """The number and the size of the topic's due jobs when other keys began to pass a paused one, or ().
+    """The number and the size of the topic's unfinished jobs when other keys began to pass a paused one, or ().
 
     It bounds what those keys add (machine/operations/paused_backlog.py).
     """

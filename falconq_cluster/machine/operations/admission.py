@@ -42,9 +42,11 @@ def refusal_of_full(
     if (key := paused.paused_key()) is not None:
         text = f"{refusal.detail}; the partition key {key!r} is paused in that topic"
         return Refused(refusal.code, text, {**refusal.details, PAUSED_KEY: key})
-    backlog = topic.retained_count - settled_count(tx.state, topic), topic.retained_bytes
-    passing_mark = tuple(map(min, topic.passing_mark or backlog, backlog))
-    if _has_grown_too_far(topic, backlog[0] - passing_mark[0], backlog[1] - passing_mark[1]):
+    # The mark includes the delayed messages, so that those which the topic had then take no room when they are due.
+    count, size = topic.retained_count - settled_count(tx.state, topic), topic.retained_bytes
+    held = count + topic.delayed_count, size + topic.delayed_bytes
+    passing_mark = tuple(map(min, topic.passing_mark or held, held))
+    if _has_grown_too_far(topic, count - passing_mark[0], size - passing_mark[1]):
         return refusal
     refusal = _refusal(tx, topic, parts, kept_count, replace(tx.claim, counted_share=paused.counted_share()))
     if refusal is None:
@@ -60,8 +62,8 @@ def _has_grown_too_far(topic: TopicState, count: int, size: int) -> bool:
     return any(most and added >= PASSING_FACTOR_MAX * most for added, most in limits)
 
 
-def note_due(tx: Transaction, topic: TopicState, part: Part) -> None:
-    """Keeps delayed messages of a paused key, which have become due, from using up the room of the passing writes."""
+def note_final_job(tx: Transaction, topic: TopicState, part: Part) -> None:
+    """Adds a stored final job of a paused key to the passing mark. No limit refuses one that a step has named."""
     if topic.passing_mark and PausedBacklog(tx, topic, [part]).paused_key() is not None:
         count, size = topic.passing_mark
         _set_marks(tx, topic, topic.mark, (count + part.count, size + len(part.records)))

@@ -19,7 +19,7 @@ from itertools import islice
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed, unsorted_count
 from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash
-from falconq_cluster.machine.delivery.rates import key_usage
+from falconq_cluster.machine.delivery.rates import PAUSE_GAP_MS, key_usage
 from falconq_cluster.machine.format.records import RecordError, record_keys
 from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -27,8 +27,6 @@ from falconq_cluster.machine.transaction import Transaction
 
 PAUSED_KEY = "pausedKey"
 """The detail of a refusal that names the partition key of a refused message, if that key is paused in its topic."""
-PAUSE_GAP_MS = 5_000
-"""A key counts as paused for this long after its pause has run out, because a handler may pause it again and again."""
 PASSING_FACTOR_MAX = 3
 """The writes that pass a paused backlog may together add this multiple of a limit to the topic."""
 CONSUMERS_MAX = 4

@@ -8,6 +8,7 @@ Rules:
 
 from __future__ import annotations
 
+from falconq_cluster.machine.commands.append import AppendedKeyed
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, Ordering, PauseFor
@@ -63,11 +64,16 @@ def pause_with_job(
     return True
 
 
-def pause_in_source(tx: Transaction, operation: AnyOperation, refusal: Refused) -> None:
-    """Pauses the key of the job whose write was refused for a paused key (machine/operations/paused_backlog.py).
+def pause_in_source(tx: Transaction, operation: AnyOperation, result: object) -> None:
+    """Pauses the key of a job if its write was refused for a paused key (machine/operations/paused_backlog.py)."""
+    results = result.others.values() if isinstance(result, AppendedKeyed) else (result,)
+    refusals = (each for each in results if isinstance(each, Refused) and PAUSED_KEY in each.details)
+    for refusal in {each.details[PAUSED_KEY]: each for each in refusals}.values():
+        _pause_for_refusal(tx, operation, refusal)
 
-    It does not if the target's jobs wait for this topic too, or each pause could prolong the other for ever.
-    """
+
+def _pause_for_refusal(tx: Transaction, operation: AnyOperation, refusal: Refused) -> None:
+    """It pauses nothing if both topics wait for each other, because each pause could prolong the other for ever."""
     forward = operation if isinstance(operation, AckAndAppend) else None
     name, consumer_name = (forward.topic, forward.consumer) if forward else (tx.claim.source, tx.claim.consumer)
     topic = None if tx.claim.is_circular or misplaced(tx.state, name) else tx.state.topics.get(name)

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client, NewMessage, Postpone, Postponement
 from falconq_cluster.client.calls.jobs import unique_messages
-from falconq_cluster.client.errors import BadRequest, PreconditionFailed
+from falconq_cluster.client.errors import BadRequest, PreconditionFailed, TopicFull
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -143,48 +143,68 @@ def test_other_keys_add_three_times_the_limit_to_a_paused_backlog_of_any_kind(cl
 
 
 @pytest.mark.rule("P34")
-@pytest.mark.parametrize("backlog", ["one forward", "due before", "due afterwards"])
+@pytest.mark.parametrize("backlog", ["one forward", "due before", "due afterwards", "final jobs of steps"])
 def test_other_keys_have_that_room_however_large_the_paused_backlog_is(client, falconq_url, backlog):
     def make_due():
         for each in delayed:
             client.change_message("t", each.id, delay_ms=0)
         wait_for("all are due", lambda: not client.topic("t").delayed_count)
 
+    def drain(topic, handler):
+        worker = client.worker(topic, "c")
+        worker.handler(handler)
+        return worker.drain()
+
+    def split(job, topic, count, final_topic):
+        job.forward(topic, [0] * count)
+        job.set_final_job(final_topic, acme)
+
     client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
     client.pause("t", partition_key="acme", for_ms=HOUR)
+    client.publish("source", 0, keep_outcome_ms=HOUR)
+    acme = NewMessage(0, partition_key="acme")
     if backlog == "one forward":
-        client.publish("source", 0)
-        worker = client.worker("source", "c")
-        worker.handler(lambda job: job.forward("t", [NewMessage(0, partition_key="acme")] * 100))
-        assert worker.drain() == 1
+        assert drain("source", lambda job: job.forward("t", [acme] * 100)) == 1
     else:
-        delayed = [client.publish("t", 0, partition_key="acme", delay_ms=HOUR) for _ in range(30)]
+        # Jobs that are due afterwards belong to a key that is paused only once they are.
+        key = "cedar" if backlog == "due afterwards" else "acme"
+        delayed = [client.publish("t", 0, partition_key=key, delay_ms=HOUR) for _ in range(30 * ("due" in backlog))]
         assert forwarded_count(client, falconq_url, "acme", 6) == (5, "acme")
     counts = []
     for number in range(13):
         if (backlog, number) in (("due before", 0), ("due afterwards", 1)):
             make_due()
+            client.pause("t", partition_key=key, for_ms=HOUR)
+        elif (backlog, number) == ("final jobs of steps", 1):
+            assert drain("source", lambda job: split(job, "steps", 30, "ends")) == 1
+            assert drain("steps", lambda job: split(job, "parts", 1, "t")) == 30
+            assert drain("parts", lambda _: None) == 30
+            wait_for("all are due", lambda: not client.topic("t").delayed_count)
         wait_for("the keys are sorted", lambda: not pull(client) and not client.keys("t", "c").unsorted)
         counts.append(forwarded_count(client, falconq_url, f"key{number}", 1)[0])
     assert counts == [1] * 12 + [0]
 
 
 @pytest.mark.rule("P34")
-@pytest.mark.parametrize("way", ["changes the key", "publishes"])
+@pytest.mark.parametrize("way", ["changes the key", "publishes", "publishes a batch"])
 def test_a_paused_key_holds_back_no_other_key_in_any_earlier_stage(client, way):
     def second_stage(job):
         if way == "publishes":
             client.publish("c", 0, partition_key=job.partition_key)
+        elif way == "publishes a batch":
+            messages = [NewMessage(each, partition_key=job.partition_key) for each in ("extra", 0)]
+            if isinstance(client.publish_batch("c", messages)[-1], TopicFull):
+                raise Postpone("100ms")
         else:
             job.forward("c", [NewMessage(0, partition_key=job.partition_key.upper())])
 
-    acme, birch = ("acme", "birch") if way == "publishes" else ("ACME", "BIRCH")
+    acme, birch = ("ACME", "BIRCH") if way == "changes the key" else ("acme", "birch")
     ended = Counter()
     for topic in "abc":
         limit = {} if topic == "a" else {"retention": {"messages": 8}}
         client.put_topic(topic, {"workQueue": True, "fairness": "key", **limit})
         client.put_consumer(topic, "c")
-    if way == "publishes":
+    if way != "changes the key":
         client.put_topic("b", {"maxInFlightPerKey": 1})
     client.pause("c", partition_key=acme, for_ms=HOUR)
     workers = [
@@ -192,7 +212,7 @@ def test_a_paused_key_holds_back_no_other_key_in_any_earlier_stage(client, way):
     ]
     workers[0].handler(lambda job: job.forward("b", [0], keep_key=True))
     workers[1].handler(second_stage)
-    workers[2].handler(lambda job: ended.update([job.partition_key]))
+    workers[2].handler(lambda job: ended.update([job.partition_key] if job.message == 0 else []))
     client.publish_batch("a", [NewMessage(0, partition_key="acme")] * 40)
     threads = [threading.Thread(target=each.run) for each in workers]
     for thread in threads:
@@ -229,8 +249,10 @@ def test_the_keys_that_pass_a_paused_one_leave_a_circle_its_room(client, falconq
     assert publish_as_own_job() == 201
 
 
-def test_a_key_that_is_paused_again_and_again_counts_as_paused_in_between(client, falconq_url):
+@pytest.mark.parametrize("rate", [{}, {"ratePerKey": {"messages": 1000, "perMs": 1000}}], ids=["plain", "rated"])
+def test_a_key_that_is_paused_again_and_again_counts_as_paused_in_between(client, falconq_url, rate):
     client.put_topic("t", {"workQueue": True, "retention": {"messages": 4}})
+    client.put_consumer("t", "c", rate)
     assert forwarded_count(client, falconq_url, "acme", 6) == (5, None)
     pull(client, 1)[0].postpone("1ms", pause="key")
     assert client.pull("t", "c", wait_ms=20_000)

@@ -16,7 +16,6 @@ from falconq_cluster.machine.events import DelayedReleased
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.operations.admission import note_due
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.clock import shift_due_times
 from falconq_cluster.machine.state.state import TopicState
@@ -70,5 +69,4 @@ def _enter(tx: Transaction, topic: TopicState, waiting: Waiting) -> int:
     topic.delayed_count -= waiting.record_count
     part = Part(row.partition, row.level, waiting.record_count, row.records, ttl_ms=row.ttl_ms)
     store(tx, topic, part, first_id=(waiting.log_index, waiting.first_id))
-    note_due(tx, topic, part)
     return len(row.records)

@@ -24,7 +24,7 @@ from falconq_cluster.machine.delivery.flows import (
 )
 from falconq_cluster.machine.delivery.outcomes import keep_longer
 from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
-from falconq_cluster.machine.operations.admission import refusal_of_awaiting
+from falconq_cluster.machine.operations.admission import note_final_job, refusal_of_awaiting
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
@@ -158,6 +158,7 @@ class KeptForward:
         if self._final is None:
             return self._steps_of(appended).job(0)
         final = self._steps_of(store_many(self._tx, self._delayed(self._final))).job(0)
+        note_final_job(self._tx, self._tx.state.topics[self._final.topic], self._final.parts[0])
         add_task(self._tx, FlowTaskRow(final, self._flows[0].first, self._steps_of(appended)))
         return final
 

@@ -92,6 +92,7 @@ from falconq_cluster.machine.commands.topics import (
     RemoveSettled,
 )
 from falconq_cluster.machine.delivery.key_turns import TURNS_PER_PULL
+from falconq_cluster.machine.delivery.rates import PAUSE_GAP_MS
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow
@@ -99,7 +100,7 @@ from falconq_cluster.machine.format.records import batch_records, iter_records, 
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.operations.paused_backlog import PAUSE_GAP_MS, PAUSED_KEY
+from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
 from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, MOMENT_MS, can_pause_keys
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row

@@ -28,11 +28,11 @@ from falconq_cluster.machine.commands.deliver import ForwardJobs, Leased, LeaseP
 from falconq_cluster.machine.commands.directory import Home
 from falconq_cluster.machine.commands.topics import ANY_VERSION, ConfigureTopic, Purge, RemoveSettled
 from falconq_cluster.machine.delivery.key_index import has_index_work
+from falconq_cluster.machine.delivery.rates import PAUSE_GAP_MS
 from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.operations.paused_backlog import PAUSE_GAP_MS
 from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS
 from falconq_cluster.machine.room import NO_ROOM, OVERRUN_FACTOR_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, REJECT, Quotas, Retention, TopicSettings
