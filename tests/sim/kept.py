@@ -136,6 +136,7 @@ IN_PROOFS = [
     Kept(1, "No drawn seed moved a family before cluster version 10, so `ExpectFamilies` never ran.", "shards"),
     Kept(685530278, "A node of the next release refused its own store when it salvaged its journal.", "bit_flip"),
     Kept(685530295, "A second idempotency key of the poisonous jobs' topic exceeded a limit of one key.", "poison"),
+    Kept(1828400008, "The judge expected a history to go early, although no limit counted it.", "limits"),
 ]
 """These found mistakes of the simulation, or are slow and also have a story. `make test-all` leaves them out."""
 

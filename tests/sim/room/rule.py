@@ -70,7 +70,10 @@ def held_beyond_dead_jobs(plan: Plan, state: State) -> bool:
     for queue in plan.queues.values():
         topic, *dead = _with_dead_letters(state, queue)
         has_progress = any(job.is_rejected and job.has_progress for job in plan.jobs.values())
-        own_bytes = sum(each.retained_count for each in dead) * (DEAD_JOB_BYTES + len(PROGRESS) * has_progress)
+        # If no limit counts it, the history of a job whose letter was dropped at once waits for its timer.
+        has_limit = bool(state.byte_limits_of(topic))
+        dead_count = sum(each.retained_count + (0 if has_limit else each.lost_count) for each in dead)
+        own_bytes = dead_count * (DEAD_JOB_BYTES + len(PROGRESS) * has_progress)
         if topic.retained_count or _size(topic) > own_bytes:
             return True
     return False
