@@ -59,8 +59,9 @@ def split(
     """
     file = file or Path(f"{shard}.backup")
     with connection.client() as client:
-        splitting = _Split(client, shard, connection.timeout_s, force=force)
-        known = client.shards().named(shard)
+        listed = client.shards()
+        splitting = _Split(client, shard, connection.timeout_s, listed.position, force=force)
+        known = listed.named(shard)
         if known is None and not families:
             raise stop(f"no split into {shard} is in progress; name the families to begin one", EXIT_USAGE)
         if known is None:
@@ -96,8 +97,10 @@ def _check_new_file(file: Path) -> None:
 class _Split:
     """The steps of one split. Progress goes to stderr."""
 
-    def __init__(self, client: Client, name: str, timeout_s: float, *, force: bool) -> None:
+    def __init__(self, client: Client, name: str, timeout_s: float, position: int, *, force: bool) -> None:
         self._client = client
+        self._position = position
+        """The latest version of the directory that a node has shown."""
         self._force = force
         self._name = name
         self._timeout_s = timeout_s
@@ -154,6 +157,10 @@ class _Split:
 
         found = self._client.shards()
         known = found.named(self._name)
+        # A node that has just restarted lists an old directory. An abort is a change, so it shows only in a newer one.
+        if found.position < self._position or (known is None and found.position == self._position):
+            return False
+        self._position = found.position
         if known is None:
             self._is_paused = False
             raise stop(f"the split into {self._name} was aborted", EXIT_UNKNOWN)
