@@ -6,6 +6,7 @@ delayed messages, so there are no delay queues.
 
 from __future__ import annotations
 
+import itertools
 import math
 import threading
 import time
@@ -64,6 +65,7 @@ JOIN_POLL_S = 0.1
 
 _finishing: ContextVar[_LeasedMessage | None] = ContextVar("finishing", default=None)
 """The message whose actor has ended, while middleware sends its retry, callbacks or next pipeline step."""
+_deliveries = itertools.count()
 
 
 class DramatiqBroker(dramatiq.Broker):
@@ -257,6 +259,11 @@ class _LeasedMessage(dramatiq.MessageProxy):
         self.failure = ""
         """The actor's exception, as the end of a sentence."""
         self.traceback: str | None = None
+        self._position = next(_deliveries)
+
+    def __lt__(self, other: _LeasedMessage) -> bool:
+        """Keeps prefetched messages in the order of their delivery. Dramatiq 1 would run the newest one first."""
+        return self._position < other._position
 
     def stuff_exception(self, exception: BaseException) -> None:
         super().stuff_exception(exception)

@@ -248,6 +248,25 @@ def test_dramatiq_joins_delayed_tasks_and_flushes_them_with_the_dead_letters(url
     assert reasons(client, queue) == []
 
 
+async def test_a_dramatiq_worker_runs_prefetched_tasks_in_the_order_of_their_delivery(url, client, queue, monkeypatch):
+    monkeypatch.setattr(dramatiq.worker, "QUEUE_PREFETCH", 10)
+    may_end, ran = threading.Event(), []
+    with actors(url) as broker:
+
+        @dramatiq.actor(broker=broker, queue_name=queue)
+        def notes(priority):
+            may_end.wait(DEADLINE_SECONDS)
+            ran.append(priority)
+
+        for priority in range(5):
+            notes.send_with_options(args=(priority,), broker_priority=priority)
+        with dramatiq_worker(broker) as worker:
+            await becomes("four tasks are prefetched", lambda: worker.work_queue.qsize() == 4)
+            may_end.set()
+            await becomes("all tasks have run", lambda: len(ran) == 5)
+    assert ran == [4, 3, 2, 1, 0]
+
+
 async def test_a_stopping_dramatiq_worker_releases_prefetched_tasks_while_its_last_task_runs(url, client, queue):
     has_started, may_end = threading.Event(), threading.Event()
     with actors(url) as broker:
