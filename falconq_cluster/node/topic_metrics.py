@@ -87,6 +87,8 @@ class TopicMetrics:
         named: set[str] = set()
         rows: dict[tuple[str, str], None] = {}
         for wait in sorted(self._node.engine.room_waits.current(), key=attrgetter("since_ms")):
+            if wait.is_elsewhere:
+                continue  # The shard of the full topic shows it.
             if len(named) < self._topics_max and wait.target in self._node.machine.state.topics:
                 named.add(wait.target)
             rows[wait.target if wait.target in named else OTHER_TOPICS, wait.limit] = None

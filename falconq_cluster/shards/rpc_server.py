@@ -58,7 +58,7 @@ class RpcServer:
             calls.Match: self._match,
             calls.GetQueues: self._queues,
         }
-        """The handler of each type of call. `Shards` (service.py) adds the handlers of moves."""
+        """The handler of each type of call. `Shards` (service.py) adds those of moves and of reported waits."""
         self.heard_ms: dict[str, int] = {}
         """When each shard last asked this member for the directory, by cluster id."""
         self.witness: calls.Candidate | None = None

@@ -35,6 +35,7 @@ from falconq_cluster.shards.transport.peers import Peers
 from falconq_cluster.shards.transport.pool import RelayLimits
 from falconq_cluster.shards.transport.wire import hop_line
 from falconq_cluster.shards.upkeep import Upkeep
+from falconq_cluster.shards.wait_reports import WaitReports
 from falconq_cluster.storage.store import StoreClosedError
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import BUFFER_BYTES, Tls
@@ -81,6 +82,8 @@ class Shards:
         self.adoption = Adoption(local, peers, handover, server)
         self.moves = Coordinator(local, peers)
         self.unused = UnusedFamilies(local, peers, self.moves, handover)
+        self._wait_reports = WaitReports(local, peers, service.room_waits)
+        service.room_waits.report = self._wait_reports.send
         server.handlers |= {
             calls.Expect: importer.expect_before_v10,
             calls.GetMoves: importer.moves,
@@ -89,6 +92,7 @@ class Shards:
             calls.EndMove: self.moves.end,
             calls.FailMove: self.moves.fail,
             calls.Join: self.unused.join,
+            calls.ReportWaits: self._wait_reports.receive,
         }
         upkeep = Upkeep(local, peers, self.health, server, handover)
         self._loops = [upkeep.run, ReplacementWatcher(local, peers, server, self._follower).watch, importer.run]
@@ -106,6 +110,7 @@ class Shards:
     def stop(self) -> None:
         for task in self._tasks:
             task.cancel()
+        self._wait_reports.close()
         self.health.close()
         self.peers.close()
 

@@ -7,7 +7,7 @@ simulation can run it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from falconq_cluster.broker.room.claims import claim_of_batch
 from falconq_cluster.broker.room.passes import AwaitedWrites, Passes
 from falconq_cluster.errors import FalconQError, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany
+from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.room import Claim
 
 
@@ -71,7 +72,7 @@ class Publisher:
         except FalconQError as error:
             pending.cancel()
             if batch.uses_reserve:
-                self._note_wait(batch, error)
+                self._note_wait(batch, [error])
             raise
         return pending
 
@@ -103,16 +104,18 @@ class Publisher:
 
         A refusal for lack of room is first recorded in `room_waits`, because the sender will wait and try again.
         """
-        error = result if isinstance(result, FalconQError) else next(iter(result.errors.values()), None)
-        if error is not None:
-            self._note_wait(batch, error)
+        if errors := [result] if isinstance(result, FalconQError) else list(result.errors.values()):
+            self._note_wait(batch, errors)
         elif passes is not None:
             passes.use(len(batch.leases))
         done(result)
 
-    def _note_wait(self, batch: PublishBatch, error: FalconQError) -> None:
-        source = batch.source if batch.source and self._engine.views().consumer_exists(*batch.source) else None
-        self._engine.room_waits.note(batch.topic, error, source)
+    def _note_wait(self, batch: PublishBatch, errors: Sequence[FalconQError]) -> None:
+        views, waits, source = self._engine.views(), self._engine.room_waits, batch.source
+        if source is not None and is_foreign(views.state, source[0]):
+            waits.note_foreign(batch.topic, errors, source)
+        else:
+            waits.note(batch.topic, errors[0], source if source and views.consumer_exists(*source) else None)
 
     def _reserved(
         self, pending: PendingPublish, account: Account | None, release: Callable[[], None] | FalconQError

@@ -1,4 +1,4 @@
-"""Remembers which writes wait for room, at this node or at another member.
+"""Remembers which writes wait for room, at this node, at another member, or in another shard.
 
 It covers only *accepted work*, such as forwards, which jobs need in order to finish. Nothing of this is in the log,
 because a node refuses many writes before it proposes them. A worker repeats a refused write every few seconds, and the
@@ -7,13 +7,14 @@ wait is forgotten once that has stopped.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
 from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, REMEMBERED_KEYS, STORED_BYTES
 from falconq_cluster.machine.operations.topics import TOPICS_MAX
 from falconq_cluster.machine.room import LATER_STAGE
@@ -22,6 +23,8 @@ REMEMBERED_MS = 10_000
 """A wait for room is forgotten once its write has not been refused for this long."""
 WAITS_MAX = 1000
 """A node remembers at most this many waits for room, and ignores further ones until some have ended."""
+FURTHER_MAX = 32
+"""A wait in another shard names at most this many further topics, the nearest ones first."""
 DISKS = "disk_low_bytes"
 _BY_CODE = {"topic_full": "retention", "disk_low": DISKS, "dedupe_full": "dedupe_max", "delayed_full": "delayed_max"}
 _OF_CALLER = "token."
@@ -43,6 +46,10 @@ class RoomWait(msgspec.Struct, frozen=True, gc=False):
     """The message of the last refusal, which tells the user what to do."""
     since_ms: int
     """The wall time of the first refusal."""
+    is_elsewhere: bool = False
+    """Whether `target` is in another shard, which has reported the wait to the shard of `source`."""
+    further: tuple[str, ...] = ()
+    """For such a wait, the topics for whose room the jobs of `target` wait in turn, directly or through others."""
 
     @property
     def is_of_token(self) -> bool:
@@ -59,21 +66,36 @@ def limit_of(error: FalconQError) -> str | None:
 
 
 class RoomWaits:
-    """The waits of the whole cluster, as far as this node has heard of them."""
+    """The waits in this shard and those of its jobs, as far as this node has heard of them."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.known: dict[tuple[str, str, tuple[str, str] | None], tuple[RoomWait, int]] = {}
         """Each wait with the monotonic time at which it ends, sorted by that time. Some may have ended already."""
         self._unannounced: dict[tuple[str, str, tuple[str, str] | None], RoomWait] = {}
+        self.report: Callable[[RoomWait, Collection[str]], None] = lambda *_: None
+        """Sends a wait to the shard of its source, with the keys that were refused because they are paused."""
 
     def note(self, target: str, error: FalconQError, source: tuple[str, str] | None = None) -> None:
         """Records that a write into `target` waits, if `error` refused it for lack of room."""
-        if (limit := limit_of(error)) is not None:
-            target = str(error.details.get(LATER_STAGE, target))
-            wait = self._add(RoomWait(target, limit, source, error.message, self._clock.wall_ms()))
-            if wait is not None and len(self._unannounced) < WAITS_MAX:
-                self._unannounced[target, limit, source] = wait
+        if (wait := self._wait_of(target, error, source)) is not None:
+            self.record(wait)
+
+    def note_foreign(self, target: str, errors: Sequence[FalconQError], source: tuple[str, str]) -> None:
+        """Records that the write of another shard's job waits, and reports that to the job's shard."""
+        if (wait := self._wait_of(target, errors[0], None)) is None:
+            return
+        self.record(wait)
+        further = self._awaited_by(wait.target)
+        # In a circle no key is paused, because each pause could prolong the other for ever.
+        refusals = () if source[0] in further else errors
+        keys = {str(each.details[PAUSED_KEY]) for each in refusals if PAUSED_KEY in each.details}
+        self.report(replace(wait, source=source, is_elsewhere=True, further=further), keys)
+
+    def record(self, wait: RoomWait) -> None:
+        """Remembers a wait, and announces it to the other members."""
+        if (added := self._add(wait)) is not None and len(self._unannounced) < WAITS_MAX:
+            self._unannounced[wait.target, wait.limit, wait.source] = added
 
     def heard(self, waits: Iterable[RoomWait]) -> None:
         """Notes the waits that another member has announced."""
@@ -93,20 +115,30 @@ class RoomWaits:
         """Returns this topic, and those whose jobs wait for room in it, directly or through further topics."""
         if not self.known:
             return {topic}
-        sources: dict[str, list[str]] = {}
-        for wait in self.current():
-            if wait.source is not None:
-                sources.setdefault(wait.target, []).append(wait.source[0])
-        reached = [topic]
-        for each in reached:
-            reached += sources.pop(each, ())
-        return set(reached)
+        return {topic, *_reached_from(topic, ((target, source) for source, target in self._links()))}
 
     def is_relieved_by(self, topic: str) -> bool:
         """Whether finishing this topic's jobs may free room that a refused write, such as a forward, waits for."""
         return any(
             wait.target == topic or ((wait.limit == DISKS or wait.is_of_token) and (wait.source or ("",))[0] != topic)
             for wait in self.current()
+            if not wait.is_elsewhere
+        )
+
+    def _awaited_by(self, topic: str) -> tuple[str, ...]:
+        """Returns the topics for whose room this topic's jobs wait, directly or through further topics."""
+        return tuple(_reached_from(topic, self._links())[:FURTHER_MAX])
+
+    def _links(self) -> list[tuple[str, str]]:
+        """Returns pairs of topics in which the jobs of the first wait for room in the second."""
+        waits = self.current()
+        return [(wait.source[0], each) for wait in waits if wait.source for each in (wait.target, *wait.further)]
+
+    def _wait_of(self, target: str, error: FalconQError, source: tuple[str, str] | None) -> RoomWait | None:
+        if (limit := limit_of(error)) is None:
+            return None
+        return RoomWait(
+            str(error.details.get(LATER_STAGE, target)), limit, source, error.message, self._clock.wall_ms()
         )
 
     def _add(self, wait: RoomWait) -> RoomWait | None:
@@ -123,3 +155,14 @@ class RoomWaits:
         now_ms = self._clock.monotonic_ms()
         while self.known and self.known[name := next(iter(self.known))][1] <= now_ms:
             del self.known[name]
+
+
+def _reached_from(start: str, links: Iterable[tuple[str, str]]) -> list[str]:
+    """Returns the topics to which these links lead from `start`, the nearest ones first."""
+    successors: dict[str, list[str]] = {}
+    for first, second in links:
+        successors.setdefault(first, []).append(second)
+    reached = successors.pop(start, [])
+    for each in reached:
+        reached += successors.pop(each, ())
+    return list(dict.fromkeys(reached))

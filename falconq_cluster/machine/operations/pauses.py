@@ -9,7 +9,7 @@ Rules:
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.append import AppendedKeyed
-from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, Ordering, PauseFor
 from falconq_cluster.machine.commands.deliver import AckAndAppend, SettleItem, SettleKind
@@ -62,6 +62,11 @@ def pause_with_job(
         return False
     _pause(tx, topic, consumer, key, min(max(item.ms, 1), RETURN_MS_MAX), item.reason[:PAUSE_REASON_CHARS_MAX])
     return True
+
+
+def momentary_pause(topic: str, consumer: str, key: str) -> PauseFor:
+    """Returns the operation that does what `pause_in_source` does, for a publish that another shard has refused."""
+    return PauseFor(NO_DEADLINE, topic, consumer, key, MOMENT_MS, _WAITS_FOR_PAUSE)
 
 
 def pause_in_source(tx: Transaction, operation: AnyOperation, result: object) -> None:

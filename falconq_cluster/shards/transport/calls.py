@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.workers import WorkerInfo
+from falconq_cluster.broker.room.waits import RoomWait
 from falconq_cluster.machine.commands.directory import CopyState, Home, Member
 from falconq_cluster.shards.directory.copying import Page
 from falconq_cluster.shards.directory.inspection import Load
@@ -263,6 +264,21 @@ class Seen(msgspec.Struct, frozen=True):
     """The leases that the first try of a retried pull holds. Releases before 0.6.0 report none."""
 
 
+class WaitReport(msgspec.Struct, frozen=True):
+    wait: RoomWait
+    paused_key: str | None
+    """The partition key of the refused message, if it is paused in the full topic."""
+
+
+class ReportWaits(_Call, frozen=True, kw_only=True):
+    """Says that publishes of the receiver's jobs wait for room in the caller's shard. This call has no result.
+
+    Releases before 0.6.0 don't know it.
+    """
+
+    reports: tuple[WaitReport, ...]
+
+
 class Failure(msgspec.Struct, frozen=True):
     """The result of a call that raised `FalconQError`."""
 
@@ -272,4 +288,4 @@ class Failure(msgspec.Struct, frozen=True):
 
 Call = (
     Follow | Announce | GetStatus | Reach | GetPage | GetFamilies | Examine | GetTarget | Match | GetQueues | Watch
-) | (Expect | GetRows | Fence | EndMove | FailMove | GetMoves | Join)
+) | (Expect | GetRows | Fence | EndMove | FailMove | GetMoves | Join | ReportWaits)
