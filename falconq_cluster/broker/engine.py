@@ -30,6 +30,7 @@ from falconq_cluster.broker.quotas.rate_limits import TopicLimiters
 from falconq_cluster.broker.reads.freshness import Freshness, IndexWaits
 from falconq_cluster.broker.reads.linearizable import LinearizableReads
 from falconq_cluster.broker.room.claims import disk_depth_allowed
+from falconq_cluster.broker.room.fill import is_within_limits
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
 from falconq_cluster.clock import Clock, Timer
@@ -87,7 +88,7 @@ class BrokerEngine:
         self.random_bytes = random_bytes
         self.homes = Homes()
         self.workers = WorkerRegistry(raft.node_id, clock, limits.workers_max)
-        self.room_waits = RoomWaits(clock)
+        self.room_waits = RoomWaits(clock, lambda topic: is_within_limits(self.views().state, topic))
         self.disk_mark_bytes = 0
         """The free space below which this node's disk is low."""
         self.on_entry: Callable[[Applied], None] | None = None

@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from falconq_cluster.broker.room.waits import WAITS_MAX, RoomWait, RoomWaits
+from msgspec.structs import replace
+
+from falconq_cluster.broker.room.waits import REMEMBERED_MS, WAITS_MAX, RoomWait, RoomWaits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.consumers import PauseFor
 from falconq_cluster.machine.operations.homes import misplaced
@@ -43,21 +45,32 @@ class WaitReports:
         unsent = self._unsent.setdefault(number, {})
         for key in paused_keys or (None,):
             if len(unsent) < WAITS_MAX:
-                unsent[wait.target, wait.limit, wait.source, key] = WaitReport(wait, key)
+                unsent[wait.name, key] = WaitReport(wait, key)
         if number not in self._senders:
             self._senders[number] = asyncio.create_task(self._send_all(number))
 
     async def _send_all(self, number: int) -> None:
+        """Sends the reports for one shard, and reports a wait once more if its topic then has room."""
+        local, sent = self._local, dict[object, tuple[RoomWait, int]]()
         try:
-            while (reports := self._unsent.pop(number, None)) and (shard := self._local.directory.shards.get(number)):
+            while (sent or number in self._unsent) and (shard := local.directory.shards.get(number)):
+                now_ms, reports = local.clock.monotonic_ms(), list(self._unsent.pop(number, {}).values())
+                sent |= {each.wait.name: (each.wait, now_ms + REMEMBERED_MS) for each in reports}
+                for wait, end_ms in list(sent.values()):
+                    if has_room := self._waits.has_room(wait.target, wait.limit):
+                        reports.append(WaitReport(replace(wait, has_room=True), None))
+                    if has_room or end_ms <= now_ms:
+                        del sent[wait.name]
                 try:
-                    await self._peers.call(shard, ReportWaits(reports=tuple(reports.values())), type(None), PROBE_MS)
+                    if reports:
+                        await self._peers.call(shard, ReportWaits(reports=tuple(reports)), type(None), PROBE_MS)
                 except FalconQError:
-                    await self._local.rest(FAILURE_GAP_MS)
+                    await local.rest(FAILURE_GAP_MS)
                 else:
-                    await self._local.rest(REPORT_GAP_MS)
+                    await local.rest(REPORT_GAP_MS)
         finally:
             del self._senders[number]
+            self._unsent.pop(number, None)
 
     async def receive(self, call: ReportWaits) -> None:
         """Raises: not_ready or shard_unavailable, so that the caller tries a member that can act on the reports."""

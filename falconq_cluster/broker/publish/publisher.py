@@ -94,7 +94,7 @@ class Publisher:
         engine, (source, consumer) = self._engine, batch.source or ("", "")
         held_up = engine.room_waits.held_up_by(source)
         is_awaited, passes = self._awaited.judge(batch, held_up, None if account is None else account.usage)
-        percent, is_circular = engine.limits.reserve_percent, batch.topic in held_up
+        percent, is_circular = engine.limits.reserve_percent, engine.room_waits.closes_circle(source, batch.topic)
         return Claim(percent, source, is_circular, is_awaited=is_awaited, consumer=consumer), passes
 
     def _note_result(
@@ -144,5 +144,6 @@ class Publisher:
                 # `freed_bytes` includes each record's overhead, so `added` must too. Otherwise replacing a small
                 # message with an equal one would seem to free room.
                 added = sum(map(len, batch.records)) if claim.freed_bytes else size
-                usage.check_stored(added, claim, views.backlog_bytes(batch.topic), len(batch.records))
+                backlog_bytes, count = views.backlog_bytes(batch.topic), len(batch.records)
+                usage.check_stored(added, claim, backlog_bytes, count, is_foreign=is_foreign(views.state, claim.source))
             usage.take(len(batch.records), size)

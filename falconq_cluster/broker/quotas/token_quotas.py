@@ -14,13 +14,14 @@ from typing import Protocol
 from weakref import WeakValueDictionary
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import NEW_WORK, Claim, fits
+from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, NEW_WORK, Claim, fits
 from falconq_cluster.machine.room import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -131,20 +132,27 @@ class Usage:
         """Whether the quota is exceeded by what open flows may hold, even without the jobs that are due."""
         return not self.has_room(0) and self._remains_bytes + self._delayed_bytes > self.quotas.stored_bytes
 
-    def check_stored(self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0, count: int = 1) -> None:
+    def check_stored(
+        self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0, count: int = 1, *, is_foreign: bool = False
+    ) -> None:
         """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
 
         `backlog_bytes` is the size of the messages in the topic that is written, and `count` the number of new ones.
+        `is_foreign` says that the writing job is in another shard, so that its end frees nothing here. Such a write
+        neither uses the room above the mark nor takes any of it, because the jobs of this shard need that room.
         """
         if self.has_room(size):
             return
         stored_bytes, mark_bytes = self._stored_bytes, self._mark_bytes or self._stored_bytes
-        most, above_mark = self.quotas.stored_bytes, stored_bytes - mark_bytes
+        most, above_mark = self.quotas.stored_bytes, None if is_foreign else stored_bytes - mark_bytes
         usage = RoomUsage(most, stored_bytes, backlog_bytes, self._remains_bytes, above_mark, self._delayed_bytes)
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
+        if claim.source and backlog_bytes * NEARLY_EMPTY_SHARE <= most:
+            # The written topic has little room to free, so the write may be waiting for the end of its own job.
+            claim = replace(claim, is_circular=True)
         if not fits(usage, size, claim, claim.freed_bytes, count):
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
-        self._mark_bytes = None if fits(usage, size, claim.ordinary) else mark_bytes
+        self._mark_bytes = None if is_foreign or fits(usage, size, claim.ordinary) else mark_bytes
 
     def take_result(self, size: int) -> None:
         """Counts a job's result of `size` bytes, which no further work frees."""

@@ -1,8 +1,9 @@
-"""Describes how full a topic is and what it has lost, for responses and metrics."""
+"""Describes how full a topic is and what it has lost, for responses, metrics and waits."""
 
 from __future__ import annotations
 
 from falconq_cluster.machine.operations.admission import fullest
+from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import REJECT
@@ -26,6 +27,14 @@ def is_full(state: State, topic: TopicState) -> bool:
         return False
     usual = usage.backlog / max(topic.retained_count + topic.delayed_count, 1)
     return usage.used >= FULL * usage.most or usage.used + usual > usage.most
+
+
+def is_within_limits(state: State, name: str) -> bool:
+    """Whether this shard has the topic, and it has limits of size of which none would refuse any accepted work."""
+    topic = state.topics.get(name)
+    if topic is None or topic.config.overflow != REJECT or is_foreign(state, name):
+        return False
+    return (usage := fullest(state, topic)) is not None and usage.used <= usage.most
 
 
 def drops_for_size(topic: TopicState) -> bool:

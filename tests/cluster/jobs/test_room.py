@@ -132,6 +132,23 @@ async def test_chains_go_on_when_their_topic_holds_twice_the_quota_of_their_toke
     assert added < 30
 
 
+async def test_handlers_publish_into_an_empty_stage_when_theirs_holds_twice_the_quota_of_their_token(queue):
+    backlog, headers = queue("behind.orders"), {"Use-Reserve": "behind.orders/c"}
+    for each in (backlog, queue("behind.mails")):
+        await each.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 100)
+    orders = await as_tenant(backlog, 100_000)
+    mails = orders.beside("behind.mails")
+    assert await mails.fill(ORDER, headers=USE_RESERVE) == (0, "quota_exceeded")
+    assert await mails.fill(ORDER, headers=headers) == (4, "quota_exceeded")
+    await mails.finish(4)
+
+    async def has_passed():
+        return (await mails.send("POST", "/messages", {"message": ORDER}, headers)).status == 201
+
+    await until("the next publish passes too", has_passed)
+
+
 async def test_forwards_whose_jobs_a_seek_brings_back_do_not_escape_the_limit(queue):
     loop = queue("loop")
     await loop.put(workQueue=True, retention={"messages": 8})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from contextlib import contextmanager
 
@@ -11,23 +12,25 @@ import urllib3
 
 from falconq_cluster.broker.topic_counts import OTHER_TOPICS
 from falconq_cluster.client import Client, NewMessage
+from falconq_cluster.shards.wait_reports import REPORT_GAP_MS
 from tests.cluster.support.shards import started_shards
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
+ADMIN = "the-admin-token-of-these-tests"
 QUEUE = {"workQueue": True, "fairness": "key"}
 LIMIT = {"retention": {"messages": 8}}
 
 
 @pytest.fixture(scope="module")
 def shards(tmp_path_factory):
-    started = started_shards(tmp_path_factory.mktemp("shards"), 1, 1, 1, is_open=False)
+    started = started_shards(tmp_path_factory.mktemp("shards"), 1, 1, 1, is_open=False, admin_token=ADMIN)
     yield started
     started.close()
 
 
 @pytest.fixture
 def client(shards):
-    with Client(shards.node().url, timeout_s=DEADLINE_SECONDS) as made:
+    with Client(shards.node().url, token=ADMIN, timeout_s=DEADLINE_SECONDS) as made:
         yield made
 
 
@@ -55,10 +58,10 @@ def working(client, handlers):
             thread.join()
 
 
-def publish_as_job(url, topic, source):
+def publish_as_job(url, topic, source, message=2, token=ADMIN):
     """Returns whether the topic has accepted a message that may use the reserve."""
-    headers = {"Use-Reserve": source}
-    response = urllib3.request("POST", f"{url}/v1/topics/{topic}/messages", json={"message": 2}, headers=headers)
+    headers = {"Use-Reserve": source, "Authorization": f"Bearer {token}"}
+    response = urllib3.request("POST", f"{url}/v1/topics/{topic}/messages", json={"message": message}, headers=headers)
     assert response.status in (201, 429)
     return response.status == 201
 
@@ -113,14 +116,56 @@ def test_full_topics_that_wait_for_each_other_across_shards_get_their_work_done(
 
 
 @pytest.mark.rule("P29")
+@pytest.mark.parametrize("shard", [0, 1])
+def test_a_topic_that_has_room_again_no_longer_gets_the_room_of_a_circle(shards, client, shard):
+    def is_circle():
+        return not publish_as_job(url, side, f"{first}/c") and publish_as_job(url, first, f"{side}/c")
+
+    def is_refused_after_a_purge():
+        """Each try renews the wait, so that it never ends merely by its age."""
+        client.purge_topic(first)
+        for topic in (first, side):
+            fill(url, topic)
+        wait_for("the two topics form a circle", is_circle)
+        client.purge_topic(side)
+        time.sleep(4 * REPORT_GAP_MS / 1000)
+        return not publish_as_job(url, first, f"{side}/c")
+
+    url, first, side = shards.node().url, f"first{shard}", f"side{shard}"
+    declare(client, first, 0, QUEUE | LIMIT)
+    declare(client, side, shard, QUEUE | LIMIT)
+    wait_for("the full topic refuses the jobs of the one with room", is_refused_after_a_purge)
+
+
+@pytest.mark.rule("P29")
+def test_the_jobs_of_another_shard_leave_a_token_room_for_the_jobs_of_this_one(shards, client):
+    def accepted_count(topic, source):
+        return next(count for count in range(100) if not publish_as_job(url, topic, source, "x" * 2000, token))
+
+    url = shards.node().url
+    for topic, shard in (("shop-a", 0), ("shop-b", 0), ("shop-c", 1)):
+        declare(client, topic, shard, QUEUE)
+    token = client.create_token("shop", ["publish:shop*", "consume:shop*"], quotas={"storedBytes": 40_000}).token
+    client.put_topic("shop-c", LIMIT)
+    fill(url, "shop-c")
+    assert accepted_count("shop-a", "true") == 24
+    assert not publish_as_job(url, "shop-c", "shop-a/c")
+    wait_for("the two topics form a circle", lambda: accepted_count("shop-a", "shop-c/c"))
+    assert accepted_count("shop-b", "shop-a/c") == 2
+
+
+@pytest.mark.rule("P29")
 def test_a_consumer_shows_its_wait_for_another_shard_and_only_that_shard_counts_it(shards, client):
+    def get(shard, path):
+        return urllib3.request("GET", shards.node(shard).url + path, headers={"Authorization": f"Bearer {ADMIN}"})
+
     def shown():
         assert not publish_as_job(shards.node().url, "mails", "orders/c")
-        report = urllib3.request("GET", f"{shards.node('shard-1').url}/v1/cluster/consumers?topic=orders").json()
+        report = get("shard-1", "/v1/cluster/consumers?topic=orders").json()
         return [each["waitingForRoom"]["topic"] for each in report["consumers"] if each.get("waitingForRoom")]
 
     def counted(shard):
-        lines = urllib3.request("GET", f"{shards.node(shard).url}/metrics").data.decode().splitlines()
+        lines = get(shard, "/metrics").data.decode().splitlines()
         return {
             line.split('topic="')[1].split('"')[0] for line in lines if line.startswith("falconq_waiting_for_room{")
         }

@@ -49,6 +49,33 @@ def test_a_topic_holds_up_itself_and_all_whose_waits_lead_to_it():
     assert [waits.held_up_by(each) for each in "abdx"] == [set("ad"), set("abcd"), set("d"), set("adx")]
 
 
+def two_shards(clock):
+    """Returns the waits of two shards that report to each other."""
+    first, second = RoomWaits(clock), RoomWaits(clock)
+    first.report, second.report = lambda wait, _: second.record(wait), lambda wait, _: first.record(wait)
+    return first, second
+
+
+def test_two_shards_in_a_circle_do_not_keep_an_ended_wait_alive():
+    clock, is_circular = ManualClock(), []
+    of_a, of_b = two_shards(clock)
+    of_b.note("side", FULL, ("b", "workers"))
+    for _ in range(4):
+        of_b.note_foreign("b", [FULL], ("a", "workers"))
+        of_a.note_foreign("a", [FULL], ("b", "workers"))
+        assert of_a.closes_circle("b", "a")
+        is_circular.append(of_a.closes_circle("side", "a"))
+        clock.now_ms += REMEMBERED_MS // 2
+    assert is_circular == [True, True, False, False]
+
+
+def test_the_flows_of_a_topic_that_waits_for_another_shard_lift_no_limit():
+    of_photos, of_mails = two_shards(ManualClock())
+    of_mails.note_foreign("mails", [FULL], ("photos", "workers"))
+    assert of_photos.closes_circle("mails", "photos")
+    assert of_photos.held_up_by("mails") == {"mails"}
+
+
 def test_the_number_of_waits_is_bounded():
     waits = RoomWaits(ManualClock())
     for number in range(WAITS_MAX + 1):
