@@ -15,6 +15,7 @@ import resource
 import socket
 import struct
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -193,7 +194,8 @@ class Impatient(Actor):
             world.counts[feature_of(request.kind)] += is_whole
             # A request that the node refuses at once would prove nothing. Without a response, this raises.
             response = connection.recv(1000)
-            if response and (status := int(response.split()[1])) >= 400 and status not in TOLERATED:
+            tolerated = TOLERATED if is_whole else (*TOLERATED, HTTPStatus.REQUEST_TIMEOUT)
+            if response and (status := int(response.split()[1])) >= 400 and status not in tolerated:
                 world.fail("a valid request is not refused", f"{request.kind}: {response!r}")
 
 
