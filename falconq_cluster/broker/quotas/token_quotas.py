@@ -10,6 +10,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from typing import Protocol
 from weakref import WeakValueDictionary
 
@@ -43,6 +44,21 @@ StoredBytes = Callable[[Sequence[str]], tuple[int, int, int]]
 """Takes topic patterns. Returns the topics' stored bytes, those of dead letters and outcomes, and the delayed ones."""
 
 
+class _Rank(IntEnum):
+    """The kinds of write that would otherwise wait for themselves, under a quota that several topics share.
+
+    Each kind may be needed to free the room that the earlier kinds have taken. So each has a mark of its own, and a
+    write removes the marks of the later kinds.
+    """
+
+    FOREIGN = 0
+    """It closes a circle, but its job is in another shard, so the end of that job frees nothing here."""
+    EMPTY_STAGE = 1
+    """It goes from one of the token's topics into a nearly empty one, which has little room to free."""
+    CIRCLE = 2
+    """It closes a circle within this shard. A write that passes for what it frees has this rank too."""
+
+
 def whose_of(name: str, *, is_web_token: bool) -> str:
     """Returns the token's label, which is the key of its usage and also names it in error messages."""
     return f"web token '{name}'" if is_web_token else f"token '{name}'"
@@ -54,7 +70,7 @@ class Usage:
     __slots__ = (
         "_delayed_bytes",
         "_limiter",
-        "_mark_bytes",
+        "_marks",
         "_now_ms",
         "_remains_bytes",
         "_stored_bytes",
@@ -81,10 +97,10 @@ class Usage:
         self._now_ms = now_ms
         self._stored_now = stored_bytes
         self._stored_bytes = self._remains_bytes = self._delayed_bytes = 0
-        self._mark_bytes: int | None = None
-        """The stored bytes at the moment when ordinary writes no longer fitted the token's quota, or None if they fit.
+        self._marks: Sequence[int] = ()
+        """The stored bytes at the moment when ordinary writes no longer fitted the token's quota, by `_Rank`.
 
-        Writes that would otherwise wait for each other may still add half a reserve to this level (machine/room.py).
+        Writes that would otherwise wait for themselves may still add half a reserve to their mark (machine/room.py).
         """
         self._stored_ms: int | None = None
         """When the stored bytes were last summed up."""
@@ -124,7 +140,7 @@ class Usage:
             self._stored_ms = now_ms
         if self._stored_bytes + size > most:
             return False
-        self._mark_bytes = None
+        self._marks = ()
         return True
 
     @property
@@ -138,21 +154,22 @@ class Usage:
         """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
 
         `backlog_bytes` is the size of the messages in the topic that is written, and `count` the number of new ones.
-        `is_foreign` says that the writing job is in another shard, so that its end frees nothing here. Such a write
-        neither uses the room above the mark nor takes any of it, because the jobs of this shard need that room.
+        `is_foreign` says that the writing job is in another shard.
         """
         if self.has_room(size):
             return
-        stored_bytes, mark_bytes = self._stored_bytes, self._mark_bytes or self._stored_bytes
-        most, above_mark = self.quotas.stored_bytes, None if is_foreign else stored_bytes - mark_bytes
-        usage = RoomUsage(most, stored_bytes, backlog_bytes, self._remains_bytes, above_mark, self._delayed_bytes)
+        most, stored_bytes = self.quotas.stored_bytes, self._stored_bytes
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
-        if claim.source and backlog_bytes * NEARLY_EMPTY_SHARE <= most:
-            # The written topic has little room to free, so the write may be waiting for the end of its own job.
-            claim = replace(claim, is_circular=True)
+        rank = _Rank.FOREIGN if is_foreign else _Rank.CIRCLE
+        needs_room = bool(claim.source) and not claim.is_circular and size > claim.freed_bytes
+        if needs_room and not is_foreign and backlog_bytes * NEARLY_EMPTY_SHARE <= most:
+            rank, claim = _Rank.EMPTY_STAGE, replace(claim, is_circular=True)
+        marks = [*self._marks, *[stored_bytes] * len(_Rank)][: rank + 1]
+        above_mark = stored_bytes - marks[rank]
+        usage = RoomUsage(most, stored_bytes, backlog_bytes, self._remains_bytes, above_mark, self._delayed_bytes)
         if not fits(usage, size, claim, claim.freed_bytes, count):
             raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
-        self._mark_bytes = None if is_foreign or fits(usage, size, claim.ordinary) else mark_bytes
+        self._marks = () if fits(usage, size, claim.ordinary) else marks
 
     def take_result(self, size: int) -> None:
         """Counts a job's result of `size` bytes, which no further work frees."""

@@ -149,6 +149,17 @@ async def test_handlers_publish_into_an_empty_stage_when_theirs_holds_twice_the_
     await until("the next publish passes too", has_passed)
 
 
+async def test_writes_into_empty_stages_leave_a_chain_its_room_under_the_quota_of_their_token(queue):
+    backlog = queue("wide.pages")
+    await backlog.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 100)
+    pages, headers = await as_tenant(backlog, 100_000), {"Use-Reserve": "wide.pages/c"}
+    added = [(await pages.beside(f"wide.stage{number}").fill(ORDER, headers=headers))[0] for number in range(5)]
+    assert added == [4, 4, 4, 0, 0]
+    assert await pages.fill(ORDER, headers=headers) == (12, "quota_exceeded")
+    assert await pages.beside("wide.stage4").fill(ORDER, headers=headers) == (0, "quota_exceeded")
+
+
 async def test_forwards_whose_jobs_a_seek_brings_back_do_not_escape_the_limit(queue):
     loop = queue("loop")
     await loop.put(workQueue=True, retention={"messages": 8})

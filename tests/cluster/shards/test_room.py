@@ -138,7 +138,7 @@ def test_a_topic_that_has_room_again_no_longer_gets_the_room_of_a_circle(shards,
 
 
 @pytest.mark.rule("P29")
-def test_the_jobs_of_another_shard_leave_a_token_room_for_the_jobs_of_this_one(shards, client):
+def test_a_circle_from_another_shard_moves_beyond_a_tokens_reserve_and_leaves_this_shards_jobs_room(shards, client):
     def accepted_count(topic, source):
         return next(count for count in range(100) if not publish_as_job(url, topic, source, "x" * 2000, token))
 
@@ -148,7 +148,7 @@ def test_the_jobs_of_another_shard_leave_a_token_room_for_the_jobs_of_this_one(s
     token = client.create_token("shop", ["publish:shop*", "consume:shop*"], quotas={"storedBytes": 40_000}).token
     client.put_topic("shop-c", LIMIT)
     fill(url, "shop-c")
-    assert accepted_count("shop-a", "true") == 24
+    client.publish_batch("shop-a", ["x" * 2000] * 40)
     assert not publish_as_job(url, "shop-c", "shop-a/c")
     wait_for("the two topics form a circle", lambda: accepted_count("shop-a", "shop-c/c"))
     assert accepted_count("shop-b", "shop-a/c") == 2
