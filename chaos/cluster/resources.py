@@ -53,6 +53,8 @@ class Sample(NamedTuple):
     """The size of the store that is in use."""
     snapshot_bytes: int = 0
     """The size of the other stores: snapshots that are arriving, and stores that a snapshot has replaced."""
+    anonymous_bytes: int = 0
+    """The resident memory without mapped files, such as the store's tables, which the kernel can reclaim."""
 
 
 class Point(NamedTuple):
@@ -80,9 +82,9 @@ def _sample(node: Sampled, seconds: float) -> Sample | None:
         return None
     try:
         # `ip netns exec` and the other wrappers exec their command, so the started process is the node.
-        pages = int(Path(f"/proc/{process.pid}/statm").read_text().split()[1])
+        pages, mapped_pages = map(int, Path(f"/proc/{process.pid}/statm").read_text().split()[1:3])
         descriptors = sum(1 for _ in Path(f"/proc/{process.pid}/fd").iterdir())
-    except (OSError, IndexError):
+    except (OSError, ValueError):
         return None
     sizes = _sizes(node.data)
     stores = _sizes(node.data / "store")
@@ -97,6 +99,7 @@ def _sample(node: Sampled, seconds: float) -> Sample | None:
         journal_bytes=sum(_sizes(node.data / "journal").values()),
         store_bytes=in_use,
         snapshot_bytes=max(0, sum(stores.values()) - in_use),
+        anonymous_bytes=(pages - mapped_pages) * os.sysconf("SC_PAGE_SIZE"),
     )
 
 

@@ -5,7 +5,9 @@ Whatever could grow or slow down is compared between the first and the last thir
 
 from __future__ import annotations
 
+import math
 import statistics
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 from operator import attrgetter
@@ -14,6 +16,7 @@ from pathlib import Path
 from chaos.cluster.resources import MIB, Point, chart, highest, picture
 from falconq_cluster.cli.bench.figures import longest
 from falconq_cluster.cli.bench.picture import picture as latency_picture
+from falconq_cluster.config.settings import Settings
 from tests.stress.clients import (
     CONCURRENCY,
     LATENCIES,
@@ -33,7 +36,7 @@ PICTURES = {
     **LATENCIES,
     "cpu": "CPU time for each message, µs",
     "sync": "Mean time of a journal sync, µs",
-    "memory": "Memory of each node, MiB",
+    "memory": "Anonymous memory of each node, MiB",
     "store": "Store of each node, MiB",
 }
 COSTS = {
@@ -50,6 +53,9 @@ MINUTE_S = 60
 BACKLOG_GROWTH_S = 1.0
 """The median backlog is level if it grows by fewer messages than are due in this time."""
 MEMORY_GROWTH = 1.25
+"""A process may grow by this factor from the first to the last third of its life."""
+RESTART_GROWTH_MIB = Settings.model_fields["journal_cache_bytes"].default / MIB
+"""A restarted node may begin at a level that is higher by this much, because it has kept entries to catch up."""
 LATENCY_MS_MAX = 3_000
 """No timed message may take longer from when it is due until it is handled, not even after a kill."""
 
@@ -98,6 +104,20 @@ def sizes_mib(report: Report, field: str) -> list[float]:
     return [highest(report.samples, attrgetter(field), after=part / 3, until=(part + 1) / 3) / MIB for part in (0, 2)]
 
 
+def is_memory_level(report: Report) -> bool:
+    """Judges anonymous memory, since a compaction briefly maps the store's tables, and they count as resident."""
+    lives: dict[tuple[str, int], list[int]] = defaultdict(list)
+    for sample in report.samples:
+        kill_count = sum(kill.text == sample.node and kill.at_s <= sample.seconds for kill in report.kills)
+        lives[sample.node, kill_count].append(sample.anonymous_bytes)
+    for sizes in lives.values():
+        third = math.ceil(len(sizes) / 3)
+        if max(sizes[-third:]) > MEMORY_GROWTH * max(sizes[:third]):
+            return False
+    first_mib, last_mib = sizes_mib(report, "anonymous_bytes")
+    return last_mib <= first_mib + RESTART_GROWTH_MIB
+
+
 def held_a_minute(report: Report) -> float:
     """Returns the messages a minute that were both acknowledged to the producer and handled within the time."""
     last = report.counts[-1]
@@ -107,7 +127,7 @@ def held_a_minute(report: Report) -> float:
 def failures(report: Report) -> list[str]:
     """Returns the promises that the run broke, and the goals that it missed."""
     plan = report.plan
-    backlog, memory = backlogs(report), sizes_mib(report, "resident_bytes")
+    backlog = backlogs(report)
     urgent, normal = (report.latencies[level].operations() for level in (URGENT, NORMAL))
     whole = report.latencies["handled-from-due"].operations()
     goal = MINUTE_S * plan.rate
@@ -115,7 +135,7 @@ def failures(report: Report) -> list[str]:
         f"fewer than {goal:,} messages a minute were held": held_a_minute(report) >= goal,
         f"a message took longer than {LATENCY_MS_MAX:,} ms": all(each.max_ms <= LATENCY_MS_MAX for each in whole),
         "the backlog grew": backlog[1] <= backlog[0] + BACKLOG_GROWTH_S * plan.rate,
-        "the nodes' memory grew": memory[1] <= MEMORY_GROWTH * memory[0],
+        "the nodes' memory grew": is_memory_level(report),
         # Priorities matter only while there is a backlog, which the 99th percentile shows and the median does not.
         "urgent messages did not wait less than others": urgent and normal and urgent[0].p99_ms < normal[0].p99_ms,
     }
@@ -151,7 +171,7 @@ def table_of(report: Report) -> str:
         "|---|---:|---:|",
         _row("median backlog, messages", *backlogs(report)),
     ]
-    for name, field in (("memory", "resident_bytes"), ("store", "store_bytes"), ("journal", "journal_bytes")):
+    for name, field in (("memory", "anonymous_bytes"), ("store", "store_bytes"), ("journal", "journal_bytes")):
         lines.append(_row(f"largest {name} of a node, MiB", *sizes_mib(report, field)))
     first, last = (costs(part[0], part[-1]) for part in thirds(report.counts))
     lines += [_row(f"{title}, µs", first[name], last[name]) for name, title in COSTS.items()]
@@ -178,7 +198,7 @@ def write_svgs(target: Path, report: Report) -> None:
         "backlog": chart([Point(each.seconds, "backlog", each.due - each.handled) for each in report.counts]),
         "cpu": chart(cost_points(report.counts, "nodes", "clients")),
         "sync": chart(cost_points(report.counts, "sync")),
-        "memory": picture(samples, lambda sample: sample.resident_bytes / MIB),
+        "memory": picture(samples, lambda sample: sample.anonymous_bytes / MIB),
         "store": picture(samples, lambda sample: sample.store_bytes / MIB),
     }
     for name, title in LATENCIES.items():

@@ -28,6 +28,7 @@ def test_samples_are_a_table_with_a_line_each(tmp_path: Path):
         "journal_bytes": "0",
         "store_bytes": "0",
         "snapshot_bytes": "0",
+        "anonymous_bytes": "0",
     }
 
 

@@ -49,7 +49,9 @@ def test_counts_include_messages_behind_a_gap():
     assert made.counts() == (3, 3)
 
 
-def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008, slowest_s=0.5):
+def report(
+    *, rate=100, last_backlog=10, last_mib=100, restarted_mib=140, restarted_growth_mib=0, urgent_s=0.008, slowest_s=0.5
+):
     latencies = {name: Figures(120) for name in LATENCIES}
     for name, figures in latencies.items():
         figures.answered(name, began_s=0.0, now_s=urgent_s if name == URGENT else slowest_s)
@@ -58,7 +60,10 @@ def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008, slowest_s
         Counts(60, 6010, 6000, 6000, Costs(1.6, 1.6, 110, 1.02)),
         Counts(120, 12_000 + last_backlog, 12_000, 12_000, Costs(2.8, 2.2, 210, 1.32)),
     ]
-    samples = [Sample(0, "n1", 100 * MIB, 0, 0, 0), Sample(120, "n1", last_mib * MIB, 0, 0, 0)]
+    sizes = [(0, "n1", 100), (61, "n1", restarted_mib), (120, "n1", restarted_mib + restarted_growth_mib)]
+    sizes += [(0, "n2", 100), (120, "n2", last_mib)]
+    # Mapped tables make the resident memory of both nodes grow by more than any allowance.
+    samples = [Sample(at, node, (mib + at) * MIB, 0, 0, 0, anonymous_bytes=mib * MIB) for at, node, mib in sizes]
     return Report(Plan(120, rate, 1), latencies, counts, samples, [Event(60, "n1")], stored_count=12_000)
 
 
@@ -69,6 +74,8 @@ def report(*, rate=100, last_backlog=10, last_mib=100, urgent_s=0.008, slowest_s
         ({"slowest_s": 3.1}, "a message took longer than 3,000 ms"),
         ({"last_backlog": 300}, "the backlog grew"),
         ({"last_mib": 130}, "the nodes' memory grew"),
+        ({"restarted_mib": 100, "restarted_growth_mib": 30}, "the nodes' memory grew"),
+        ({"restarted_mib": 170}, "the nodes' memory grew"),
         ({"urgent_s": 0.5}, "urgent messages did not wait less than others"),
     ],
 )
