@@ -11,6 +11,7 @@ such as a forward. If it were refused like new work, a full cluster could never 
   for the stages that free the room.
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
+  A token's quota lends such room to each of its topics instead (broker/quotas/overdrafts.py).
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
 - Nor does the backlog of paused keys use up a topic's reserve for other keys (machine/operations/paused_backlog.py).
 - A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
@@ -69,6 +70,10 @@ class Usage(NamedTuple):
     """
     delayed: int = 0
     """The part of `used` that delayed messages take, among which are the final jobs that wait for their steps."""
+
+    def is_overrun(self, claim: Claim) -> bool:
+        """Whether accepted work must wait too, since a chain of jobs could leave remains without end."""
+        return self.remains > OVERRUN_FACTOR_MAX * self.most and not claim.is_awaited
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
@@ -133,9 +138,9 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     most, used = usage.most, usage.used
     if used - freed + added <= most:
         return True
-    if usage.remains > OVERRUN_FACTOR_MAX * most and not claim.is_awaited:
-        return False  # A chain of jobs could otherwise leave outcomes and dead letters without end.
-    half = _reserve(most, claim) // 2
+    if usage.is_overrun(claim):
+        return False
+    half = reserve_of(most, claim) // 2
     above = usage.above_mark if claim.is_circular and claim.is_accepted else None
     if above is not None and (above - freed + added <= half or (above <= 0 and count == 1)):
         return True
@@ -150,14 +155,14 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     if used <= most or used + added <= most + half:
         depth = Depth.RESERVE
     else:
-        depth = Depth.LAST_RESERVE if used < most + _reserve(most, claim) else Depth.BEYOND
+        depth = Depth.LAST_RESERVE if used < most + reserve_of(most, claim) else Depth.BEYOND
     is_credited = not claim.is_accepted or used <= OVERRUN_FACTOR_MAX * most
     return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
 
 
 def count_that_fits(most: int, used: int, claim: Claim) -> int:
     """Returns how many more things of one kind fit, such as idempotency keys. It is negative beyond the limit."""
-    return most - used + (max(_reserve(most, claim) // 2, 1) if claim.is_accepted else 0)
+    return most - used + (max(reserve_of(most, claim) // 2, 1) if claim.is_accepted else 0)
 
 
 def leases_that_fit(most: int, used: int, claim: Claim, own_count: int) -> int:
@@ -170,5 +175,6 @@ def leases_that_fit(most: int, used: int, claim: Claim, own_count: int) -> int:
     return max(count, 1) if claim.is_accepted and not own_count else count
 
 
-def _reserve(most: int, claim: Claim) -> int:
+def reserve_of(most: int, claim: Claim) -> int:
+    """Returns the size of a limit's reserve for a write with this claim."""
     return most * claim.reserve_percent // 100

@@ -140,10 +140,5 @@ class Publisher:
             usage.check_rates()
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
-                claim = claim_of_batch(views, batch)
-                # `freed_bytes` includes each record's overhead, so `added` must too. Otherwise replacing a small
-                # message with an equal one would seem to free room.
-                added = sum(map(len, batch.records)) if claim.freed_bytes else size
-                backlog_bytes, count = views.backlog_bytes(batch.topic), len(batch.records)
-                usage.check_stored(added, claim, backlog_bytes, count, is_foreign=is_foreign(views.state, claim.source))
+                usage.check_claim(batch, claim_of_batch(views, batch), views)
             usage.take(len(batch.records), size)

@@ -10,19 +10,19 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import IntEnum
 from typing import Protocol
 from weakref import WeakValueDictionary
 
 import msgspec
-from msgspec.structs import replace
 
+from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
+from falconq_cluster.broker.quotas.overdrafts import Overdrafts, Sizes
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, NEW_WORK, Claim, fits
+from falconq_cluster.machine.room import Claim, fits
 from falconq_cluster.machine.room import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -44,21 +44,6 @@ StoredBytes = Callable[[Sequence[str]], tuple[int, int, int]]
 """Takes topic patterns. Returns the topics' stored bytes, those of dead letters and outcomes, and the delayed ones."""
 
 
-class _Rank(IntEnum):
-    """The kinds of write that would otherwise wait for themselves, under a quota that several topics share.
-
-    Each kind may be needed to free the room that the earlier kinds have taken. So each has a mark of its own, and a
-    write removes the marks of the later kinds.
-    """
-
-    FOREIGN = 0
-    """It closes a circle, but its job is in another shard, so the end of that job frees nothing here."""
-    EMPTY_STAGE = 1
-    """It goes from one of the token's topics into a nearly empty one, which has little room to free."""
-    CIRCLE = 2
-    """It closes a circle within this shard. A write that passes for what it frees has this rank too."""
-
-
 def whose_of(name: str, *, is_web_token: bool) -> str:
     """Returns the token's label, which is the key of its usage and also names it in error messages."""
     return f"web token '{name}'" if is_web_token else f"token '{name}'"
@@ -70,8 +55,9 @@ class Usage:
     __slots__ = (
         "_delayed_bytes",
         "_limiter",
-        "_marks",
+        "_measured_ms",
         "_now_ms",
+        "_overdrafts",
         "_remains_bytes",
         "_stored_bytes",
         "_stored_ms",
@@ -97,11 +83,9 @@ class Usage:
         self._now_ms = now_ms
         self._stored_now = stored_bytes
         self._stored_bytes = self._remains_bytes = self._delayed_bytes = 0
-        self._marks: Sequence[int] = ()
-        """The stored bytes at the moment when ordinary writes no longer fitted the token's quota, by `_Rank`.
-
-        Writes that would otherwise wait for themselves may still add half a reserve to their mark (machine/room.py).
-        """
+        self._overdrafts = Overdrafts()
+        self._measured_ms: int | None = None
+        """The `_stored_ms` for which the overdrafts were last measured."""
         self._stored_ms: int | None = None
         """When the stored bytes were last summed up."""
         self._topics: Sequence[str] = ()
@@ -140,7 +124,7 @@ class Usage:
             self._stored_ms = now_ms
         if self._stored_bytes + size > most:
             return False
-        self._marks = ()
+        self._overdrafts.clear()
         return True
 
     @property
@@ -148,28 +132,31 @@ class Usage:
         """Whether the quota is exceeded by what open flows may hold, even without the jobs that are due."""
         return not self.has_room(0) and self._remains_bytes + self._delayed_bytes > self.quotas.stored_bytes
 
-    def check_stored(
-        self, size: int, claim: Claim = NEW_WORK, backlog_bytes: int = 0, count: int = 1, *, is_foreign: bool = False
-    ) -> None:
-        """Raises: quota_exceeded if the token's topics have no room for `size` more bytes with this claim.
+    def check_stored(self, size: int) -> None:
+        """Raises: quota_exceeded if the token's topics have no room for `size` more bytes of new work."""
+        if not self.has_room(size):
+            raise self._refusal(size)
 
-        `backlog_bytes` is the size of the messages in the topic that is written, and `count` the number of new ones.
-        `is_foreign` says that the writing job is in another shard.
-        """
-        if self.has_room(size):
-            return
-        most, stored_bytes = self.quotas.stored_bytes, self._stored_bytes
+    def check_claim(self, batch: PublishBatch, claim: Claim, sizes: Sizes) -> None:
+        """Raises: quota_exceeded unless the claim lets the batch exceed the quota. Call it if `has_room` is False."""
+        topic, count, stored_size = batch.topic, len(batch.records), sum(map(len, batch.records))
+        # `freed_bytes` includes each record's overhead, so `size` must too. Otherwise replacing a small message with an
+        # equal one would seem to free room.
+        size = stored_size if claim.freed_bytes else batch.payload_bytes
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
-        rank = _Rank.FOREIGN if is_foreign else _Rank.CIRCLE
-        needs_room = bool(claim.source) and not claim.is_circular and size > claim.freed_bytes
-        if needs_room and not is_foreign and backlog_bytes * NEARLY_EMPTY_SHARE <= most:
-            rank, claim = _Rank.EMPTY_STAGE, replace(claim, is_circular=True)
-        marks = [*self._marks, *[stored_bytes] * len(_Rank)][: rank + 1]
-        above_mark = stored_bytes - marks[rank]
-        usage = RoomUsage(most, stored_bytes, backlog_bytes, self._remains_bytes, above_mark, self._delayed_bytes)
-        if not fits(usage, size, claim, claim.freed_bytes, count):
-            raise refusal(self.whose, STORED_BYTES, usage.most, no_room(stored_bytes, size))
-        self._marks = () if fits(usage, size, claim.ordinary) else marks
+        most, backlog = self.quotas.stored_bytes, sizes.backlog_bytes(topic)
+        usage = RoomUsage(most, self._stored_bytes, backlog, self._remains_bytes, None, self._delayed_bytes)
+        if fits(usage, size, claim):
+            self._overdrafts.clear()
+        elif not fits(usage, size, claim, claim.freed_bytes):
+            if self._measured_ms != self._stored_ms:
+                self._measured_ms = self._stored_ms
+                self._overdrafts.measure(sizes)
+            if not self._overdrafts.borrow(topic, usage, claim, stored_size, count, sizes):
+                raise self._refusal(size)
+
+    def _refusal(self, size: int) -> FalconQError:
+        return refusal(self.whose, STORED_BYTES, self.quotas.stored_bytes, no_room(self._stored_bytes, size))
 
     def take_result(self, size: int) -> None:
         """Counts a job's result of `size` bytes, which no further work frees."""

@@ -162,6 +162,11 @@ class Views(StoredMessages):
         topic = self._topic(name)
         return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
 
+    def circular_bytes(self, name: str) -> int:
+        """Returns by how much the writes that close a circle have grown the topic, as far as this node has seen."""
+        topic = self._topic(name)
+        return 0 if topic is None or topic.fed_bytes is None else max(0, self.backlog_bytes(name) - topic.fed_bytes)
+
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim
     ) -> Claim:

@@ -1,10 +1,12 @@
 """On a real node, a limit refuses new work, lets accepted work end, and gives its room back on time."""
 
+import asyncio
 import shutil
 from itertools import count
 
 import pytest
 
+from falconq_cluster.broker.quotas.token_quotas import STORED_MS
 from tests.cluster.support.faketime import FakedClock
 from tests.cluster.support.queues import USE_RESERVE, Queue, leases_of
 from tests.cluster.support.single import single_node
@@ -155,9 +157,38 @@ async def test_writes_into_empty_stages_leave_a_chain_its_room_under_the_quota_o
     await backlog.publish(*[ORDER] * 100)
     pages, headers = await as_tenant(backlog, 100_000), {"Use-Reserve": "wide.pages/c"}
     added = [(await pages.beside(f"wide.stage{number}").fill(ORDER, headers=headers))[0] for number in range(5)]
-    assert added == [4, 4, 4, 0, 0]
+    assert added == [4] * 5
     assert await pages.fill(ORDER, headers=headers) == (12, "quota_exceeded")
     assert await pages.beside("wide.stage4").fill(ORDER, headers=headers) == (0, "quota_exceeded")
+
+
+async def test_each_of_many_empty_stages_takes_a_job_until_their_token_has_used_up_its_overdrafts(queue):
+    backlog = queue("many.orders")
+    await backlog.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 100)
+    orders, headers = await as_tenant(backlog, 100_000), {"Use-Reserve": "many.orders/c"}
+    added = [(await orders.beside(f"many.stage{number}").fill(ORDER, headers=headers))[0] for number in range(90)]
+    assert added == sorted(added, reverse=True)
+    assert added.count(1) > 55
+    assert added[-1] == 0
+    assert 240_000 < sum(added) * 2000 < 255_000
+
+
+@pytest.mark.parametrize("delay_ms", [0, HOUR_MS])
+async def test_the_flood_of_another_token_neither_takes_nor_adds_to_the_room_of_a_chain(queue, delay_ms):
+    backlog = queue(f"flood{delay_ms}.pages")
+    await backlog.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 100)
+    pages, headers = await as_tenant(backlog, 100_000), {"Use-Reserve": f"{backlog.name}/c"}
+    await run_chains(pages, 1)
+    await backlog.publish(*[ORDER] * 200, delayMs=delay_ms)
+    await run_chains(pages, 30)
+    await pages.fill(ORDER, headers=headers)
+    await asyncio.sleep(STORED_MS / 1000)
+    await pages.fill(ORDER, headers=headers)
+    await backlog.publish(ORDER)
+    await asyncio.sleep(STORED_MS / 1000)
+    assert await pages.fill(ORDER, headers=headers) == (0, "quota_exceeded")
 
 
 async def test_forwards_whose_jobs_a_seek_brings_back_do_not_escape_the_limit(queue):

@@ -155,6 +155,16 @@ def test_a_circle_from_another_shard_moves_beyond_a_tokens_reserve_and_leaves_th
 
 
 @pytest.mark.rule("P29")
+def test_a_job_of_another_shard_reaches_an_empty_stage_while_the_first_stage_exceeds_the_tokens_quota(shards, client):
+    for topic, shard in (("line-a", 0), ("line-b", 1), ("line-c", 0)):
+        declare(client, topic, shard, QUEUE)
+    token = client.create_token("line", ["publish:line*", "consume:line*"], quotas={"storedBytes": 40_000}).token
+    client.publish_batch("line-a", ["x" * 2000] * 60)
+    accepted = [publish_as_job(shards.node().url, "line-c", "line-b/c", "x" * 2000, token) for _ in range(3)]
+    assert accepted == [True, True, False]
+
+
+@pytest.mark.rule("P29")
 def test_a_consumer_shows_its_wait_for_another_shard_and_only_that_shard_counts_it(shards, client):
     def get(shard, path):
         return urllib3.request("GET", shards.node(shard).url + path, headers={"Authorization": f"Bearer {ADMIN}"})
