@@ -76,6 +76,16 @@ class Usage(NamedTuple):
         return self.remains > OVERRUN_FACTOR_MAX * self.most and not claim.is_awaited
 
 
+class TopicSizes(NamedTuple):
+    """The bytes by which a token's quota tells the growth of a circle from what others add to its topic."""
+
+    backlog: int = 0
+    letters: int = 0
+    fed: int = 0
+    moved: int = 0
+    """These two are the topic's counters `fed_bytes` and `moved_bytes`."""
+
+
 class Claim(msgspec.Struct, frozen=True, gc=False):
     """A write's right to exceed a limit: its access to the reserve, and the room that the write itself frees."""
 

@@ -140,5 +140,5 @@ class Publisher:
             usage.check_rates()
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
-                usage.check_claim(batch, claim_of_batch(views, batch), views)
+                usage.check_claim(batch, claim_of_batch(views, batch), views.sizes)
             usage.take(len(batch.records), size)

@@ -3,6 +3,9 @@
 A job's write may borrow if its topic is nearly empty, or if it closes a circle. Each topic has its own *overdraft*
 for each of these two kinds, so that neither other topics nor other publishers can use it up.
 
+- An overdraft is measured from its *mark*, which is the topic's size when it was opened. The mark of a circle rises
+  with what others add to the topic. It does not fall with the topic's size, so a circle can take back what it has
+  freed, up to `OVERRUN_FACTOR_MAX` times the quota for all the token's topics together.
 - An overdraft may reach half a reserve, or one write of any size.
 - A token may have any number of topics, so all its overdrafts together end at `RESERVES_MAX` reserves. The second half
   of that room is only for one write at a time in each overdraft, which is enough to keep jobs moving.
@@ -10,37 +13,41 @@ for each of these two kinds, so that neither other topics nor other publishers c
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Callable
 
-from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, Claim, Usage, reserve_of
+from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, OVERRUN_FACTOR_MAX, Claim, TopicSizes, Usage, reserve_of
 
 RESERVES_MAX = 5
 """With the default reserve, a token's jobs can thus reach four times its quota."""
 
-
-class Sizes(Protocol):
-    """The sizes by which the two kinds of overdraft are measured. `Views` implements this."""
-
-    def backlog_bytes(self, name: str) -> int: ...
-
-    def circular_bytes(self, name: str) -> int: ...
+Sizes = Callable[[str], TopicSizes]
 
 
-@dataclass(slots=True)
-class _Overdraft:
-    topic: str
-    is_circular: bool
-    mark: int = 0
-    """Its `level` before it borrowed."""
-    used: int = 0
-    room: int = 0
-    """The most that it has used. It keeps this room until it is back at its mark."""
-    is_recent: bool = False
-    """Whether a write has passed since it was last measured, so that its level may not show that write yet."""
+class Overdraft:
+    """What one kind of write has borrowed in one topic."""
 
-    def level(self, sizes: Sizes) -> int:
-        return sizes.circular_bytes(self.topic) if self.is_circular else sizes.backlog_bytes(self.topic)
+    __slots__ = ("_mark", "_mark_max", "_seen", "is_recent", "room", "topic", "used")
+
+    def __init__(self, topic: str, sizes: TopicSizes) -> None:
+        self.topic, self._seen, self._mark = topic, sizes, sizes.backlog
+        self._mark_max = sizes.backlog + sizes.letters
+        """The size of all jobs that the circle has not created. Redrives can't raise the mark beyond it."""
+        self.used = 0
+        self.room = 0
+        """The most that it has used. It keeps this room until it is back at its mark."""
+        self.is_recent = False
+        """Whether a write has passed since it was last measured, so that the topic may not show that write yet."""
+
+    def measure(self, sizes: TopicSizes, freed_max: int, *, is_circular: bool) -> None:
+        """Updates the mark and `used`. The mark stays at most `freed_max` above the topic's size."""
+        fed, moved = sizes.fed - self._seen.fed, sizes.moved - self._seen.moved
+        if fed < 0:  # A snapshot has replaced the topic, or it has been deleted.
+            self._mark, self._mark_max = sizes.backlog, sizes.backlog + sizes.letters
+        elif is_circular:
+            self._mark_max += fed - moved
+            self._mark = max(self._mark, min(self._mark + fed, self._mark_max, sizes.backlog))
+        self._mark = min(self._mark, sizes.backlog + freed_max)
+        self._seen, self.used = sizes, sizes.backlog - self._mark
 
 
 class Overdrafts:
@@ -49,7 +56,8 @@ class Overdrafts:
     __slots__ = ("_lent", "_open")
 
     def __init__(self) -> None:
-        self._open: dict[tuple[str, bool], _Overdraft] = {}
+        self._open: dict[tuple[str, bool], Overdraft] = {}
+        """By the topic, and by whether the writes are circular."""
         self._lent = 0
         """The sum of their rooms."""
 
@@ -57,31 +65,40 @@ class Overdrafts:
         self._open.clear()
         self._lent = 0
 
-    def measure(self, sizes: Sizes) -> None:
-        """Finds what each overdraft still uses, and closes those that are repaid."""
-        for key, overdraft in list(self._open.items()):
-            overdraft.used = overdraft.level(sizes) - overdraft.mark
+    def measure(self, sizes: Sizes, quota: int) -> None:
+        """Finds what each overdraft uses, takes back the room of repaid ones, and closes those of empty topics."""
+        freed_max = OVERRUN_FACTOR_MAX * quota
+        for (topic, is_circular), overdraft in list(self._open.items()):
+            overdraft.measure(now := sizes(topic), freed_max, is_circular=is_circular)
+            freed_max += min(overdraft.used, 0)
             if overdraft.used <= 0 and not overdraft.is_recent:
-                self._lent -= self._open.pop(key).room
+                self._lent, overdraft.room = self._lent - overdraft.room, 0
+                if not now.backlog:
+                    del self._open[topic, is_circular]
             overdraft.is_recent = False
 
-    def borrow(self, topic: str, usage: Usage, claim: Claim, size: int, count: int, sizes: Sizes) -> bool:
-        """Lends room for a write of `count` messages that does not fit into the reserve. Returns whether it could."""
-        is_nearly_empty = usage.backlog * NEARLY_EMPTY_SHARE <= usage.most
-        may_borrow = claim.is_circular or (is_nearly_empty and bool(claim.source))
+    def open(self, topic: str, usage: Usage, claim: Claim, sizes: Sizes) -> Overdraft | None:
+        """Returns the overdraft for a write with this claim, or None if the write may not borrow."""
+        may_borrow = claim.is_circular or (bool(claim.source) and _is_nearly_empty(usage))
         if not may_borrow or not claim.is_accepted or usage.is_overrun(claim):
-            return False
-        if (overdraft := self._open.get((topic, claim.is_circular))) is None:
-            overdraft = _Overdraft(topic, claim.is_circular)
-            overdraft.mark = overdraft.level(sizes)
-        used = overdraft.used + size - (claim.freed_bytes if claim.source == topic else 0)
+            return None
+        if (key := (topic, claim.is_circular)) not in self._open:
+            self._open[key] = Overdraft(topic, sizes(topic))
+        return self._open[key]
+
+    def borrow(self, overdraft: Overdraft, usage: Usage, claim: Claim, size: int, count: int) -> bool:
+        """Lends room for a write of `count` messages that does not fit into the reserve. Returns whether it could."""
+        used = overdraft.used + size - (claim.freed_bytes if claim.source == overdraft.topic else 0)
         more, reserve = max(0, used - overdraft.room), reserve_of(usage.most, claim)
         lent_max = RESERVES_MAX * reserve
         has_share = used <= reserve // 2 and self._lent + more <= lent_max // 2
-        is_only_write = overdraft.used < size and (count == 1 or is_nearly_empty) and self._lent < lent_max
+        is_only_write = overdraft.used < size and (count == 1 or _is_nearly_empty(usage)) and self._lent < lent_max
         if more and not has_share and not is_only_write:
             return False
         overdraft.used, overdraft.room, overdraft.is_recent = used, overdraft.room + more, True
-        self._open[topic, claim.is_circular] = overdraft
         self._lent += more
         return True
+
+
+def _is_nearly_empty(usage: Usage) -> bool:
+    return usage.backlog * NEARLY_EMPTY_SHARE <= usage.most

@@ -144,16 +144,20 @@ class Usage:
         # equal one would seem to free room.
         size = stored_size if claim.freed_bytes else batch.payload_bytes
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
-        most, backlog = self.quotas.stored_bytes, sizes.backlog_bytes(topic)
+        most, backlog = self.quotas.stored_bytes, sizes(topic).backlog
         usage = RoomUsage(most, self._stored_bytes, backlog, self._remains_bytes, None, self._delayed_bytes)
-        if fits(usage, size, claim):
+        if fits(usage, size, claim.ordinary):
             self._overdrafts.clear()
-        elif not fits(usage, size, claim, claim.freed_bytes):
-            if self._measured_ms != self._stored_ms:
-                self._measured_ms = self._stored_ms
-                self._overdrafts.measure(sizes)
-            if not self._overdrafts.borrow(topic, usage, claim, stored_size, count, sizes):
-                raise self._refusal(size)
+            return
+        if self._measured_ms != self._stored_ms:
+            self._measured_ms = self._stored_ms
+            self._overdrafts.measure(sizes, most)
+        # The mark is set even if the write passes without borrowing, so that a circle can take back what it has freed.
+        overdraft = self._overdrafts.open(topic, usage, claim, sizes)
+        if fits(usage, size, claim, claim.freed_bytes):
+            return
+        if overdraft is None or not self._overdrafts.borrow(overdraft, usage, claim, stored_size, count):
+            raise self._refusal(size)
 
     def _refusal(self, size: int) -> FalconQError:
         return refusal(self.whose, STORED_BYTES, self.quotas.stored_bytes, no_room(self._stored_bytes, size))

@@ -294,7 +294,7 @@ def store(
     position = BatchPosition(partition.number, part.level, base, count)
     if first_id is None:
         batch = RecordBatch(base, count, size, tx.log_time_ms, expires_ms, 0, 0, 0, 0, only_for)
-        topic.note_new(size, is_circular=tx.claim.is_circular)
+        topic.fed_bytes += 0 if tx.claim.is_circular else size
     else:
         entered = log_index, number, tx.id_index, tx.message_count
         batch = RecordBatch(base, count, size, tx.log_time_ms, expires_ms, *entered)

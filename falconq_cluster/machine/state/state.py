@@ -172,11 +172,10 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     """The number of messages that wait for a retry in the store, over all its consumers."""
     change_count: int = 0
     """This grows with each change of its settings, messages and consumers since this process started."""
-    fed_bytes: int | None = None
-    """The part of its messages' size that circles have not added. Removals count toward what they have added first.
-
-    It is not stored, and is None until the first write after a start. Only the quotas of tokens use it.
-    """
+    fed_bytes: int = 0
+    """The size of the messages that it has received since this process started, except by circular writes."""
+    moved_bytes: int = 0
+    """The part of `fed_bytes` that came as dead letters or by redrives. Neither is stored; tokens' quotas use them."""
     last_erased: tuple[int, int] = (0, 0)
     """The (partition, level) at which the leader goes on looking for trimmed batches to erase. It is not stored."""
     search: Search | None = None
@@ -185,7 +184,8 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     """The elapsed time from which the leader searches for expired messages again, even if the topic needs no room."""
 
     def __eq__(self, other: object) -> bool:
-        return _is_same(self, other, ignored=("change_count", "fed_bytes", "last_erased", "search", "next_search_ms"))
+        ignored = "change_count", "fed_bytes", "moved_bytes", "last_erased", "search", "next_search_ms"
+        return _is_same(self, other, ignored=ignored)
 
     @property
     def receipt_number(self) -> int:
@@ -221,14 +221,6 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
         return self.held_count.value + self.retry_count > 0 and any(
             level.trimmed_count for partition in self.partitions for level in partition.levels
         )
-
-    def note_new(self, size: int, *, is_circular: bool) -> None:
-        """Updates `fed_bytes`, before new messages of this size are added."""
-        held = self.retained_bytes + self.delayed_bytes
-        if self.fed_bytes is None or held < self.fed_bytes:
-            self.fed_bytes = held
-        if not is_circular:
-            self.fed_bytes += size
 
     def note_settled(self, partition: int, level: int, base: int, end: int, elapsed_ms: int) -> None:
         """Tells the leader's scan that a consumer is done with messages before `end`, in the batch at `base`."""

@@ -27,7 +27,7 @@ from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
-from falconq_cluster.machine.room import Claim
+from falconq_cluster.machine.room import Claim, TopicSizes
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import TopicConfig
@@ -162,10 +162,13 @@ class Views(StoredMessages):
         topic = self._topic(name)
         return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
 
-    def circular_bytes(self, name: str) -> int:
-        """Returns by how much the writes that close a circle have grown the topic, as far as this node has seen."""
-        topic = self._topic(name)
-        return 0 if topic is None or topic.fed_bytes is None else max(0, self.backlog_bytes(name) - topic.fed_bytes)
+    def sizes(self, name: str) -> TopicSizes:
+        """Returns what the topic holds and has received. An unknown topic is empty."""
+        if (topic := self._topic(name)) is None:
+            return TopicSizes()
+        letters = dead_letters_of(self.state, topic)
+        letter_bytes = 0 if letters is None else letters.retained_bytes
+        return TopicSizes(self.backlog_bytes(name), letter_bytes, topic.fed_bytes, topic.moved_bytes)
 
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim

@@ -191,6 +191,34 @@ async def test_the_flood_of_another_token_neither_takes_nor_adds_to_the_room_of_
     assert await pages.fill(ORDER, headers=headers) == (0, "quota_exceeded")
 
 
+async def test_a_chain_takes_back_what_its_jobs_have_freed_under_the_quota_of_their_token(queue):
+    backlog = queue("dip.pages")
+    await backlog.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 150)
+    pages = await as_tenant(backlog, 100_000)
+    await run_chains(pages, 1)
+    assert len(await pages.finish(50)) == 50
+    await pages.until_stored(messages=100)
+    await asyncio.sleep(STORED_MS / 1000)
+    assert await pages.fill(ORDER, headers={"Use-Reserve": "dip.pages/c"}) == (50 + 12, "quota_exceeded")
+
+
+async def test_redrives_give_a_growing_chain_no_further_room_under_the_quota_of_its_token(queue):
+    backlog = queue("failing.pages")
+    await backlog.put(workQueue=True)
+    await backlog.publish(*[ORDER] * 150)
+    pages, headers, added = await as_tenant(backlog, 100_000), {"Use-Reserve": "failing.pages/c"}, []
+    await pages.fill(ORDER, headers=headers)
+    for _ in range(2):
+        assert await backlog.reject(50) == 50
+        await asyncio.sleep(STORED_MS / 1000)
+        added.append((await pages.fill(ORDER, headers=headers))[0])
+        await backlog.call("POST", "/dead-letters:redrive", {})
+        await asyncio.sleep(STORED_MS / 1000)
+        added.append((await pages.fill(ORDER, headers=headers))[0])
+    assert added == [50, 0, 0, 0]
+
+
 async def test_forwards_whose_jobs_a_seek_brings_back_do_not_escape_the_limit(queue):
     loop = queue("loop")
     await loop.put(workQueue=True, retention={"messages": 8})

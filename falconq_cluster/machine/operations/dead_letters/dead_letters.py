@@ -345,6 +345,7 @@ class Mover:
         for (_, partition, level, only_for), pile in self._piles.items():
             first_id, part = tx.message_count, Part(partition, level, len(pile.records), b"".join(pile.records))
             base = store(tx, pile.topic, part, only_for=only_for).base_offset
+            pile.topic.moved_bytes += len(part.records)
             for index, then in enumerate(pile.callbacks if tx.follows_jobs else ()):
                 then(Stored(tx.id_index, first_id + index, partition, level, base + index))
         self._piles.clear()

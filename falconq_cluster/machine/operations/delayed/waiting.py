@@ -94,8 +94,8 @@ def delay(tx: Transaction, topic: TopicState, part: Part, first_id: tuple[int, i
     ttl_ms = part.expires_ms - due_ms if part.expires_ms else part.ttl_ms
     waiting = Waiting(due_ms, topic.number, *(first_id or (tx.id_index, tx.message_count)), part.count)
     until_ms = until_ms_of(tx, part.delay_ms)
-    if first_id is None:
-        topic.note_new(len(part.records), is_circular=tx.claim.is_circular)
+    if first_id is None and not tx.claim.is_circular:
+        topic.fed_bytes += len(part.records)
     wait(tx, topic, waiting, DelayedRow(part.partition, part.level, part.records, ttl_ms, until_ms))
     tx.message_count += 0 if first_id else part.count
     return BatchPosition(part.partition, part.level, -1, part.count, due_ms)
