@@ -32,7 +32,7 @@ from falconq_cluster.client import Message, ProblemError, RejectMessage
 from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.client.workers.outcomes import Released
-from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper
+from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, Unanswered
 from falconq_cluster.tasks.versions import require_supported
 
 require_supported("celery", "kombu")
@@ -54,6 +54,8 @@ PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
 
 Receivers = dict[Source, tuple[TopicChannel, str]]
 """For each source of a pull, the channel and the queue that receive its messages."""
+_UNANSWERED: Unanswered = {}
+"""All connections share it, because a worker makes a new connection after a long outage."""
 
 
 def address_of(connection: Any) -> str:
@@ -95,7 +97,8 @@ def session_of(connection: Any) -> Session:
     if order is None and "priority_steps" in options:
         _warn_of_priorities()
     timeout_s = options.get("visibility_timeout")
-    leases = LeaseKeeper(partial(client_of, url, options), LEASE_MS if timeout_s is None else float(timeout_s) * 1000)
+    lease_ms = LEASE_MS if timeout_s is None else float(timeout_s) * 1000
+    leases = LeaseKeeper(partial(client_of, url, options), lease_ms, _UNANSWERED)
     client = client_of(url, options)
     for other in connection.alt:
         if other != url and other.startswith("falconq") and urlsplit(other).path == urlsplit(url).path:

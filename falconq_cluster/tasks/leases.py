@@ -43,6 +43,11 @@ APART_S = 60.0
 """After a node has refused the acks in a pull of several topics, acks are sent in separate requests for this long."""
 POLL_S = 0.002
 
+_Pull = tuple[str, dict[str, str]]
+"""A pull's id, and the header that names its worker. A node needs both to find the pull's leases."""
+Unanswered = dict[frozenset[Source], list[_Pull]]
+"""The pulls that got no response but may have leased messages. Later pulls are sent as their retries."""
+
 
 class _Lane:
     """The leases of one source, and the state of their thread."""
@@ -60,28 +65,31 @@ class _Lane:
 class LeaseKeeper:
     """Pulls messages and keeps their leases until `finish` is called. Any thread or signal handler may call that."""
 
-    def __init__(self, new_client: Callable[[], Client], lease_ms: float) -> None:
-        """Each of the keeper's threads gets a client of its own from `new_client`."""
+    def __init__(self, new_client: Callable[[], Client], lease_ms: float, unanswered: Unanswered | None = None) -> None:
+        """Each of the keeper's threads gets a client of its own from `new_client`.
+
+        Keepers that replace each other share `unanswered`, so that each retries the lost pulls of the others.
+        """
+        self._unanswered = {} if unanswered is None else unanswered
         self.lease_ms = _valid_lease_ms(lease_ms)
         self._new_client = new_client
         self.is_detached = False
         self._carries_from = 0.0
         self._batching: set[Source] = set()
         """The ordered consumers that have delivered several messages of a key in one pull."""
-        self.reset()
+        self._begin()
         _KEEPERS.add(self)
 
     def reset(self) -> None:
         """Forgets everything, as a forked process must: the leases and the threads belong to its parent."""
+        self._unanswered.clear()
+        self._begin()
+
+    def _begin(self) -> None:
         self._lock = _thread.RLock()
         self._header = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
-        self._unanswered: dict[frozenset[Source], list[str]] = {}
-        """The ids of pulls that got no response but may have leased messages.
-
-        Later pulls reuse these ids as retries.
-        """
 
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True
@@ -167,8 +175,8 @@ class LeaseKeeper:
 
         A pull that carries acks does not long-poll, because only its response tells whether they succeeded.
         """
-        earlier_id, is_single = self._take_unanswered(frozenset(sources)), len(sources) == 1
-        pull_id, is_retry = earlier_id or new_key(), earlier_id is not None
+        earlier, is_single = self._take_unanswered(frozenset(sources)), len(sources) == 1
+        (pull_id, header), is_retry = earlier or (new_key(), self._header), earlier is not None
         may_carry = not is_retry and (is_single or time.monotonic() >= self._carries_from)
         carried = self._take_acks(sources) if may_carry else {}
         failed = {each for _, acks in carried.values() for each in acks}
@@ -181,9 +189,7 @@ class LeaseKeeper:
             names = list(map("/".join, sources))
             call = ack_and_pull_topics(names, by_name, count=count, wait_ms=wait_ms, lease_ms=lease_ms, fair=is_fair)
         try:
-            batch = client.ask(
-                with_header(replace(call, headers=pull_headers(pull_id, is_retry=is_retry)), self._header)
-            )
+            batch = client.ask(with_header(replace(call, headers=pull_headers(pull_id, is_retry=is_retry)), header))
             failed = {each.id for each in batch.failed}
             if any(each.code == "wrong_shard" for each in batch.failed):
                 self._carries_from = time.monotonic() + APART_S
@@ -191,7 +197,7 @@ class LeaseKeeper:
             if isinstance(error, UnknownField) and carried:
                 self._carries_from = time.monotonic() + APART_S
                 return []
-            self._unanswered.setdefault(frozenset(sources), []).append(pull_id)
+            self._unanswered.setdefault(frozenset(sources), []).append((pull_id, header))
             raise
         finally:
             for source, (lane, acks) in carried.items():
@@ -210,7 +216,7 @@ class LeaseKeeper:
                 carried[source], room = (lane, acks), room - len(acks)
         return carried
 
-    def _take_unanswered(self, key: frozenset[Source]) -> str | None:
+    def _take_unanswered(self, key: frozenset[Source]) -> _Pull | None:
         try:
             return self._unanswered[key].pop()
         except LookupError:

@@ -3,7 +3,9 @@
 from functools import partial
 
 import pytest
+from kombu import Connection
 
+from falconq_cluster.celery.transport import session_of
 from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.tasks.leases import LeaseKeeper
@@ -24,4 +26,20 @@ def test_the_next_pull_gets_them_on_their_first_try(tmp_path):
         lossy.refusal = None
         pulled = keeper.pull(client.within(DEADLINE_SECONDS), sources)
         keeper.close()
+    assert [(each.message, each.delivery_count) for _, each in pulled] == [("m0", 1)]
+
+
+def test_the_next_connection_of_celery_gets_them_on_their_first_try(tmp_path):
+    sources = [Source("reconnecting", "celery")]
+    with single_node(tmp_path) as node, link(node.http_port) as lossy, Client(lossy.url) as client:
+        client.publish("reconnecting", "m0")
+        address, options = node.url.replace("http://", "falconq://"), {"visibility_timeout": 3600}
+        lost, new = (session_of(Connection(address, transport_options=options)) for _ in range(2))
+        lossy.loses_delivery = True
+        while lossy.refusal is None:
+            with pytest.raises(ProblemError):
+                lost.leases.pull(client.within(1), sources)
+        lossy.refusal = None
+        pulled = new.leases.pull(client.within(DEADLINE_SECONDS), sources)
+        new.leases.close()
     assert [(each.message, each.delivery_count) for _, each in pulled] == [("m0", 1)]
