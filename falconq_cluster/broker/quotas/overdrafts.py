@@ -95,7 +95,8 @@ class Overdrafts:
         is_only_write = overdraft.used < size and (count == 1 or _is_nearly_empty(usage)) and self._lent < lent_max
         if more and not has_share and not is_only_write:
             return False
-        overdraft.used, overdraft.room, overdraft.is_recent = used, overdraft.room + more, True
+        # What a forward frees is removed only later, so further writes can't count on it yet.
+        overdraft.used, overdraft.room, overdraft.is_recent = overdraft.used + size, overdraft.room + more, True
         self._lent += more
         return True
 
