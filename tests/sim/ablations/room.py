@@ -29,7 +29,7 @@ def has_no_reserve() -> Patches:
 
 
 def has_an_endless_reserve() -> Patches:
-    return [(room, "_reserve", lambda most, claim: 1000 * most)]
+    return [(room, "reserve_of", lambda most, claim: 1000 * most)]
 
 
 def reports_no_wait() -> Patches:
