@@ -172,6 +172,7 @@ def fault(application, kind):
         client.put_topic(application.queue, {"quotas": {"storedBytes": 1 << 30}})
 
     def use_up_quota():
+        application.app.backend.mark_as_done("filler", FILLER)  # States could borrow room in a nearly empty topic.
         client.publish_batch(f"{application.host}.other", [FILLER] * 5)
         with Celery(backend=application.address(token), set_as_current=False) as app, app.backend.client as limited:
             application.until("the quota is used up", lambda: is_refused(limited, f"{application.host}.other"))
