@@ -1,0 +1,134 @@
+"""A token's quota beside a naive model of its topics: accepted work ends, and what it stores stays bounded (P29)."""
+
+import math
+import random
+from collections import Counter, defaultdict, deque
+from typing import NamedTuple
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from falconq_cluster.broker.api.publish import PublishBatch
+from falconq_cluster.broker.quotas.overdrafts import RESERVES_MAX
+from falconq_cluster.broker.quotas.token_quotas import STORED_MS, Usage
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.room import Claim, TopicSizes
+from falconq_cluster.machine.stored_settings import Quotas
+
+QUOTA, RESERVE_PERCENT = 100_000, 50
+RESERVE = QUOTA * RESERVE_PERCENT // 100
+PADDING_MAX = 2000
+
+
+class Step(NamedTuple):
+    """A write that a job needs in order to end."""
+
+    topic: str
+    count: int
+    padding: int
+
+    def batch(self):
+        batch = PublishBatch(self.topic)
+        for _ in range(self.count):
+            batch.add(b'"%s"' % (b"x" * self.padding))
+        return batch
+
+
+class Job(NamedTuple):
+    size: int
+    steps: tuple[Step, ...]
+
+
+class Tenant:
+    """One token's work queues, whose workers each take the first job and wait until its write passes."""
+
+    def __init__(self, seed):
+        self.random, self.now_ms, self.peak = random.Random(seed), 0, 0
+        self.queues, self.backlogs, self.fed = defaultdict(deque), Counter(), Counter()
+        self.usage = Usage("token 'shop'", lambda: self.now_ms, lambda _: (self.backlogs.total(), 0, 0))
+        self.usage.limit(Quotas(stored_bytes=QUOTA), ["*"])
+
+    def sizes(self, topic):
+        return TopicSizes(self.backlogs[topic], fed=self.fed[topic])
+
+    def store(self, step, *later, is_circular=False):
+        """Adds jobs without asking the quota, as another token does."""
+        for record in step.batch().records:
+            self.queues[step.topic].append(Job(len(record), later))
+            self.backlogs[step.topic] += len(record)
+            self.fed[step.topic] += 0 if is_circular else len(record)
+        self.peak = max(self.peak, self.backlogs.total())
+
+    def flood(self, size):
+        """Fills the quota with jobs that no worker takes."""
+        self.backlogs["idle"] += size
+
+    def try_job(self, topic, *, forwards):
+        """Returns whether the topic's first job has ended."""
+        job = self.queues[topic][0]
+        if job.steps:
+            step, batch = job.steps[0], job.steps[0].batch()
+            claim = Claim(RESERVE_PERCENT, topic, step.topic == topic, int(forwards), job.size * forwards)
+            if not self.usage.has_room(batch.payload_bytes):
+                try:
+                    self.usage.check_claim(batch, claim, self.sizes)
+                except FalconQError:
+                    return False
+            self.usage.take(step.count, batch.payload_bytes)
+            self.store(*job.steps, is_circular=claim.is_circular)
+        self.backlogs[topic] -= self.queues[topic].popleft().size
+        return True
+
+    def work(self, *, forwards, peak_max=math.inf):
+        """Runs jobs until none has ended through several measurements of the usage, or until it exceeds `peak_max`."""
+        idle_count = 0
+        while idle_count < 4 and self.peak <= peak_max:
+            busy = [topic for topic, jobs in self.queues.items() if jobs]
+            self.random.shuffle(busy)
+            ended = [self.try_job(topic, forwards=forwards) for topic in busy]
+            idle_count = 0 if any(ended) else idle_count + 1
+            self.now_ms += STORED_MS if idle_count else self.random.choice((1, 50, STORED_MS))
+
+    @property
+    def unfinished(self):
+        return {topic: len(jobs) for topic, jobs in self.queues.items() if jobs}
+
+
+paddings = st.integers(0, PADDING_MAX)
+stages = st.lists(st.tuples(st.integers(1, 2), paddings), min_size=2, max_size=4)
+floods = st.sampled_from([0, QUOTA, QUOTA + RESERVE, 10 * QUOTA])
+seeds = st.integers(0, 2**32)
+
+
+@given(st.lists(stages, min_size=1, max_size=6), floods, st.booleans(), seeds)
+def test_pipelines_drain_however_full_the_quota_is(pipelines, flood, forwards, seed):
+    tenant = Tenant(seed)
+    tenant.flood(flood)
+    for number, pipeline in enumerate(pipelines):
+        steps = [Step(f"pipeline-{number}-{stage}", *each) for stage, each in enumerate(pipeline)]
+        tenant.store(steps[0]._replace(count=20), *steps[1:])
+    tenant.work(forwards=forwards)
+    assert tenant.unfinished == {}
+
+
+@given(st.lists(st.tuples(paddings, paddings), min_size=1, max_size=4), st.booleans(), seeds)
+def test_circles_beyond_the_reserve_take_back_what_they_have_freed(circles, forwards, seed):
+    tenant = Tenant(seed)
+    tenant.flood(QUOTA + RESERVE)
+    for number, sizes in enumerate(circles):
+        large, small = (Step(f"circle-{number}", 1, each) for each in sorted(sizes, reverse=True))
+        tenant.store(large._replace(count=40), small, large, small, large)
+    tenant.work(forwards=forwards)
+    assert tenant.unfinished == {}
+
+
+@given(st.integers(1, 60), st.integers(200, PADDING_MAX), st.booleans(), seeds)
+def test_jobs_that_multiply_stop_at_the_bound_in_any_number_of_topics(topic_count, padding, forwards, seed):
+    tenant = Tenant(seed)
+    for number in range(topic_count):
+        tenant.store(*[Step(f"crawler-{number}", 1, padding), *[Step(f"crawler-{number}", 2, padding)] * 20])
+    write_size = sum(map(len, Step("", 2, padding).batch().records))
+    # The write that crosses the end of the reserve passes, and so does the one that crosses the end of the overdrafts.
+    peak_max = QUOTA + RESERVE + RESERVES_MAX * RESERVE + 2 * write_size
+    tenant.work(forwards=forwards, peak_max=peak_max)
+    assert QUOTA < tenant.peak <= peak_max
