@@ -220,6 +220,8 @@ class Consumer:
     """The jobs that it was to receive when a seek moved it."""
     first: Consumer | None = field(default=None, repr=False)
     """What it was before its first seek."""
+    planted_index: int = 0
+    """The index in the ids of the entry that created it from another shard's seed, which records no start."""
     superseded: set[Job] = field(default_factory=set)
     """The unique jobs whose replacements it has received."""
     newest: set[Job] = field(default_factory=set)
@@ -430,6 +432,8 @@ class Model:
                 topic.consumers[name] = Consumer(
                     state, self._version, {each: None for each in owed if each.is_for(name)}
                 )
+                if isinstance(operation, DirectoryOperation):
+                    topic.consumers[name].planted_index = self._tx.id_index
                 _note_skipped(
                     topic, topic.consumers[name], before.get(name), is_purged=isinstance(operation, PurgeQueue)
                 )

@@ -226,7 +226,9 @@ class Outcomes:
         job, name = letter.death or (None, "")
         if job is None or job.topic is not copy.topic:
             return
-        if job.deaths[name].letter is letter:  # After a seek it may have died again, with another letter.
+        # After a seek the job may have died again, with another letter. After a seek of the dead letters, the same one
+        # may be redriven again, and the job's history stays with the first copy.
+        if job.deaths[name].letter is letter and job.deaths[name].copy is None:
             job.ends[name] = job.deaths[name]
             job.ends[name].copy, job.ends[name].is_replayed, copy.keep_ms = copy, False, job.keep_ms
             self._ended(job, is_announced=True)
@@ -427,6 +429,8 @@ class Outcomes:
                 )
         elif job.message.has_ttl and (end is None or end.status == "acked"):
             allowed |= {"unknown"}
+        if consumer is not None and consumer.planted_index == job.message.id[0]:
+            allowed |= {"unknown"}  # Nothing says whether the job or the consumer came first.
         if job.removal and (end is None or end.status in ("acked", "cancelled")):
             allowed |= {"unknown"}
         return allowed

@@ -63,6 +63,12 @@ def test_a_lookup_is_right_while_jobs_are_being_forgotten_and_after_a_reset_of_t
     kind(seed).run()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1920300144), (Run, 1920300202)])
+def test_a_lookup_is_right_beside_a_planted_consumer_and_after_a_second_redrive_of_one_letter(kind, seed):
+    kind(seed).run()
+
+
 @pytest.mark.parametrize("seed", KEPT_SEEDS)
 def test_a_kept_seed_passes_with_the_operations_that_it_had(monkeypatch, seed):
     for kind in OPERATIONS:
