@@ -36,7 +36,7 @@ NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", 
 LATER_STAGE = "laterStage"
 """The detail of a refusal that names the topic without room, if that is a later stage or that of a final job."""
 NEARLY_EMPTY_SHARE = 16
-"""A topic is nearly empty if its messages take at most 1/NEARLY_EMPTY_SHARE of the limit."""
+"""A topic is nearly empty for a write if the messages ahead of it take at most 1/NEARLY_EMPTY_SHARE of the limit."""
 OVERRUN_FACTOR_MAX = 4
 """The multiple of a limit at which the exceptions for accepted work end.
 
@@ -70,6 +70,13 @@ class Usage(NamedTuple):
     """
     delayed: int = 0
     """The part of `used` that delayed messages take, among which are the final jobs that wait for their steps."""
+    behind: int = 0
+    """The part of `backlog` that the write passes, which is the delayed messages if the write is due at once."""
+
+    @property
+    def ahead(self) -> int:
+        """The part of `backlog` that decides whether the topic is nearly empty."""
+        return self.backlog - self.behind
 
     def is_overrun(self, claim: Claim) -> bool:
         """Whether accepted work must wait too, since a chain of jobs could leave remains without end."""
@@ -84,6 +91,12 @@ class TopicSizes(NamedTuple):
     fed: int = 0
     moved: int = 0
     """These two are the topic's counters `fed_bytes` and `moved_bytes`."""
+    delayed: int = 0
+    """The part of `backlog` that is not due yet."""
+
+    def behind(self, *, is_delayed: bool) -> int:
+        """Returns the part of `backlog` that a write passes (`Usage.behind`)."""
+        return 0 if is_delayed else self.delayed
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):
@@ -131,13 +144,13 @@ class Claim(msgspec.Struct, frozen=True, gc=False):
         """Returns this claim for a write that removes `count` messages of `size` bytes from the topic `source`."""
         return Claim(self.reserve_percent, source, self.is_circular, count, size, self.is_awaited, self.counted_share)
 
-    def depth_allowed(self, most: int, backlog: int, added: int, freed: int) -> Depth:
+    def depth_allowed(self, most: int, ahead: int, added: int, freed: int) -> Depth:
         """Returns how far the write may go beyond a limit. The arguments have that limit's unit."""
         if 0 < freed >= added:
             return Depth.BEYOND
         if not self.is_accepted:
             return Depth.WITHIN
-        return Depth.LAST_RESERVE if self.is_circular or backlog * NEARLY_EMPTY_SHARE <= most else Depth.RESERVE
+        return Depth.LAST_RESERVE if self.is_circular or ahead * NEARLY_EMPTY_SHARE <= most else Depth.RESERVE
 
 
 NEW_WORK = Claim()
@@ -167,7 +180,7 @@ def fits(usage: Usage, added: int, claim: Claim = NEW_WORK, freed: int = 0, coun
     else:
         depth = Depth.LAST_RESERVE if used < most + reserve_of(most, claim) else Depth.BEYOND
     is_credited = not claim.is_accepted or used <= OVERRUN_FACTOR_MAX * most
-    return depth <= claim.depth_allowed(most, usage.backlog, added, freed * is_credited)
+    return depth <= claim.depth_allowed(most, usage.ahead, added, freed * is_credited)
 
 
 def count_that_fits(most: int, used: int, claim: Claim) -> int:

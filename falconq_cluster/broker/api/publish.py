@@ -128,6 +128,11 @@ class PublishBatch(msgspec.Struct):
         """The size of the messages with their headers and partition keys, which a token's quotas count."""
         return sum(map(len, self.records)) - RECORD_BYTES_MIN * (len(self.records) - len(self.errors))
 
+    @property
+    def has_delay(self) -> bool:
+        """Whether any message has a delay or a due time, even one that has passed."""
+        return any(each.delay_ms or each.due_ms for each in self.options.values())
+
     def key_of(self, index: int) -> str | None:
         """Returns the idempotency key of a message in a batch that is not atomic."""
         own = self.options.get(index, NO_OPTIONS).idempotency_key

@@ -1,7 +1,7 @@
 """The room that a node lends to a token's topics beyond the reserve of its quota, so that their jobs can end (P29).
 
 A job's write may borrow if its topic is nearly empty, or if it closes a circle. Each topic has its own *overdraft*
-for each of these two kinds, so that neither other topics nor other publishers can use it up.
+for each `Kind` of write, so that neither other topics nor other publishers can use it up.
 
 - An overdraft is measured from its *mark*, which is the topic's size when it was opened. The mark of a circle rises
   with what others add to the topic. It does not fall with the topic's size, so a circle can take back what it has
@@ -14,6 +14,7 @@ for each of these two kinds, so that neither other topics nor other publishers c
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 
 from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, OVERRUN_FACTOR_MAX, Claim, TopicSizes, Usage, reserve_of
 
@@ -23,14 +24,26 @@ RESERVES_MAX = 5
 Sizes = Callable[[str], TopicSizes]
 
 
+class Kind(Enum):
+    """The kinds of write that may borrow."""
+
+    CIRCULAR = auto()
+    DELAYED = auto()
+    DUE = auto()
+    """Its messages are due at once. They pass the delayed ones, so those are not part of the topic's size for it."""
+
+    def size_of(self, sizes: TopicSizes) -> int:
+        return sizes.backlog - sizes.behind(is_delayed=self is not Kind.DUE)
+
+
 class Overdraft:
     """What one kind of write has borrowed in one topic."""
 
-    __slots__ = ("_mark", "_mark_max", "_seen", "is_recent", "room", "topic", "used")
+    __slots__ = ("_mark", "_mark_max", "_seen", "is_recent", "kind", "room", "topic", "used")
 
-    def __init__(self, topic: str, sizes: TopicSizes) -> None:
-        self.topic, self._seen, self._mark = topic, sizes, sizes.backlog
-        self._mark_max = sizes.backlog + sizes.letters
+    def __init__(self, topic: str, kind: Kind, sizes: TopicSizes) -> None:
+        self.topic, self.kind, self._seen, self._mark = topic, kind, sizes, kind.size_of(sizes)
+        self._mark_max = self._mark + sizes.letters
         """The size of all jobs that the circle has not created. Redrives can't raise the mark beyond it."""
         self.used = 0
         self.room = 0
@@ -38,16 +51,16 @@ class Overdraft:
         self.is_recent = False
         """Whether a write has passed since it was last measured, so that the topic may not show that write yet."""
 
-    def measure(self, sizes: TopicSizes, freed_max: int, *, is_circular: bool) -> None:
+    def measure(self, sizes: TopicSizes, freed_max: int) -> None:
         """Updates the mark and `used`. The mark stays at most `freed_max` above the topic's size."""
-        fed, moved = sizes.fed - self._seen.fed, sizes.moved - self._seen.moved
+        size, fed, moved = self.kind.size_of(sizes), sizes.fed - self._seen.fed, sizes.moved - self._seen.moved
         if fed < 0:  # A snapshot has replaced the topic, or it has been deleted.
-            self._mark, self._mark_max = sizes.backlog, sizes.backlog + sizes.letters
-        elif is_circular:
+            self._mark, self._mark_max = size, size + sizes.letters
+        elif self.kind is Kind.CIRCULAR:
             self._mark_max += fed - moved
-            self._mark = max(self._mark, min(self._mark + fed, self._mark_max, sizes.backlog))
-        self._mark = min(self._mark, sizes.backlog + freed_max)
-        self._seen, self.used = sizes, sizes.backlog - self._mark
+            self._mark = max(self._mark, min(self._mark + fed, self._mark_max, size))
+        self._mark = min(self._mark, size + freed_max)
+        self._seen, self.used = sizes, size - self._mark
 
 
 class Overdrafts:
@@ -56,8 +69,8 @@ class Overdrafts:
     __slots__ = ("_lent", "_open")
 
     def __init__(self) -> None:
-        self._open: dict[tuple[str, bool], Overdraft] = {}
-        """By the topic, and by whether the writes are circular."""
+        self._open: dict[tuple[str, Kind], Overdraft] = {}
+        """By the topic and the kind of write."""
         self._lent = 0
         """The sum of their rooms."""
 
@@ -68,23 +81,24 @@ class Overdrafts:
     def measure(self, sizes: Sizes, quota: int) -> None:
         """Finds what each overdraft uses, takes back the room of repaid ones, and closes those of empty topics."""
         freed_max = OVERRUN_FACTOR_MAX * quota
-        for (topic, is_circular), overdraft in list(self._open.items()):
-            overdraft.measure(now := sizes(topic), freed_max, is_circular=is_circular)
+        for (topic, kind), overdraft in list(self._open.items()):
+            overdraft.measure(now := sizes(topic), freed_max)
             freed_max += min(overdraft.used, 0)
             if overdraft.used <= 0 and not overdraft.is_recent:
                 self._lent, overdraft.room = self._lent - overdraft.room, 0
-                if not now.backlog:
-                    del self._open[topic, is_circular]
+                if not kind.size_of(now):
+                    del self._open[topic, kind]
             overdraft.is_recent = False
 
-    def open(self, topic: str, usage: Usage, claim: Claim, sizes: Sizes) -> Overdraft | None:
+    def open(self, topic: str, usage: Usage, claim: Claim, sizes: TopicSizes, *, is_delayed: bool) -> Overdraft | None:
         """Returns the overdraft for a write with this claim, or None if the write may not borrow."""
         may_borrow = claim.is_circular or (bool(claim.source) and _is_nearly_empty(usage))
         if not may_borrow or not claim.is_accepted or usage.is_overrun(claim):
             return None
-        if (key := (topic, claim.is_circular)) not in self._open:
-            self._open[key] = Overdraft(topic, sizes(topic))
-        return self._open[key]
+        kind = Kind.CIRCULAR if claim.is_circular else Kind.DELAYED if is_delayed else Kind.DUE
+        if (topic, kind) not in self._open:
+            self._open[topic, kind] = Overdraft(topic, kind, sizes)
+        return self._open[topic, kind]
 
     def borrow(self, overdraft: Overdraft, usage: Usage, claim: Claim, size: int, count: int) -> bool:
         """Lends room for a write of `count` messages that does not fit into the reserve. Returns whether it could."""
@@ -102,4 +116,4 @@ class Overdrafts:
 
 
 def _is_nearly_empty(usage: Usage) -> bool:
-    return usage.backlog * NEARLY_EMPTY_SHARE <= usage.most
+    return usage.ahead * NEARLY_EMPTY_SHARE <= usage.most

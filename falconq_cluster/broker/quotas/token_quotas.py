@@ -22,7 +22,7 @@ from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import Claim, fits
+from falconq_cluster.machine.room import OVERRUN_FACTOR_MAX, Claim, fits
 from falconq_cluster.machine.room import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -144,16 +144,21 @@ class Usage:
         # equal one would seem to free room.
         size = stored_size if claim.freed_bytes else batch.payload_bytes
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
-        most, backlog = self.quotas.stored_bytes, sizes(topic).backlog
-        usage = RoomUsage(most, self._stored_bytes, backlog, self._remains_bytes, None, self._delayed_bytes)
+        most, own = self.quotas.stored_bytes, sizes(topic)
+        # Messages can be delayed after their publish, so passing the delayed ones needs a bound.
+        is_delayed = batch.has_delay or self._delayed_bytes > OVERRUN_FACTOR_MAX * most
+        behind = own.behind(is_delayed=is_delayed)
+        usage = RoomUsage(most, self._stored_bytes, own.backlog, self._remains_bytes, None, self._delayed_bytes, behind)
         if fits(usage, size, claim.ordinary):
-            self._overdrafts.clear()
+            # An awaited write ignores the delayed messages, so it does not show that the token is within its reserve.
+            if not claim.is_awaited:
+                self._overdrafts.clear()
             return
         if self._measured_ms != self._stored_ms:
             self._measured_ms = self._stored_ms
             self._overdrafts.measure(sizes, most)
         # The mark is set even if the write passes without borrowing, so that a circle can take back what it has freed.
-        overdraft = self._overdrafts.open(topic, usage, claim, sizes)
+        overdraft = self._overdrafts.open(topic, usage, claim, own, is_delayed=is_delayed)
         if fits(usage, size, claim, claim.freed_bytes):
             return
         if overdraft is None or not self._overdrafts.borrow(overdraft, usage, claim, stored_size, count):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 from typing import ClassVar
 
@@ -209,6 +210,11 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The log time at which they are due, instead of `delay_ms`. With 0 or a past time they are due at once."""
     expires_ms: int = 0
     """Log time at which they expire, instead of `ttl_ms`; 0 never."""
+
+
+def has_delay(parts: Iterable[Append | Part]) -> bool:
+    """Whether any of these messages has a delay or a due time, even one that has passed."""
+    return any(isinstance(part, Part) and (part.delay_ms or part.due_ms) for part in parts)
 
 
 class AppendMany(TopicRequest, frozen=True, tag=30):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
+from falconq_cluster.machine.commands.append import Append, Part, has_delay
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, fits, leases_that_fit
 from falconq_cluster.machine.state.state import TopicState
@@ -42,12 +43,17 @@ def stored_usage(topic: TopicState) -> Usage:
 
 
 def refusal_of_stored(
-    topic: TopicState, size: int, claim: Claim = NEW_WORK, above_mark: int | None = None, count: int = 1
+    topic: TopicState,
+    size: int,
+    claim: Claim = NEW_WORK,
+    above_mark: int | None = None,
+    parts: Sequence[Append | Part] = (),
 ) -> Refused | None:
-    """The refusal if `size` more bytes exceed the topic's quota; else None."""
+    """Returns a refusal if `size` more bytes exceed the topic's quota. Accepted work also gives its `parts`."""
     if not topic.quotas.stored_bytes:
         return None
-    most, stored_bytes, *_ = usage = stored_usage(topic)._replace(above_mark=above_mark)
+    behind, count = 0 if has_delay(parts) else topic.delayed_bytes, sum(part.count for part in parts)
+    most, stored_bytes, *_ = usage = stored_usage(topic)._replace(above_mark=above_mark, behind=behind)
     claim = claim.under(covers_source=claim.source == topic.name)
     if fits(usage, size, claim, claim.freed_bytes, count):
         return None

@@ -175,7 +175,7 @@ def _refusal_of_row(tx: Transaction, topic: TopicState, part: Part) -> Refused |
     """
     if not topic.quotas.stored_bytes:
         return None
-    return refusal_of_stored(topic, len(part.records) + UNIQUE_BYTES, tx.claim, above_mark(tx.state, topic)[1])
+    return refusal_of_stored(topic, len(part.records) + UNIQUE_BYTES, tx.claim, above_mark(tx.state, topic)[1], [part])
 
 
 def merge(

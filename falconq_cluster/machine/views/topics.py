@@ -157,18 +157,14 @@ class Views(StoredMessages):
         delayed_bytes = sum(each.delayed_bytes for each in queues)
         return total, total - delayed_bytes - sum(each.retained_bytes for each in queues), delayed_bytes
 
-    def backlog_bytes(self, name: str) -> int:
-        """Returns the size of the topic's stored and delayed messages."""
-        topic = self._topic(name)
-        return 0 if topic is None else topic.retained_bytes + topic.delayed_bytes
-
     def sizes(self, name: str) -> TopicSizes:
         """Returns what the topic holds and has received. An unknown topic is empty."""
         if (topic := self._topic(name)) is None:
             return TopicSizes()
         letters = dead_letters_of(self.state, topic)
         letter_bytes = 0 if letters is None else letters.retained_bytes
-        return TopicSizes(self.backlog_bytes(name), letter_bytes, topic.fed_bytes, topic.moved_bytes)
+        backlog = topic.retained_bytes + topic.delayed_bytes
+        return TopicSizes(backlog, letter_bytes, topic.fed_bytes, topic.moved_bytes, topic.delayed_bytes)
 
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim

@@ -22,7 +22,7 @@ def gives_no_credit() -> Patches:
 
 
 def has_no_reserve() -> Patches:
-    def only_with_credit(_claim: Claim, _most: int, _backlog: int, added: int, freed: int) -> Depth:
+    def only_with_credit(_claim: Claim, _most: int, _ahead: int, added: int, freed: int) -> Depth:
         return Depth.BEYOND if 0 < freed >= added else Depth.WITHIN
 
     return [(Claim, "depth_allowed", only_with_credit)]

@@ -45,11 +45,15 @@ class Tenant:
     def __init__(self, seed):
         self.random, self.now_ms, self.peak = random.Random(seed), 0, 0
         self.queues, self.backlogs, self.fed = defaultdict(deque), Counter(), Counter()
-        self.usage = Usage("token 'shop'", lambda: self.now_ms, lambda _: (self.backlogs.total(), 0, 0))
+        self.delayed = Counter()
+        """The part of each backlog that never becomes due."""
+        self.usage = Usage(
+            "token 'shop'", lambda: self.now_ms, lambda _: (self.backlogs.total(), 0, self.delayed.total())
+        )
         self.usage.limit(Quotas(stored_bytes=QUOTA), ["*"])
 
     def sizes(self, topic):
-        return TopicSizes(self.backlogs[topic], fed=self.fed[topic])
+        return TopicSizes(self.backlogs[topic], fed=self.fed[topic], delayed=self.delayed[topic])
 
     def store(self, step, *later, is_circular=False):
         """Adds jobs without asking the quota, as another token does."""
@@ -63,18 +67,30 @@ class Tenant:
         """Fills the quota with jobs that no worker takes."""
         self.backlogs["idle"] += size
 
+    def delay(self, topic, size):
+        """Adds delayed messages without asking the quota."""
+        for counter in (self.backlogs, self.fed, self.delayed):
+            counter[topic] += size
+
+    def admits(self, step, claim):
+        """Returns whether the quota admits the write, and charges it if so."""
+        batch = step.batch()
+        if not self.usage.has_room(batch.payload_bytes):
+            try:
+                self.usage.check_claim(batch, claim, self.sizes)
+            except FalconQError:
+                return False
+        self.usage.take(step.count, batch.payload_bytes)
+        return True
+
     def try_job(self, topic, *, forwards):
         """Returns whether the topic's first job has ended."""
         job = self.queues[topic][0]
         if job.steps:
-            step, batch = job.steps[0], job.steps[0].batch()
+            step = job.steps[0]
             claim = Claim(RESERVE_PERCENT, topic, step.topic == topic, int(forwards), job.size * forwards)
-            if not self.usage.has_room(batch.payload_bytes):
-                try:
-                    self.usage.check_claim(batch, claim, self.sizes)
-                except FalconQError:
-                    return False
-            self.usage.take(step.count, batch.payload_bytes)
+            if not self.admits(step, claim):
+                return False
             self.store(*job.steps, is_circular=claim.is_circular)
         self.backlogs[topic] -= self.queues[topic].popleft().size
         return True
@@ -100,13 +116,15 @@ floods = st.sampled_from([0, QUOTA, QUOTA + RESERVE, 10 * QUOTA])
 seeds = st.integers(0, 2**32)
 
 
-@given(st.lists(stages, min_size=1, max_size=6), floods, st.booleans(), seeds)
-def test_pipelines_drain_however_full_the_quota_is(pipelines, flood, forwards, seed):
+@given(st.lists(stages, min_size=1, max_size=6), floods, st.integers(0, QUOTA // 8), st.booleans(), seeds)
+def test_pipelines_drain_however_full_the_quota_is(pipelines, flood, delayed_size, forwards, seed):
     tenant = Tenant(seed)
     tenant.flood(flood)
     for number, pipeline in enumerate(pipelines):
         steps = [Step(f"pipeline-{number}-{stage}", *each) for stage, each in enumerate(pipeline)]
         tenant.store(steps[0]._replace(count=20), *steps[1:])
+        for step in steps:
+            tenant.delay(step.topic, delayed_size)
     tenant.work(forwards=forwards)
     assert tenant.unfinished == {}
 
@@ -132,3 +150,29 @@ def test_jobs_that_multiply_stop_at_the_bound_in_any_number_of_topics(topic_coun
     peak_max = QUOTA + RESERVE + RESERVES_MAX * RESERVE + 2 * write_size
     tenant.work(forwards=forwards, peak_max=peak_max)
     assert QUOTA < tenant.peak <= peak_max
+
+
+def grow_by_delays(tenant, topic, claim, beside=lambda: None):
+    """Makes each write into the topic a delayed message, as far as the quota allows. Returns the token's size."""
+    for _ in range(1000):
+        if tenant.admits(Step(topic, 1, PADDING_MAX), claim):
+            tenant.backlogs[topic] += PADDING_MAX
+            tenant.delayed[topic] += PADDING_MAX
+        beside()
+        tenant.now_ms += STORED_MS
+    return tenant.backlogs.total()
+
+
+def test_the_steps_of_a_flow_give_a_growing_circle_no_further_room():
+    tenant = Tenant(0)
+
+    def forward_step():
+        assert tenant.admits(Step("parts", 1, 0), Claim(RESERVE_PERCENT, "steps", is_awaited=True))
+
+    size = grow_by_delays(tenant, "pages", Claim(RESERVE_PERCENT, "pages", is_circular=True), forward_step)
+    assert QUOTA + RESERVE <= size <= 2 * QUOTA
+
+
+def test_messages_that_are_delayed_after_their_publish_do_not_escape_the_quota():
+    size = grow_by_delays(Tenant(0), "mails", Claim(RESERVE_PERCENT, "orders"))
+    assert 4 * QUOTA <= size <= 4 * QUOTA + PADDING_MAX
