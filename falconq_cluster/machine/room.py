@@ -90,13 +90,10 @@ class TopicSizes(NamedTuple):
     letters: int = 0
     fed: int = 0
     moved: int = 0
-    """These two are the topic's counters `fed_bytes` and `moved_bytes`."""
+    fed_delayed: int = 0
+    """These three are the topic's counters `fed_bytes`, `moved_bytes` and `fed_delayed_bytes`."""
     delayed: int = 0
     """The part of `backlog` that is not due yet."""
-
-    def behind(self, *, is_delayed: bool) -> int:
-        """Returns the part of `backlog` that a write passes (`Usage.behind`)."""
-        return 0 if is_delayed else self.delayed
 
 
 class Claim(msgspec.Struct, frozen=True, gc=False):

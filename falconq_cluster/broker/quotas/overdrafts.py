@@ -1,11 +1,14 @@
 """The room that a node lends to a token's topics beyond the reserve of its quota, so that their jobs can end (P29).
 
 A job's write may borrow if its topic is nearly empty, or if it closes a circle. Each topic has its own *overdraft*
-for each `Kind` of write, so that neither other topics nor other publishers can use it up.
+for each `Kind` of write, so that neither other topics nor other publishers can use it up. Awaited writes see another
+level of the quota than the others, and so have overdrafts of their own.
 
 - An overdraft is measured from its *mark*, which is the topic's size when it was opened. The mark of a circle rises
   with what others add to the topic. It does not fall with the topic's size, so a circle can take back what it has
   freed, up to `OVERRUN_FACTOR_MAX` times the quota for all the token's topics together.
+- For a write that is due at once, the topic's size leaves out the delayed messages that others have added. A job that
+  delays itself still counts, so it repays nothing.
 - An overdraft may reach half a reserve, or one write of any size.
 - A token may have any number of topics, so all its overdrafts together end at `RESERVES_MAX` reserves. The second half
   of that room is only for one write at a time in each overdraft, which is enough to keep jobs moving.
@@ -30,19 +33,18 @@ class Kind(Enum):
     CIRCULAR = auto()
     DELAYED = auto()
     DUE = auto()
-    """Its messages are due at once. They pass the delayed ones, so those are not part of the topic's size for it."""
-
-    def size_of(self, sizes: TopicSizes) -> int:
-        return sizes.backlog - sizes.behind(is_delayed=self is not Kind.DUE)
 
 
 class Overdraft:
     """What one kind of write has borrowed in one topic."""
 
-    __slots__ = ("_mark", "_mark_max", "_seen", "is_recent", "kind", "room", "topic", "used")
+    __slots__ = ("_mark", "_mark_max", "_passed", "_seen", "is_recent", "kind", "room", "topic", "used")
 
     def __init__(self, topic: str, kind: Kind, sizes: TopicSizes) -> None:
-        self.topic, self.kind, self._seen, self._mark = topic, kind, sizes, kind.size_of(sizes)
+        self.topic, self.kind, self._seen = topic, kind, sizes
+        self._passed = sizes.delayed if kind is Kind.DUE else 0
+        """The size of the delayed messages that don't count for it."""
+        self._mark = self.size
         self._mark_max = self._mark + sizes.letters
         """The size of all jobs that the circle has not created. Redrives can't raise the mark beyond it."""
         self.used = 0
@@ -51,16 +53,27 @@ class Overdraft:
         self.is_recent = False
         """Whether a write has passed since it was last measured, so that the topic may not show that write yet."""
 
+    @property
+    def size(self) -> int:
+        """The topic's size for this kind of write, as it was last measured."""
+        return self._seen.backlog - self._passed
+
     def measure(self, sizes: TopicSizes, freed_max: int) -> None:
         """Updates the mark and `used`. The mark stays at most `freed_max` above the topic's size."""
-        size, fed, moved = self.kind.size_of(sizes), sizes.fed - self._seen.fed, sizes.moved - self._seen.moved
-        if fed < 0:  # A snapshot has replaced the topic, or it has been deleted.
+        seen, self._seen = self._seen, sizes
+        fed, moved = sizes.fed - seen.fed, sizes.moved - seen.moved
+        is_replaced = fed < 0  # A snapshot has replaced the topic, or it has been deleted.
+        if self.kind is Kind.DUE:
+            added = sizes.delayed if is_replaced else max(sizes.fed_delayed - seen.fed_delayed, 0)
+            self._passed = min(self._passed + added, sizes.delayed)
+        size = self.size
+        if is_replaced:
             self._mark, self._mark_max = size, size + sizes.letters
         elif self.kind is Kind.CIRCULAR:
             self._mark_max += fed - moved
             self._mark = max(self._mark, min(self._mark + fed, self._mark_max, size))
         self._mark = min(self._mark, size + freed_max)
-        self._seen, self.used = sizes, size - self._mark
+        self.used = size - self._mark
 
 
 class Overdrafts:
@@ -69,25 +82,27 @@ class Overdrafts:
     __slots__ = ("_lent", "_open")
 
     def __init__(self) -> None:
-        self._open: dict[tuple[str, Kind], Overdraft] = {}
-        """By the topic and the kind of write."""
+        self._open: dict[tuple[str, Kind, bool], Overdraft] = {}
+        """By the topic, the kind of write, and whether the writes are awaited."""
         self._lent = 0
         """The sum of their rooms."""
 
-    def clear(self) -> None:
-        self._open.clear()
-        self._lent = 0
+    def close(self, *, only_awaited: bool = False) -> None:
+        """Ends the overdrafts, because the token is within its reserve again."""
+        if self._open:
+            self._open = {key: each for key, each in self._open.items() if only_awaited and not key[2]}
+            self._lent = sum(each.room for each in self._open.values())
 
     def measure(self, sizes: Sizes, quota: int) -> None:
         """Finds what each overdraft uses, takes back the room of repaid ones, and closes those of empty topics."""
         freed_max = OVERRUN_FACTOR_MAX * quota
-        for (topic, kind), overdraft in list(self._open.items()):
-            overdraft.measure(now := sizes(topic), freed_max)
+        for key, overdraft in list(self._open.items()):
+            overdraft.measure(sizes(overdraft.topic), freed_max)
             freed_max += min(overdraft.used, 0)
             if overdraft.used <= 0 and not overdraft.is_recent:
                 self._lent, overdraft.room = self._lent - overdraft.room, 0
-                if not kind.size_of(now):
-                    del self._open[topic, kind]
+                if not overdraft.size:
+                    del self._open[key]
             overdraft.is_recent = False
 
     def open(self, topic: str, usage: Usage, claim: Claim, sizes: TopicSizes, *, is_delayed: bool) -> Overdraft | None:
@@ -96,9 +111,9 @@ class Overdrafts:
         if not may_borrow or not claim.is_accepted or usage.is_overrun(claim):
             return None
         kind = Kind.CIRCULAR if claim.is_circular else Kind.DELAYED if is_delayed else Kind.DUE
-        if (topic, kind) not in self._open:
-            self._open[topic, kind] = Overdraft(topic, kind, sizes)
-        return self._open[topic, kind]
+        if (key := (topic, kind, claim.is_awaited)) not in self._open:
+            self._open[key] = Overdraft(topic, kind, sizes)
+        return self._open[key]
 
     def borrow(self, overdraft: Overdraft, usage: Usage, claim: Claim, size: int, count: int) -> bool:
         """Lends room for a write of `count` messages that does not fit into the reserve. Returns whether it could."""

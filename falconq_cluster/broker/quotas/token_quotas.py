@@ -22,7 +22,7 @@ from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import OVERRUN_FACTOR_MAX, Claim, fits
+from falconq_cluster.machine.room import Claim, fits
 from falconq_cluster.machine.room import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
@@ -124,7 +124,7 @@ class Usage:
             self._stored_ms = now_ms
         if self._stored_bytes + size > most:
             return False
-        self._overdrafts.clear()
+        self._overdrafts.close()
         return True
 
     @property
@@ -145,20 +145,17 @@ class Usage:
         size = stored_size if claim.freed_bytes else batch.payload_bytes
         claim = claim.under(covers_source=bool(claim.source) and fits_pattern(claim.source, self._topics))
         most, own = self.quotas.stored_bytes, sizes(topic)
-        # Messages can be delayed after their publish, so passing the delayed ones needs a bound.
-        is_delayed = batch.has_delay or self._delayed_bytes > OVERRUN_FACTOR_MAX * most
-        behind = own.behind(is_delayed=is_delayed)
+        behind = 0 if batch.has_delay else own.delayed
         usage = RoomUsage(most, self._stored_bytes, own.backlog, self._remains_bytes, None, self._delayed_bytes, behind)
         if fits(usage, size, claim.ordinary):
-            # An awaited write ignores the delayed messages, so it does not show that the token is within its reserve.
-            if not claim.is_awaited:
-                self._overdrafts.clear()
+            # An awaited write ignores the delayed messages, so the token may be beyond its reserve for the others.
+            self._overdrafts.close(only_awaited=claim.is_awaited)
             return
         if self._measured_ms != self._stored_ms:
             self._measured_ms = self._stored_ms
             self._overdrafts.measure(sizes, most)
         # The mark is set even if the write passes without borrowing, so that a circle can take back what it has freed.
-        overdraft = self._overdrafts.open(topic, usage, claim, own, is_delayed=is_delayed)
+        overdraft = self._overdrafts.open(topic, usage, claim, own, is_delayed=batch.has_delay)
         if fits(usage, size, claim, claim.freed_bytes):
             return
         if overdraft is None or not self._overdrafts.borrow(overdraft, usage, claim, stored_size, count):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from falconq_cluster.broker.api.publish import PublishBatch
-from falconq_cluster.machine.commands.append import Append, AppendMany, AppendUnique, has_delay
+from falconq_cluster.machine.commands.append import Append, AppendMany, AppendUnique
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import Redrive
 from falconq_cluster.machine.commands.deliver import AckAndAppend
@@ -46,9 +46,9 @@ def disk_depth_allowed(views: Views, operation: ClientOperation, claim: Claim, m
         claim = _of_replacements(views, operation.topic, [operation.unique_key], claim)
     parts = written.parts if isinstance(written, AppendMany) else [written] if isinstance(written, Append) else []
     added = sum(len(part.records) for part in parts)
-    sizes = views.sizes(written.topic)
-    ahead = sizes.backlog - sizes.behind(is_delayed=has_delay(parts))
-    return claim.depth_allowed(mark_bytes, ahead, added, claim.freed_bytes)
+    # Delayed messages count for every write. Disks have no room beyond their reserve, so a stage whose jobs delay
+    # themselves could otherwise take all of it.
+    return claim.depth_allowed(mark_bytes, views.sizes(written.topic).backlog, added, claim.freed_bytes)
 
 
 def _of_replacements(views: Views, topic: str, unique_keys: Iterable[str], claim: Claim) -> Claim:

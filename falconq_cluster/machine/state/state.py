@@ -175,7 +175,9 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     fed_bytes: int = 0
     """The size of the messages that it has received since this process started, except by circular writes."""
     moved_bytes: int = 0
-    """The part of `fed_bytes` that came as dead letters or by redrives. Neither is stored; tokens' quotas use them."""
+    """The part of `fed_bytes` that came as dead letters or by redrives."""
+    fed_delayed_bytes: int = 0
+    """The part of `fed_bytes` that came with a delay. None of these three is stored; tokens' quotas use them."""
     last_erased: tuple[int, int] = (0, 0)
     """The (partition, level) at which the leader goes on looking for trimmed batches to erase. It is not stored."""
     search: Search | None = None
@@ -184,8 +186,8 @@ class TopicState(TopicRow, kw_only=True, gc=True):  # type: ignore[misc]  # noqa
     """The elapsed time from which the leader searches for expired messages again, even if the topic needs no room."""
 
     def __eq__(self, other: object) -> bool:
-        ignored = "change_count", "fed_bytes", "moved_bytes", "last_erased", "search", "next_search_ms"
-        return _is_same(self, other, ignored=ignored)
+        counters = "change_count", "fed_bytes", "moved_bytes", "fed_delayed_bytes"
+        return _is_same(self, other, ignored=(*counters, "last_erased", "search", "next_search_ms"))
 
     @property
     def receipt_number(self) -> int:

@@ -163,8 +163,8 @@ class Views(StoredMessages):
             return TopicSizes()
         letters = dead_letters_of(self.state, topic)
         letter_bytes = 0 if letters is None else letters.retained_bytes
-        backlog = topic.retained_bytes + topic.delayed_bytes
-        return TopicSizes(backlog, letter_bytes, topic.fed_bytes, topic.moved_bytes, topic.delayed_bytes)
+        counters = topic.fed_bytes, topic.moved_bytes, topic.fed_delayed_bytes
+        return TopicSizes(topic.retained_bytes + topic.delayed_bytes, letter_bytes, *counters, topic.delayed_bytes)
 
     def claim_of_forward(
         self, name: str, consumer: str, leases: Iterable[tuple[int, int, bytes]], claim: Claim

@@ -45,15 +45,14 @@ class Tenant:
     def __init__(self, seed):
         self.random, self.now_ms, self.peak = random.Random(seed), 0, 0
         self.queues, self.backlogs, self.fed = defaultdict(deque), Counter(), Counter()
-        self.delayed = Counter()
-        """The part of each backlog that never becomes due."""
+        self.fed_delayed, self.delayed = Counter(), Counter()
         self.usage = Usage(
             "token 'shop'", lambda: self.now_ms, lambda _: (self.backlogs.total(), 0, self.delayed.total())
         )
         self.usage.limit(Quotas(stored_bytes=QUOTA), ["*"])
 
     def sizes(self, topic):
-        return TopicSizes(self.backlogs[topic], fed=self.fed[topic], delayed=self.delayed[topic])
+        return TopicSizes(self.backlogs[topic], 0, self.fed[topic], 0, self.fed_delayed[topic], self.delayed[topic])
 
     def store(self, step, *later, is_circular=False):
         """Adds jobs without asking the quota, as another token does."""
@@ -69,7 +68,7 @@ class Tenant:
 
     def delay(self, topic, size):
         """Adds delayed messages without asking the quota."""
-        for counter in (self.backlogs, self.fed, self.delayed):
+        for counter in (self.backlogs, self.fed, self.fed_delayed, self.delayed):
             counter[topic] += size
 
     def admits(self, step, claim):
@@ -173,6 +172,29 @@ def test_the_steps_of_a_flow_give_a_growing_circle_no_further_room():
     assert QUOTA + RESERVE <= size <= 2 * QUOTA
 
 
-def test_messages_that_are_delayed_after_their_publish_do_not_escape_the_quota():
+def test_jobs_that_delay_themselves_repay_nothing():
     size = grow_by_delays(Tenant(0), "mails", Claim(RESERVE_PERCENT, "orders"))
-    assert 4 * QUOTA <= size <= 4 * QUOTA + PADDING_MAX
+    assert QUOTA + RESERVE <= size <= 2 * QUOTA
+
+
+def test_the_delayed_messages_that_others_keep_adding_take_no_room_of_a_stage():
+    tenant = Tenant(0)
+    tenant.flood(QUOTA + RESERVE)
+    for _ in range(100):
+        tenant.store(Step("orders", 1, 0), Step("mails", 1, PADDING_MAX))
+        assert tenant.try_job("orders", forwards=False)
+        tenant.delay("mails", QUOTA // 10)
+        tenant.now_ms += STORED_MS
+        if len(tenant.queues["mails"]) == 2:
+            assert tenant.try_job("mails", forwards=False)
+
+
+def test_what_a_flow_adds_within_the_reserve_is_not_borrowed():
+    tenant, claim = Tenant(0), Claim(RESERVE_PERCENT, "pages", is_circular=True, is_awaited=True)
+    tenant.delay("reminders", QUOTA)
+    for flood, count in ((2 * QUOTA, 1), (-2 * QUOTA, 20), (2 * QUOTA, 1)):
+        tenant.flood(flood)
+        tenant.now_ms += STORED_MS
+        step = Step("pages", count, PADDING_MAX)
+        assert tenant.admits(step, claim)
+        tenant.store(step, is_circular=True)

@@ -96,6 +96,7 @@ def delay(tx: Transaction, topic: TopicState, part: Part, first_id: tuple[int, i
     until_ms = until_ms_of(tx, part.delay_ms)
     if first_id is None and not tx.claim.is_circular:
         topic.fed_bytes += len(part.records)
+        topic.fed_delayed_bytes += len(part.records)
     wait(tx, topic, waiting, DelayedRow(part.partition, part.level, part.records, ttl_ms, until_ms))
     tx.message_count += 0 if first_id else part.count
     return BatchPosition(part.partition, part.level, -1, part.count, due_ms)
