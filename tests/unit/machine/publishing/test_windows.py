@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from falconq_cluster.machine.commands.append import Appended, DedupeId, Duplicate
+from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, EraseDeleted, SetTopic
 from falconq_cluster.machine.format import keys
@@ -52,7 +53,12 @@ class TopicsAndWindows(RuleBasedStateMachine):
         until_ms, last = self.promised.get(of, (0, 0))
         if until_ms <= now_ms:
             until_ms = last = 0
-        result = self.send(append("m", topic=topic, dedupe_id=DedupeId(name, sequence)))
+        result = self.send(operation := append("m", topic=topic, dedupe_id=DedupeId(name, sequence)))
+        if isinstance(result, Refused) and result.code == "dedupe_full" and self.has_room(topic):
+            # A publish drops only one generation that is over, and the end of its entry drops further ones.
+            assert result.details["retryAfterMs"] == 0
+            result = self.send(operation)
+            assert isinstance(result, Appended)
         if until_ms and sequence <= last:
             assert isinstance(result, Duplicate)
         elif sequence and sequence != last + 1:
@@ -61,12 +67,14 @@ class TopicsAndWindows(RuleBasedStateMachine):
             until_ms = max(until_ms, now_ms + self.windows.setdefault(topic, DEDUPE_WINDOW_MS))
             self.promised[of] = (until_ms, sequence)
         else:
-            # A topic has its own limit, and no more than is left for all others.
             assert code_of(result) == "dedupe_full"
             assert not until_ms
-            table, known = self.node.machine.state.dedupe, self.node.machine.state.topics.get(topic)
-            own = 0 if known is None else table.count(known.number)
-            assert own >= min(3, 5 - len(table))
+
+    def has_room(self, topic: str) -> bool:
+        """A topic has its own limit, and no more than is left for all others."""
+        table, known = self.node.machine.state.dedupe, self.node.machine.state.topics.get(topic)
+        own = 0 if known is None else table.count(known.number)
+        return own < min(3, 5 - len(table))
 
     @rule(topic=topic)
     def delete(self, topic: str) -> None:
@@ -112,3 +120,17 @@ class TopicsAndWindows(RuleBasedStateMachine):
 
 
 TestTopicsAndWindows = TopicsAndWindows.TestCase
+
+
+def test_a_publish_that_needs_two_generations_dropped_passes_at_its_first_retry():
+    run = TopicsAndWindows()
+    run.start()
+    for topic in ("t", "v"):
+        run.window_changes(topic, 1000)
+    for topic, sequence in (("u", 0), ("t", 0), ("u", 1), ("v", 0)):
+        run.publish(topic, "a", sequence)
+    run.time_passes(3000)
+    entry_count = len(run.node.entries)
+    run.publish("u", "b", 0)
+    assert len(run.node.entries) == entry_count + 2
+    assert ("u", "bFalse") in run.promised
