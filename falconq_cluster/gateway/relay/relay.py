@@ -229,7 +229,7 @@ class Relay:
             raise
         if topic and not request.operation.changes and response.stream is None:
             local.check_home(topic)  # The family may have moved away while the read waited for the leader.
-        elif request.operation.scope is Scope.DIRECTORY and tokens is not None and tokens is not local.state.tokens:
+        elif tokens is not None and tokens is not local.state.tokens and _changes_tokens(request):
             late = await self._late_shards()
             return replace(response, headers={**response.headers, LATE_SHARDS: ",".join(late)}) if late else response
         return response
@@ -279,3 +279,8 @@ class Relay:
         return [
             shard.name for shard, late in zip(shards, await asyncio.gather(*map(is_late, shards)), strict=True) if late
         ]
+
+
+def _changes_tokens(request: Request) -> bool:
+    """Whether the request's own response reports late shards. Tokens can also change while another request waits."""
+    return any(LATE_SHARDS in reply.headers for reply in request.operation.replies)

@@ -321,6 +321,21 @@ async def test_a_token_is_valid_in_every_shard_until_it_is_revoked(shards: Shard
     assert await statuses("mine") == [401] * 3
 
 
+async def test_only_the_change_of_a_token_reports_the_shards_that_have_missed_it(tmp_path, http: Http) -> None:
+    async with running_shards(tmp_path, http, 1, 1, admin_token=ADMIN) as shards:
+        shards.node("shard-1").kill()
+        calls = [
+            shards.call(shards.node(), *call)
+            for number in range(10)
+            for call in (
+                ("POST", "/v1/tokens", {"name": f"app-{number}", "roles": ["publish:mine"]}),
+                ("PATCH", "/v1/shards/shard-0", {"open": bool(number % 2)}),
+            )
+        ]
+        late = [answer.headers.get("FalconQ-Late-Shards") for answer in await asyncio.gather(*calls)]
+        assert late == ["shard-1", None] * 10
+
+
 async def test_a_shard_that_has_missed_a_token_does_not_report_it_as_invalid(tmp_path, http: Http) -> None:
     async with running_shards(tmp_path, http, 1, 1, admin_token=ADMIN) as shards:
         await shards.place(mine="shard-1")
