@@ -98,9 +98,10 @@ class Pace:
         times, cpu_ms = self._times, self._clock.cpu_ms()
         used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
         if TURNS_PER_WRITE * late_ms >= times.slow_margin_ms and late_ms >= IDLE_FACTOR * used_ms:
-            self._stall_ms = late_ms
+            shorter_ms, self._stall_ms = min(self._stall_ms, late_ms), late_ms
             self._stalled_ms = min(self._stalled_ms + min(late_ms, times.slow_margin_ms), times.sync_stall_ms)
-            self._stalls_repeat |= self._stalled_ms == times.sync_stall_ms
+            # Two long stalls are enough, because clients would wait through a third.
+            self._stalls_repeat |= max(self._stalled_ms, 2 * shorter_ms) >= times.sync_stall_ms
         elif self._stalled_ms > times.heartbeat_ms:
             self._stalled_ms -= times.heartbeat_ms
         else:

@@ -118,6 +118,17 @@ def test_one_slow_sync_and_a_short_pause_send_no_client_away():
         assert [each.error_count for each in failover.work_beside(host, infect, 6000)] == [0, 0, 0]
 
 
+def test_a_member_is_slow_from_its_second_long_stall_on():
+    with formed() as (cluster, _):
+        host = cluster.followers[0]
+        cluster.run(1000)
+        throttle(10, 700, cluster.run_.cluster, host)
+        cluster.run(1300)
+        assert not raft_of(host).readiness()
+        cluster.run(200)
+        assert "the process keeps stalling" in str(raft_of(host).readiness())
+
+
 def test_a_node_whose_disk_hangs_refuses_even_if_no_other_can_do_better():
     with formed(nodes=("n1",)) as (cluster, _):
         host = cluster.leader

@@ -89,7 +89,8 @@ class Handover:
         if core.disk_health.is_hung() or (pace.has_slow_disk and core.disk_health.is_stalled()):
             reason = "its disk stalls"
         elif pace.is_slow and now_ms >= self._may_step_aside_ms:
-            reason = "its disk is slow" if pace.has_slow_disk else "its process keeps stalling"
+            # The syncs of a stalling process seem slow too.
+            reason = "its process keeps stalling" if pace.is_starved else "its disk is slow"
             self._may_step_aside_ms = now_ms + STEP_ASIDE_PAUSE_MS
         else:
             return
