@@ -279,4 +279,7 @@ class OutcomeModel:
             rests.append(Told(end.status, step_ids=end.step_ids))  # The other consumer keeps the message.
         if self._elapsed_ms >= end.elapsed_ms + job.keep_ms or end.elapsed_ms < self._swept_ms:
             return rests
-        return [whole, *rests] if end.elapsed_ms <= self._deleted_ms else [whole]
+        if end.elapsed_ms > self._deleted_ms:
+            return [whole]
+        # A deletion that continues an earlier one's sweep may reach the progress before the result.
+        return [whole, whole._replace(progress=b""), *rests]
