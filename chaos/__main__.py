@@ -103,9 +103,7 @@ def run(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
     if against:
-        turns = comparisons.Options(
-            against, seconds, times or comparisons.TURNS, members, patience, _seed(seed), target
-        )
+        turns = comparisons.Options(against, seconds, times, members, patience, _seed(seed), target)
         raise typer.Exit(0 if comparisons.run(experiments, turns, console) else 1)
     if failover:
         limits = failovers.Options(seconds, times or 1, members, pause_max, patience, _seed(seed), target)

@@ -27,7 +27,8 @@ from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.operations import fold
 from chaos.local import DEFAULT_TIMEOUT, START_SECONDS, LocalCluster, entered_sandbox
 
-TURNS = 2
+TURNS_MIN, TURNS_MAX = 3, 16
+"""Beyond the least number, turns go on only while the rates are too close to call. All turns count."""
 PROGRAM = Path(__file__).with_name("publishers.py")
 PUBLISHER_COUNT, BATCH_COUNT = "48", "1"
 """The load of a file that has no annotations `publishers` and `batch`."""
@@ -44,7 +45,7 @@ class Options:
 
     revision: str
     seconds: float | None
-    turns: int
+    turns: int | None
     members: int
     patience: float
     seed: int
@@ -129,7 +130,9 @@ class TurnRun(LocalCluster):
 def _compare(experiment: Experiment, earlier: Path, options: Options, console: Console) -> Comparison:
     comparison = Comparison(experiment, Side(options.revision), Side("this tree"))
     sides = [(comparison.base, earlier, "base"), (comparison.ours, ROOT, "ours")]
-    for turn in range(options.turns):
+    for turn in range(options.turns or TURNS_MAX):
+        if turn >= (options.turns or TURNS_MIN) and not comparison.is_too_close_to_call:
+            break
         for side, source, label in sides[:: -1 if turn % 2 else 1]:
             console.print(f"{experiment.name}: turn {turn + 1} of {side.name}")
             target = options.target / f"{experiment.name}-{label}-{turn + 1}"

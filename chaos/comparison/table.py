@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import statistics
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -10,6 +12,7 @@ from chaos.experiment import Experiment
 from chaos.summary import markdown
 
 RATE_LOSS_MAX = 0.05
+STANDARD_ERRORS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +61,15 @@ class Comparison:
     ours: Side
     failures: list[str] = field(default_factory=list)
     """Why turns could not be measured."""
+
+    @property
+    def is_too_close_to_call(self) -> bool:
+        """Whether the turns differ so much that more of them might put the rate on the other side of its limit."""
+        if self.failures or len(self.ours.turns) <= 1:
+            return False
+        pairs = zip(self.ours.rates, self.base.rates, strict=True)
+        margins = [ours - base * (1 - RATE_LOSS_MAX) for ours, base in pairs]
+        return abs(statistics.mean(margins)) < STANDARD_ERRORS * statistics.stdev(margins) / math.sqrt(len(margins))
 
     def problems(self) -> Iterator[str]:
         """Yields each respect in which this tree is worse."""

@@ -94,6 +94,15 @@ def test_a_control_allows_no_new_election_or_error_and_five_percent_of_the_rate(
     assert Comparison(load(CHAOS / "controls/overload.yaml"), *sides).kind == kind
 
 
+@pytest.mark.parametrize(
+    ("counts", "is_close"),
+    [([1000, 990, 1010], False), ([900, 890, 910], False), ([1100, 850, 1050], True), ([1000, 800, 900], True)],
+)
+def test_a_control_asks_for_more_turns_while_noise_could_explain_its_pass_or_its_failure(counts, is_close):
+    sides = Side("base", [TURN] * 3), Side("ours", [replace(TURN, acknowledged_count=count) for count in counts])
+    assert Comparison(load(CHAOS / "controls/overload.yaml"), *sides).is_too_close_to_call == is_close
+
+
 def test_each_fault_is_aimed_at_both_roles_unless_its_clients_are_relayed():
     files = [CHAOS / "gray/one-way-in.yaml", CHAOS / "gray/other-shard-paused.yaml"]
     assert [(each.name, role_of(each.only_fault(None).spec)) for each in load_all(files, ["leader", "follower"])] == [
