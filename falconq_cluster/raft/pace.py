@@ -97,7 +97,7 @@ class Pace:
         """
         times, cpu_ms = self._times, self._clock.cpu_ms()
         used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
-        if TURNS_PER_WRITE * late_ms >= times.slow_margin_ms and late_ms >= IDLE_FACTOR * used_ms:
+        if self._is_stall(late_ms) and late_ms >= IDLE_FACTOR * used_ms:
             shorter_ms, self._stall_ms = min(self._stall_ms, late_ms), late_ms
             self._stalled_ms = min(self._stalled_ms + min(late_ms, times.slow_margin_ms), times.sync_stall_ms)
             # Two long stalls are enough, because clients would wait through a third.
@@ -108,6 +108,13 @@ class Pace:
             self._stall_ms, self._stalled_ms, self._stalls_repeat = 0, 0, False
         # This can't wait for `judge`, because all heartbeats of a starved process may be late.
         self.is_starved = self._stalls_repeat and self._is_behind(TURNS_PER_WRITE * self._stall_ms)
+
+    def has_stalled(self, late_ms: int) -> bool:
+        """Returns whether there was a recent stall, including one that makes the next heartbeat this late."""
+        return self._stalled_ms > 0 or self._is_stall(late_ms)
+
+    def _is_stall(self, late_ms: int) -> bool:
+        return TURNS_PER_WRITE * late_ms >= self._times.slow_margin_ms
 
     def _is_behind(self, pace_ms: int) -> bool:
         return self._others is not None and pace_ms >= self._times.slow_margin_ms + 2 * self._others.pace_ms

@@ -106,6 +106,10 @@ class RaftView(Protocol):
         """Why clients should use another node, or None if this one is fit."""
 
     @property
+    def has_stalled(self) -> bool:
+        """Whether the process has just stalled, so that it may not have read what the leader has sent."""
+
+    @property
     def term(self) -> int: ...
 
     @property

@@ -55,6 +55,10 @@ class NodeView:
         return self._driver.fitness.unfit
 
     @property
+    def has_stalled(self) -> bool:
+        return self._core.pace.has_stalled(self._core.clock.monotonic_ms() - self._driver.beat_timer.due_ms)
+
+    @property
     def term(self) -> int:
         return self._core.library.term
 

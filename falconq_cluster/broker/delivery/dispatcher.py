@@ -4,6 +4,7 @@
   idle, or if the request also acknowledges or retries an attempt.
 - A pull that can share an operation that is already proposed always does, because that costs next to nothing.
 - A poll that finds nothing first confirms that this node is up to date, then waits, and then gets an empty response.
+  If the process has just stalled when the wait ends, it confirms that again.
 - A pull that the machine cut short while skipping or sorting messages is proposed again for a while, even if it may not
   wait.
 - New messages wake only as many polls as they can serve, so that a thousand polls don't become a thousand operations.
@@ -93,7 +94,7 @@ class Dispatcher:
         self._by_topic: dict[str, dict[ConsumerName, None]] = {}
         self._outstanding: dict[ConsumerName, dict[Poll, None]] = {}
         """Polls that are proposed or held back."""
-        self._deadlines: Deadlines[Poll] = Deadlines(engine.clock, self._finish_empty)
+        self._deadlines: Deadlines[Poll] = Deadlines(engine.clock, self._wait_ended)
         self._returns: Deadlines[ConsumerName] = Deadlines(engine.clock, self._returned)
         self._held_back: dict[Poll, None] = {}
         """Pulls that wait for outstanding ones to finish, oldest first."""
@@ -302,6 +303,21 @@ class Dispatcher:
             if not self._by_topic:
                 self._engine.ignore(self._applied)
             self._watch_returns(poll.consumer)
+
+    def _wait_ended(self, poll: Poll) -> None:
+        """Gives the poll an empty response, unless messages may have come while the process did not run (P31)."""
+        if self._engine.raft.has_stalled:
+            self._leave(poll)
+            self._engine.freshness.confirm(partial(self.work.run, POLLS, self._look_again, poll))
+        else:
+            self._finish_empty(poll)
+
+    def _look_again(self, poll: Poll, refusal: FalconQError | None) -> None:
+        poll.is_fresh = True
+        if refusal is None:
+            self.begin(poll)
+        else:
+            self._turn_away(poll)
 
     def _finish_empty(self, poll: Poll) -> None:
         self._leave(poll)

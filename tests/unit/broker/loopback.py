@@ -111,7 +111,7 @@ class Member:
     def _stamp_ms(self) -> int:
         return self.elapsed_ms() + self.log.ahead_ms
 
-    is_store_busy = is_repairing = False
+    is_store_busy = is_repairing = has_stalled = False
 
     def elapsed_ms(self) -> int:
         return START_MS + self.log.clock.now_ms

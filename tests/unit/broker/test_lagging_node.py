@@ -13,8 +13,10 @@ from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.raft.fitness import STARVED
+from tests.unit.broker.lease_rig import Rig as LeaseRig
 from tests.unit.broker.lease_rig import Worker
-from tests.unit.broker.loopback import settled
+from tests.unit.broker.loopback import append, settled
 from tests.unit.broker.service_rig import Rig
 
 LIMITS = BrokerLimits(auto_create=False)
@@ -71,3 +73,43 @@ async def test_a_topic_that_arrives_during_the_wait_counts() -> None:
     rig.cluster.elect("n1")
     rig.cluster.settle()
     assert (await publishing).partition == 2
+
+
+def stalled_while_waiting(**options):
+    """Returns a cluster and a worker whose wait has ended at n2, which has heard nothing since the wait began."""
+    rig = LeaseRig()
+    rig.publish("first")
+    rig.pull("n2")
+    worker = rig.pull("n2", wait_ms=100, **options)
+    rig.cluster["n2"].has_stalled = True
+    rig.cluster.clock.now_ms += 200
+    rig.cluster.clock.run_due()
+    assert not worker.answers
+    return rig, worker
+
+
+@pytest.mark.parametrize("messages", [[], ["job"]])
+def test_a_wait_that_ends_after_a_stall_looks_again_once_the_node_is_up_to_date(messages) -> None:
+    rig, worker = stalled_while_waiting()
+    for message in messages:
+        rig.cluster["n1"].submit(append(message))
+        rig.cluster["n1"].step()
+        rig.cluster.commit()
+    rig.cluster.settle()
+    assert worker.got == messages
+
+
+@pytest.mark.parametrize("follows_ack", [False, True])
+def test_a_node_that_keeps_stalling_refuses_that_pull_unless_this_would_hide_acknowledgements(follows_ack) -> None:
+    rig, worker = stalled_while_waiting(follows_ack=follows_ack)
+    rig.cluster["n2"].unfit = STARVED
+    rig.cluster["n2"].engine.leadership_changed()
+    rig.cluster.settle()
+    assert worker.got == [] if follows_ack else worker.code == "not_ready"
+
+
+def test_a_pull_that_is_cancelled_while_its_node_catches_up_takes_no_message() -> None:
+    rig, worker = stalled_while_waiting()
+    worker.poll.cancel()
+    rig.publish("job")
+    assert (worker.answers, rig.pull().got) == ([], ["job"])
