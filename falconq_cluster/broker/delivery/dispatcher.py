@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -305,19 +306,20 @@ class Dispatcher:
             self._watch_returns(poll.consumer)
 
     def _wait_ended(self, poll: Poll) -> None:
-        """Gives the poll an empty response, unless messages may have come while the process did not run (P31)."""
-        if self._engine.raft.has_stalled:
-            self._leave(poll)
-            self._engine.freshness.confirm(partial(self.work.run, POLLS, self._look_again, poll))
-        else:
-            self._finish_empty(poll)
+        """Gives the poll an empty response. After a stall, it first goes on waiting until this node is current (P31).
 
-    def _look_again(self, poll: Poll, refusal: FalconQError | None) -> None:
-        poll.is_fresh = True
-        if refusal is None:
-            self.begin(poll)
-        else:
-            self._turn_away(poll)
+        A majority must confirm that, because a leader may have been replaced while it did not run.
+        """
+        if self._engine.raft.has_stalled:
+            with suppress(FalconQError):  # Too many reads wait already.
+                done = partial(self.work.run, POLLS, self._look_again, poll)
+                self._engine.linearizable.confirm(poll.request.deadline_ms, done)
+                return
+        self._finish_empty(poll)
+
+    def _look_again(self, poll: Poll, _refusal: FalconQError | None) -> None:
+        self._changed(poll.consumer)
+        self.cut_short(poll)
 
     def _finish_empty(self, poll: Poll) -> None:
         self._leave(poll)

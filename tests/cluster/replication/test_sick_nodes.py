@@ -248,23 +248,26 @@ async def test_the_probes_of_waiting_clients_leave_a_node_its_connections(make_c
 
 
 @pytest.mark.rule("P31")
-async def test_a_wait_that_ends_while_its_node_is_paused_gets_the_job_that_came_meanwhile(make_cluster):
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_wait_that_ends_while_its_node_is_paused_gets_the_job_that_came_meanwhile(make_cluster, role):
     cluster = await started(make_cluster)
-    leader, follower = await cluster.leader(), (await cluster.followers())[0]
-    await publish(cluster, leader, delayMs=3_600_000)
-    pull = asyncio.create_task(cluster.http.call("POST", f"{follower.url}{CONSUMER}/pull", json={"waitMs": 1500}))
+    sick = await cluster.leader() if role == "leader" else (await cluster.followers())[0]
+    other = next(node for node in cluster.running if node is not sick)
+    await publish(cluster, other, delayMs=3_600_000)
+    pull = asyncio.create_task(cluster.http.call("POST", f"{sick.url}{CONSUMER}/pull", json={"waitMs": 1500}))
 
     async def is_waiting():
         assert not pull.done(), pull.result()
-        return await cluster.metric(follower, "falconq_broker_waiting_polls") == 1
+        return await cluster.metric(sick, "falconq_broker_waiting_polls") == 1
 
     await until("the pull waits", is_waiting)
-    follower.pause()
+    sick.pause()
     try:
-        await publish(cluster, leader, "job")
+        async with AsyncClient(other.url, timeout_s=DEADLINE_SECONDS) as client:
+            await client.publish("t", "job")
         await asyncio.sleep(1.6)
     finally:
-        follower.resume()
+        sick.resume()
     answer = await pull
     if answer.status == 503:  # A node that is far behind may also send its client away.
         assert is_turned_away(answer)

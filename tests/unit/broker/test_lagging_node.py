@@ -12,6 +12,7 @@ from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.raft.fitness import STARVED
 from tests.unit.broker.lease_rig import Rig as LeaseRig
@@ -88,14 +89,21 @@ def stalled_while_waiting(**options):
     return rig, worker
 
 
-@pytest.mark.parametrize("messages", [[], ["job"]])
-def test_a_wait_that_ends_after_a_stall_looks_again_once_the_node_is_up_to_date(messages) -> None:
-    rig, worker = stalled_while_waiting()
-    for message in messages:
-        rig.cluster["n1"].submit(append(message))
+def catch_up(rig, *operations):
+    """Commits the operations, and then lets n2 hear of them and of its leader's majority."""
+    for operation in operations:
+        rig.cluster["n1"].submit(operation)
         rig.cluster["n1"].step()
         rig.cluster.commit()
     rig.cluster.settle()
+    rig.cluster.confirm_reads()
+    rig.cluster.settle()
+
+
+@pytest.mark.parametrize("messages", [[], ["job"]])
+def test_a_wait_that_ends_after_a_stall_looks_again_once_the_node_is_up_to_date(messages) -> None:
+    rig, worker = stalled_while_waiting()
+    catch_up(rig, *map(append, messages))
     assert worker.got == messages
 
 
@@ -111,5 +119,18 @@ def test_a_node_that_keeps_stalling_refuses_that_pull_unless_this_would_hide_ack
 def test_a_pull_that_is_cancelled_while_its_node_catches_up_takes_no_message() -> None:
     rig, worker = stalled_while_waiting()
     worker.poll.cancel()
-    rig.publish("job")
+    catch_up(rig, append("job"))
     assert (worker.answers, rig.pull().got) == ([], ["job"])
+
+
+def test_a_pull_whose_node_catches_up_takes_nothing_from_a_later_topic_of_the_same_name() -> None:
+    rig, worker = stalled_while_waiting()
+    catch_up(rig, DeleteTopic(0, "t", 0), append("new"))
+    assert worker.code == "topic_not_found"
+
+
+def test_a_pull_that_has_acknowledged_proposes_nothing_when_it_looks_again_and_finds_no_message() -> None:
+    rig, worker = stalled_while_waiting(follows_ack=True)
+    index = rig.cluster["n1"].applied_index
+    catch_up(rig)
+    assert (worker.got, rig.cluster["n1"].applied_index) == ([], index)
