@@ -1,14 +1,15 @@
 """The room that a node lends to a token's topics beyond the reserve of its quota, so that their jobs can end (P29).
 
-A job's write may borrow if its topic is nearly empty, or if it closes a circle. Each topic has its own *overdraft*
-for each `Kind` of write, so that neither other topics nor other publishers can use it up. Awaited writes see another
-level of the quota than the others, and so have overdrafts of their own.
+A job's write may borrow if its topic has nearly no due messages, or if it closes a circle. Each topic has its own
+*overdraft* for each `Kind` of write, so that neither other topics nor other publishers can use it up. Awaited writes
+see another level of the quota than the others, and so have overdrafts of their own.
 
 - An overdraft is measured from its *mark*, which is the topic's size when it was opened. The mark of a circle rises
   with what others add to the topic. It does not fall with the topic's size, so a circle can take back what it has
   freed, up to `OVERRUN_FACTOR_MAX` times the quota for all the token's topics together.
-- For a write that is due at once, the topic's size leaves out the delayed messages that others have added. A job that
-  delays itself still counts, so it repays nothing.
+- For a write that is due at once, the topic's size leaves out its delayed messages. Only those count that its own jobs
+  add while the token is beyond `DELAYS_FACTOR_MAX` times its quota, since a stage could otherwise delay all that it
+  gets, and grow without end.
 - An overdraft may reach half a reserve, or one write of any size.
 - A token may have any number of topics, so all its overdrafts together end at `RESERVES_MAX` reserves. The second half
   of that room is only for one write at a time in each overdraft, which is enough to keep jobs moving.
@@ -23,6 +24,8 @@ from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, OVERRUN_FACTOR_MAX,
 
 RESERVES_MAX = 5
 """With the default reserve, a token's jobs can thus reach four times its quota."""
+DELAYS_FACTOR_MAX = OVERRUN_FACTOR_MAX - 1
+"""This leaves room below the level at which a forward is no longer credited with what it frees."""
 
 Sizes = Callable[[str], TopicSizes]
 
@@ -58,13 +61,13 @@ class Overdraft:
         """The topic's size for this kind of write, as it was last measured."""
         return self._seen.backlog - self._passed
 
-    def measure(self, sizes: TopicSizes, freed_max: int) -> None:
+    def measure(self, sizes: TopicSizes, freed_max: int, *, may_delay: bool) -> None:
         """Updates the mark and `used`. The mark stays at most `freed_max` above the topic's size."""
         seen, self._seen = self._seen, sizes
         fed, moved = sizes.fed - seen.fed, sizes.moved - seen.moved
         is_replaced = fed < 0  # A snapshot has replaced the topic, or it has been deleted.
         if self.kind is Kind.DUE:
-            added = sizes.delayed if is_replaced else max(sizes.fed_delayed - seen.fed_delayed, 0)
+            added = sizes.delayed if is_replaced or may_delay else max(sizes.fed_delayed - seen.fed_delayed, 0)
             self._passed = min(self._passed + added, sizes.delayed)
         size = self.size
         if is_replaced:
@@ -93,11 +96,11 @@ class Overdrafts:
             self._open = {key: each for key, each in self._open.items() if only_awaited and not key[2]}
             self._lent = sum(each.room for each in self._open.values())
 
-    def measure(self, sizes: Sizes, quota: int) -> None:
+    def measure(self, sizes: Sizes, usage: Usage) -> None:
         """Finds what each overdraft uses, takes back the room of repaid ones, and closes those of empty topics."""
-        freed_max = OVERRUN_FACTOR_MAX * quota
+        freed_max, may_delay = OVERRUN_FACTOR_MAX * usage.most, usage.used <= DELAYS_FACTOR_MAX * usage.most
         for key, overdraft in list(self._open.items()):
-            overdraft.measure(sizes(overdraft.topic), freed_max)
+            overdraft.measure(sizes(overdraft.topic), freed_max, may_delay=may_delay)
             freed_max += min(overdraft.used, 0)
             if overdraft.used <= 0 and not overdraft.is_recent:
                 self._lent, overdraft.room = self._lent - overdraft.room, 0

@@ -153,12 +153,14 @@ class Usage:
             return
         if self._measured_ms != self._stored_ms:
             self._measured_ms = self._stored_ms
-            self._overdrafts.measure(sizes, most)
+            self._overdrafts.measure(sizes, usage)
+        # A delayed write has an overdraft of its own, so earlier delayed messages need not keep it from borrowing.
+        lending = usage._replace(behind=own.delayed)
         # The mark is set even if the write passes without borrowing, so that a circle can take back what it has freed.
-        overdraft = self._overdrafts.open(topic, usage, claim, own, is_delayed=batch.has_delay)
+        overdraft = self._overdrafts.open(topic, lending, claim, own, is_delayed=batch.has_delay)
         if fits(usage, size, claim, claim.freed_bytes):
             return
-        if overdraft is None or not self._overdrafts.borrow(overdraft, usage, claim, stored_size, count):
+        if overdraft is None or not self._overdrafts.borrow(overdraft, lending, claim, stored_size, count):
             raise self._refusal(size)
 
     def _refusal(self, size: int) -> FalconQError:

@@ -212,9 +212,9 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Log time at which they expire, instead of `ttl_ms`; 0 never."""
 
 
-def has_delay(parts: Iterable[Append | Part]) -> bool:
-    """Whether any of these messages has a delay or a due time, even one that has passed."""
-    return any(isinstance(part, Part) and (part.delay_ms or part.due_ms) for part in parts)
+def has_delay(parts: Iterable[Append | Part], log_time_ms: int) -> bool:
+    """Whether any of these messages is due only after this time."""
+    return any(isinstance(part, Part) and (part.delay_ms or part.due_ms > log_time_ms) for part in parts)
 
 
 class AppendMany(TopicRequest, frozen=True, tag=30):

@@ -139,7 +139,8 @@ def _refusal(
     retention, overflow = topic.config.retention, topic.config.overflow
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
     above = above_mark(tx.state, topic) if claim.is_circular else (None, None)
-    if (refusal := refusal_of_stored(topic, size + kept_count * OUTCOME_BYTES, claim, above[1], parts)) is not None:
+    added = size + kept_count * OUTCOME_BYTES
+    if (refusal := refusal_of_stored(topic, added, claim, above[1], parts, log_time_ms=tx.log_time_ms)) is not None:
         return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
     if not retention.bytes and not retention.messages:
         return None

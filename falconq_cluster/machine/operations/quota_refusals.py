@@ -48,11 +48,13 @@ def refusal_of_stored(
     claim: Claim = NEW_WORK,
     above_mark: int | None = None,
     parts: Sequence[Append | Part] = (),
+    *,
+    log_time_ms: int = 0,
 ) -> Refused | None:
-    """Returns a refusal if `size` more bytes exceed the topic's quota. Accepted work also gives its `parts`."""
+    """Returns a refusal if `size` more bytes exceed the topic's quota. Accepted work gives `parts` and the time."""
     if not topic.quotas.stored_bytes:
         return None
-    behind, count = 0 if has_delay(parts) else topic.delayed_bytes, sum(part.count for part in parts)
+    behind, count = 0 if has_delay(parts, log_time_ms) else topic.delayed_bytes, sum(part.count for part in parts)
     most, stored_bytes, *_ = usage = stored_usage(topic)._replace(above_mark=above_mark, behind=behind)
     claim = claim.under(covers_source=claim.source == topic.name)
     if fits(usage, size, claim, claim.freed_bytes, count):

@@ -175,7 +175,8 @@ def _refusal_of_row(tx: Transaction, topic: TopicState, part: Part) -> Refused |
     """
     if not topic.quotas.stored_bytes:
         return None
-    return refusal_of_stored(topic, len(part.records) + UNIQUE_BYTES, tx.claim, above_mark(tx.state, topic)[1], [part])
+    size, above = len(part.records) + UNIQUE_BYTES, above_mark(tx.state, topic)[1]
+    return refusal_of_stored(topic, size, tx.claim, above, [part], log_time_ms=tx.log_time_ms)
 
 
 def merge(

@@ -151,23 +151,33 @@ async def test_handlers_publish_into_an_empty_stage_when_theirs_holds_twice_the_
     await until("the next publish passes too", has_passed)
 
 
+@pytest.mark.parametrize("timing", [{}, {"dueAt": "2020-01-01T00:00:00Z"}], ids=["now", "past"])
 @pytest.mark.parametrize("limit", ["token", "topic"])
-async def test_delayed_messages_keep_only_further_delayed_ones_out_of_their_stage(queue, limit):
-    mails, headers = queue(f"later-{limit}.mails"), {"Use-Reserve": f"later-{limit}.orders/c"}
+async def test_delayed_messages_keep_no_due_ones_out_of_their_stage(queue, limit, timing):
+    family = f"later-{limit}-{len(timing)}"
+    mails, headers = queue(f"{family}.mails"), {"Use-Reserve": f"{family}.orders/c"}
     await mails.put(workQueue=True)
     await mails.publish(*[ORDER] * (65 if limit == "topic" else 100), delayMs=HOUR_MS)
     if limit == "topic":
         await mails.put(workQueue=True, quotas={"storedBytes": 100_000})
+        assert await mails.fill(ORDER, headers=headers, delayMs=HOUR_MS) == (0, "quota_exceeded")
     else:
         mails = await as_tenant(mails, 100_000)
-    assert await mails.fill(ORDER, headers=headers, delayMs=HOUR_MS) == (0, "quota_exceeded")
-    assert await mails.fill(ORDER, headers=headers) == (4, "quota_exceeded")
+    assert await mails.fill(ORDER, headers=headers, **timing) == (4, "quota_exceeded")
     await mails.finish(4)
 
     async def has_passed():
-        return (await mails.send("POST", "/messages", {"message": ORDER}, headers)).status == 201
+        return (await mails.send("POST", "/messages", {"message": ORDER, **timing}, headers)).status == 201
 
     await until("the next publish passes too", has_passed)
+
+
+async def test_a_token_lends_half_a_reserve_to_delayed_writes_into_a_stage_that_has_reminders(queue):
+    mails, headers = queue("reminded.mails"), {"Use-Reserve": "reminded.orders/c"}
+    await mails.put(workQueue=True)
+    await mails.publish(*[ORDER] * 100, delayMs=HOUR_MS)
+    mails = await as_tenant(mails, 100_000)
+    assert await mails.fill(ORDER, headers=headers, delayMs=HOUR_MS) == (12, "quota_exceeded")
 
 
 async def test_writes_into_empty_stages_leave_a_chain_its_room_under_the_quota_of_their_token(queue):

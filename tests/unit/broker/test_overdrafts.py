@@ -5,6 +5,7 @@ import random
 from collections import Counter, defaultdict, deque
 from typing import NamedTuple
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -172,14 +173,17 @@ def test_the_steps_of_a_flow_give_a_growing_circle_no_further_room():
     assert QUOTA + RESERVE <= size <= 2 * QUOTA
 
 
-def test_jobs_that_delay_themselves_repay_nothing():
-    size = grow_by_delays(Tenant(0), "mails", Claim(RESERVE_PERCENT, "orders"))
-    assert QUOTA + RESERVE <= size <= 2 * QUOTA
+@pytest.mark.parametrize("flood", [0, QUOTA + RESERVE, 2 * QUOTA])
+def test_a_stage_that_delays_its_jobs_gets_more_until_its_token_has_three_times_the_quota(flood):
+    tenant = Tenant(0)
+    tenant.flood(flood)
+    size = grow_by_delays(tenant, "mails", Claim(RESERVE_PERCENT, "orders"))
+    assert 3 * QUOTA <= size <= 3 * QUOTA + RESERVE // 2 + PADDING_MAX
 
 
 def test_the_delayed_messages_that_others_keep_adding_take_no_room_of_a_stage():
     tenant = Tenant(0)
-    tenant.flood(QUOTA + RESERVE)
+    tenant.flood(4 * QUOTA)
     for _ in range(100):
         tenant.store(Step("orders", 1, 0), Step("mails", 1, PADDING_MAX))
         assert tenant.try_job("orders", forwards=False)
