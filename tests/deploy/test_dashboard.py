@@ -241,6 +241,9 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
         except (aiohttp.ClientError, TimeoutError):
             return False
 
+    async def has_scraped_all() -> bool:
+        return len(await ask(prometheus, "falconq_raft_is_leader")) == 3
+
     async def firing() -> list[tuple[str, str]] | None:
         alerts = [each["metric"] for each in await ask(prometheus, 'ALERTS{alertname="FalconQMessagesLost"}')]
         return [(each["topic"], each["alertstate"]) for each in alerts] or None
@@ -249,8 +252,8 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
     repaired, lost, url = {REPAIR: healthy.pop(REPAIR)}, {LOSS: healthy.pop(LOSS)}, watched["n1"].url
     async with load(watched), full_pipeline(watched.http, url):
         await until("Prometheus answers", answers)
+        await until("Prometheus has scraped all three nodes", has_scraped_all)
         await wait_for_data(prometheus, healthy)
-        assert len(await ask(prometheus, "falconq_raft_is_leader")) == 3
         published = await ask(prometheus, healthy["overview, Published, by priority: {{priority}}"])
         busy = {sample["metric"]["priority"] for sample in published if float(sample["value"][1]) > 0}
         assert busy == {"low", "high"}
