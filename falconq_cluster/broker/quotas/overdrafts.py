@@ -13,6 +13,8 @@ see another level of the quota than the others, and so have overdrafts of their 
 - An overdraft may reach half a reserve, or one write of any size.
 - A token may have any number of topics, so all its overdrafts together end at `RESERVES_MAX` reserves. The second half
   of that room is only for one write at a time in each overdraft, which is enough to keep jobs moving.
+- Delayed writes may keep their room for days. So they get none of the last reserve, and their mark falls with the
+  topic's size.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ class Overdraft:
         elif self.kind is Kind.CIRCULAR:
             self._mark_max += fed - moved
             self._mark = max(self._mark, min(self._mark + fed, self._mark_max, size))
-        self._mark = min(self._mark, size + freed_max)
+        self._mark = min(self._mark, size if self.kind is Kind.DELAYED else size + freed_max)
         self.used = size - self._mark
 
 
@@ -124,7 +126,8 @@ class Overdrafts:
         more, reserve = max(0, used - overdraft.room), reserve_of(usage.most, claim)
         lent_max = RESERVES_MAX * reserve
         has_share = used <= reserve // 2 and self._lent + more <= lent_max // 2
-        is_only_write = overdraft.used < size and (count == 1 or _is_nearly_empty(usage)) and self._lent < lent_max
+        has_more = self._lent < (lent_max - reserve if overdraft.kind is Kind.DELAYED else lent_max)
+        is_only_write = overdraft.used < size and (count == 1 or _is_nearly_empty(usage)) and has_more
         if more and not has_share and not is_only_write:
             return False
         # What a forward frees is removed only later, so further writes can't count on it yet.

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from falconq_cluster.broker.api.publish import PublishBatch
+from falconq_cluster.broker.api.publish import Options, PublishBatch
 from falconq_cluster.broker.quotas.overdrafts import RESERVES_MAX
 from falconq_cluster.broker.quotas.token_quotas import STORED_MS, Usage
 from falconq_cluster.errors import FalconQError
@@ -27,11 +27,12 @@ class Step(NamedTuple):
     topic: str
     count: int
     padding: int
+    delay_ms: int = 0
 
     def batch(self):
         batch = PublishBatch(self.topic)
         for _ in range(self.count):
-            batch.add(b'"%s"' % (b"x" * self.padding))
+            batch.add(b'"%s"' % (b"x" * self.padding), options=Options(delay_ms=self.delay_ms))
         return batch
 
 
@@ -202,3 +203,34 @@ def test_what_a_flow_adds_within_the_reserve_is_not_borrowed():
         step = Step("pages", count, PADDING_MAX)
         assert tenant.admits(step, claim)
         tenant.store(step, is_circular=True)
+
+
+def remind(tenant, topic, padding):
+    """Lets a job write delayed messages into the topic until the quota refuses one. Returns their size."""
+    step, size = Step(topic, 1, padding, delay_ms=1), 0
+    while tenant.admits(step, Claim(RESERVE_PERCENT, "orders")):
+        tenant.delay(topic, padding)
+        tenant.now_ms += STORED_MS
+        size += padding
+    return size
+
+
+@given(st.integers(1, 40), st.integers(500, RESERVE - 100), seeds)
+def test_the_reminders_of_any_number_of_topics_leave_room_for_due_jobs(topic_count, padding, seed):
+    tenant = Tenant(seed)
+    tenant.flood(QUOTA + RESERVE)
+    for number in range(topic_count):
+        remind(tenant, f"reminders-{number}", padding)
+    tenant.store(Step("orders", 10, 0), Step("mails", 1, PADDING_MAX))
+    tenant.work(forwards=True)
+    assert tenant.unfinished == {}
+
+
+def test_delayed_writes_do_not_take_back_the_room_of_earlier_delayed_messages():
+    tenant = Tenant(0)
+    tenant.flood(QUOTA + RESERVE)
+    tenant.delay("reminders", 2 * QUOTA)
+    remind(tenant, "reminders", PADDING_MAX)
+    tenant.backlogs["reminders"] = tenant.delayed["reminders"] = PADDING_MAX
+    tenant.now_ms += STORED_MS
+    assert 0 < remind(tenant, "reminders", PADDING_MAX) <= RESERVE // 2
