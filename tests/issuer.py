@@ -42,4 +42,9 @@ class Issuer:
         now = now_ms // 1000
         own = {"iss": ISSUER, "aud": ["falconq"], "sub": "app", "nbf": now, "exp": now + seconds} | claims
         payload = {name: value for name, value in own.items() if value is not None}
-        return jwt.encode(payload, self.keys[key_id], algorithm="ES256", headers={"kid": key_id})
+        return self.sign(payload, key_id, {"kid": key_id})
+
+    def sign(self, claims: dict[str, Any], key_id: str, header: dict[str, Any]) -> str:
+        """Returns a token with exactly these claims. Its header names a key only if `header` does."""
+        key = jwt.PyJWK.from_json(ECAlgorithm.to_jwk(self.keys[key_id]), "ES256")
+        return jwt.encode(claims, key, algorithm="ES256", headers=header)

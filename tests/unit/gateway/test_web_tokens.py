@@ -97,7 +97,7 @@ async def test_a_forged_token_is_refused_with_its_reason(guarded: Guarded) -> No
     pem = guarded.issuer.keys["k1"].public_key()
     public = pem.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     # The library does not sign with a public key; an attacker does.
-    secret = base64.urlsafe_b64encode(public).decode()
+    secret = jwt.PyJWK({"kty": "oct", "k": base64.urlsafe_b64encode(base64.urlsafe_b64encode(public)).decode()})
     with_public_key = jwt.encode(claims, secret, algorithm="HS256", headers={"kid": "k1"})
     head, _, signature = good.split(".")
     admin = unsigned({}, claims | {"groups": ["operators"]}).split(".")[1]
@@ -222,7 +222,7 @@ def test_roles_that_there_are_not_end_the_start(tmp_path: Path) -> None:
 async def test_only_access_tokens_are_accepted(guarded: Guarded) -> None:
     claims = jwt.decode(guarded.token(), options={"verify_signature": False})
     for kind, status in {"at+jwt": 201, "application/JWT": 201, None: 201, "logout+jwt": 401, "dpop+jwt": 401}.items():
-        token = jwt.encode(claims, guarded.issuer.keys["k1"], "ES256", headers={"kid": "k1", "typ": kind})
+        token = guarded.issuer.sign(claims, "k1", {"kid": "k1", "typ": kind})
         assert (await guarded.publish(token))[0] == status, kind
     assert (await guarded.publish(guarded.token(typ="ID")))[0] == 401
     assert (await guarded.publish(guarded.token(typ="Bearer")))[0] == 201
@@ -230,10 +230,10 @@ async def test_only_access_tokens_are_accepted(guarded: Guarded) -> None:
 
 async def test_a_token_needs_a_key_id_only_if_its_issuer_has_several_keys(guarded: Guarded) -> None:
     claims = jwt.decode(guarded.token(), options={"verify_signature": False})
-    assert (await guarded.publish(jwt.encode(claims, guarded.issuer.keys["k1"], "ES256")))[0] == 201
+    assert (await guarded.publish(guarded.issuer.sign(claims, "k1", {})))[0] == 201
     guarded.issuer.add_key("k2")
     guarded.clock.now_ms += KEEP_MS
-    status, said = await guarded.publish(jwt.encode(claims, guarded.issuer.keys["k1"], "ES256"))
+    status, said = await guarded.publish(guarded.issuer.sign(claims, "k1", {}))
     assert (status, "names no key" in said) == (401, True)
 
 

@@ -93,7 +93,7 @@ class Target:
 
     def by_stranger(self, **header: Any) -> str:
         """A token of the same claims, by a key of the attacker's."""
-        return jwt.encode(self.claims, self.stranger.keys["k1"], algorithm="ES256", headers={"kid": "k1"} | header)
+        return self.stranger.sign(self.claims, "k1", {"kid": "k1"} | header)
 
 
 def encoded(data: bytes) -> str:
