@@ -1,13 +1,14 @@
 """Which tests `make test` and each stage of `.ci/run` run. `make test-all` runs every test.
 
-A test belongs to the short suite if it lies in one of the `SHORT` paths and has neither of these marks:
+A test belongs to the short suite if it lies in one of the `SHORT` paths and has none of these marks:
 
 - `@pytest.mark.slow`: it takes more than a second of CPU time, or ten seconds with real nodes. A few tests that
   cover much, such as the kills of a leader, stay without the mark.
 - `@pytest.mark.needs("gcc")`: it runs these programs. It is skipped where one of them is missing.
+- `@pytest.mark.root`: it needs a privilege. It is skipped for other users.
 
 The short suite needs only Python. To keep that true on every machine, its tests find no program on the PATH except
-those of the virtual environment, and a skip counts as a failure.
+those of the virtual environment, and a skip counts as a failure. CI runs it as a user without root.
 
 Every other test belongs to the one stage that tests/ci/stages.py gives its file.
 """
@@ -21,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from tests.ci.stages import STAGES, stage_of
-from tests.deploy.tools import need
+from tests.deploy.tools import need, need_root
 
 ROOT = Path(__file__).parent
 SHORT = [
@@ -36,7 +37,7 @@ SHORT = [
         "cluster/messages/test_publishing.py",
     )
 ]
-MARKS = ("slow", "needs")
+MARKS = ("slow", "needs", "root")
 ADVICE = "`make test` needs only Python and skips nothing. tests/suites.py says how to mark a test that needs more."
 
 
@@ -92,6 +93,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Checks the programs before any fixture starts, so that a skipped test leaves nothing half done."""
     for mark in item.iter_markers("needs"):
         need(*mark.args)
+    if item.get_closest_marker("root"):
+        need_root()
 
 
 def _fail_if_skipped(report: pytest.TestReport | pytest.CollectReport, config: pytest.Config) -> None:

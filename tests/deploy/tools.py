@@ -69,7 +69,7 @@ def need(*programs: str) -> None:
 
 def need_root() -> None:
     if os.geteuid() != 0:
-        leave_out("root is needed, for network namespaces and containers")
+        leave_out("root is needed, as for network namespaces, containers and packet filters")
 
 
 def run(*command: str | Path, stdin: str | None = None, timeout: float = RUN_SECONDS, **environment: str) -> str:

@@ -174,7 +174,7 @@ async def test_one_dead_connection_closes_the_other_idle_ones(kind: type, monkey
 
 
 def drop_all_packets(connected: Any) -> None:
-    """Attaches a packet filter to the socket whose only instruction accepts no byte."""
+    """Attaches a packet filter to the socket whose only instruction accepts no byte. Some kernels allow only root."""
     return_zero, so_attach_filter = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0)), 26
     connected.setsockopt(socket.SOL_SOCKET, so_attach_filter, struct.pack("HP", 1, ctypes.addressof(return_zero)))
 
@@ -188,6 +188,7 @@ def is_sending_to(accepted: Any) -> bool:
 if sys.platform == "linux":
 
     @pytest.mark.parametrize("kind", [Client, AsyncClient])
+    @pytest.mark.root
     async def test_a_pull_leaves_a_connection_whose_packets_get_lost(
         kind: type, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -203,6 +204,7 @@ if sys.platform == "linux":
 
     @pytest.mark.rule("P31")
     @pytest.mark.parametrize("kind", [Client, AsyncClient])
+    @pytest.mark.root
     async def test_the_system_does_not_retransmit_a_deletion_after_its_retry(
         kind: type, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -217,6 +219,7 @@ if sys.platform == "linux":
             await call(client.close)
 
     @pytest.mark.rule("P31")
+    @pytest.mark.root
     async def test_the_system_does_not_retransmit_the_request_of_a_cancelled_call() -> None:
         async with serving() as (server, url), asyncio.timeout(60), AsyncClient(url, timeout_s=90) as client:
             await client.publish("t", 1)
@@ -227,6 +230,7 @@ if sys.platform == "linux":
             await asyncio.to_thread(wait_for, "the connection is gone", lambda: not is_sending_to(first), timeout=20)
 
     @pytest.mark.rule("P31")
+    @pytest.mark.root
     async def test_the_system_does_not_retransmit_a_relayed_request_whose_link_was_closed() -> None:
         with socket.create_server(("127.0.0.1", 0)) as listening:
             loop, relaying = asyncio.get_running_loop(), Link(Contact("127.0.0.1:1"))
