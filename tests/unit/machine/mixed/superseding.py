@@ -62,7 +62,9 @@ class Superseding:
         if not self._key_of and not topic.state.has_flow_jobs:
             return
         received = consumer.newest | {job.first or job for job in (topic.jobs[each.id] for each in delivered)}
-        for message in {*delivered} & {*consumer.in_flight} if not getattr(operation, "attempt", "") else ():
+        # Each round of a `LeaseEach` is a pull of its own, so a replacement may follow its old job there (P28).
+        is_one_new_pull = not isinstance(operation, LeaseEach) and not getattr(operation, "attempt", "")
+        for message in {*delivered} & {*consumer.in_flight} if is_one_new_pull else ():
             job = topic.jobs[message.id]
             if job in self._key_of and job.topic is topic and not consumer.in_flight[message].holds_key:
                 beside = (topic.jobs[each.id] for each in delivered if each in consumer.waiting)

@@ -69,6 +69,10 @@ def test_a_lookup_is_right_beside_a_planted_consumer_and_after_a_second_redrive_
     kind(seed).run()
 
 
+def test_one_operation_may_lease_a_job_in_one_round_and_its_replacement_in_the_next():
+    UniqueRun(92000008).run()
+
+
 @pytest.mark.parametrize("seed", KEPT_SEEDS)
 def test_a_kept_seed_passes_with_the_operations_that_it_had(monkeypatch, seed):
     for kind in OPERATIONS:
