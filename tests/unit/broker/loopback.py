@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from typing import Any
 
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.limits import BrokerLimits
@@ -201,8 +202,10 @@ class Ask:
 class Loopback:
     """The cluster."""
 
-    def __init__(self, *names: str, limits: BrokerLimits | None = None, leader: str | None = None) -> None:
-        self.clock = ManualClock()
+    def __init__(
+        self, *names: str, limits: BrokerLimits | None = None, leader: str | None = None, clock: Any = None
+    ) -> None:
+        self.clock = clock or ManualClock()
         self.ahead_ms = 0
         """Steps of the leader's wall clock: log time minus elapsed time."""
         self.committed: list[tuple[int, bytes]] = []
