@@ -1,4 +1,4 @@
-"""Part of `make tutorial`: the client alone works outside the checkout, from a wheel and from a git URL."""
+"""Part of `.ci/run tutorial`: the client alone works outside the checkout, from a wheel and from a git URL."""
 
 from __future__ import annotations
 

@@ -32,8 +32,8 @@ pytest.register_assert_rewrite("tests.cluster.guides")
 # Tests make many objects and few cycles, so garbage is collected less often than by default.
 gc.set_threshold(30_000)
 
-# Time depends on the other tests that run, so it is no reason to fail. The short and the fixed profile (`make
-# properties`) have the same examples on every machine, and `make fuzz` looks for new ones with the long profile.
+# Time depends on the other tests that run, so it is no reason to fail. The short and the fixed profile (the stage
+# `properties`) have the same examples on every machine, and the stage `fuzz` looks for new ones with the long profile.
 _UNTIMED = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow, HealthCheck.data_too_large]}
 settings.register_profile("short", derandomize=True, max_examples=30, stateful_step_count=40, **_UNTIMED)
 settings.register_profile("fixed", derandomize=True, max_examples=200, stateful_step_count=40, **_UNTIMED)

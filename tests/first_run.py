@@ -1,7 +1,7 @@
-"""`make first-run`: `make run` takes a newcomer from nothing to a cluster, on free ports.
+"""The stage `first-run`: `make run` takes a newcomer from nothing to a cluster, on free ports.
 
-The tools for tests hold some dependencies back, so these tests install the product alone: once with the newest allowed
-versions, as `make run` does, and once with those of the image. Unlike `make test-all`, they need the package index.
+These tests install the product without the tools for tests: once with the locked versions, as `make run` does,
+and once with those of the image. Unlike `make test-all`, they need the package index.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from packaging.utils import canonicalize_name
 
 from tests.cluster.guides.reader import STRICT_CURL, with_local_aws
 from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, STOP_SECONDS, curl, ports_in_a_row
 from tests.cluster.support.pages import FENCED
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import built, leave_out, run, tool
+from tests.interpreters import PROMISED
+from tests.lowest import LOCK, locked_versions
 
 NOBODY = "65534"
 INSTALL_SECONDS = 600
@@ -50,7 +53,7 @@ def home() -> Iterator[Path]:
     """A fresh copy that anybody may use; pytest's own folders are closed to other users."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        for file in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
+        for file in ("Makefile", "pyproject.toml", LOCK.name, "README.md", "LICENSE"):
             shutil.copy(ROOT / file, folder)
         shutil.copytree(
             ROOT / "falconq_cluster", folder / "falconq_cluster", ignore=shutil.ignore_patterns("__pycache__")
@@ -96,11 +99,11 @@ def wait_for_text(process: subprocess.Popen[bytes], output: Path, text: str, tim
 
 
 @contextmanager
-def make_run(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+def make_run(home: Path, *variables: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     """Yields the process and the first of its ports, which are those for HTTP, Raft and SQS in this order."""
     output, port = home / "up.log", ports_in_a_row(3 * NODES)
     ports = f"ARGS=--http-port {port} --raft-port {port + NODES} --sqs-port {port + 2 * NODES}"
-    with until_ctrl_c(home, output, "make", "run", ports) as up:
+    with until_ctrl_c(home, output, "make", "run", ports, *variables) as up:
         wait_for_text(up, output, DEMO_END, INSTALL_SECONDS)
         yield up, port
     assert "All nodes have stopped" in output.read_text()
@@ -129,7 +132,7 @@ def check_help(home: Path) -> None:
 
 def installed(home: Path) -> dict[str, str]:
     listed = run(tool("uv"), "pip", "list", "--quiet", "--format", "json", "--python", home / ".venv")
-    return {package["name"]: package["version"] for package in json.loads(listed)}
+    return {canonicalize_name(package["name"]): package["version"] for package in json.loads(listed)}
 
 
 def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_installs_no_tools(home: Path) -> None:
@@ -147,7 +150,10 @@ def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_
         assert {each["message"]["build"] for each in json.loads(replayed)["messages"]} == {17, 19}
     check_help(home)
     assert "  aiohttp" in output.read_text().splitlines(), "the installation shows no progress"
-    packages = installed(home).keys()
+    versions = installed(home)
+    packages = versions.keys()
+    unlocked = {name for name in packages if versions[name] != locked_versions().get(name)}
+    assert unlocked == {"falconq-cluster", "pip"}
     assert {"falconq-cluster", "pysyncobj"} <= packages
     assert not packages & {"pytest", "mypy", "ruff", "hypothesis", "schemathesis", "playwright"}
     assert output_of(home, "make", "--dry-run", "run").split()[:3] == [".venv/bin/falconq", "dev", "up"]
@@ -163,9 +169,21 @@ def test_the_readme_and_all_help_work_with_the_versions_of_the_image(home: Path,
     install = (tool("uv"), "pip", "install", "--quiet", "--no-deps", "--link-mode=copy", "--python", home / ".venv")
     run(*install, "--require-hashes", "--requirement", PINS, timeout=INSTALL_SECONDS)
     run(*install, wheel)
-    (home / ".venv/.runtime").touch()
+    for stamp in (".build", ".runtime"):
+        (home / ".venv" / stamp).touch()
     hand_over(home)
     check_help(home)
     with make_run(home) as (_, port):
         follow_readme(home, port)
     assert f"\ntyper=={installed(home)['typer']} " in PINS.read_text()
+
+
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+@pytest.mark.parametrize("python", PROMISED)
+def test_the_lock_file_needs_no_compiler(python: str, machine: str, tmp_path: Path) -> None:
+    """The platform is that of Debian 12 and Ubuntu 22.04. PySyncObj has no wheel, and nothing to compile."""
+    platform = "--python-version", python, "--python-platform", f"{machine}-manylinux_2_34"
+    wheels = "--only-binary", ":all:", "--no-binary", "pysyncobj"
+    if (python, machine) == ("3.11", "aarch64"):
+        wheels += "--no-binary", "plyvel"  # LevelDB has no wheel there, so the manual asks for Python 3.12 on ARM.
+    run(tool("uv"), "pip", "install", "--dry-run", "--target", tmp_path, *platform, *wheels, "--requirements", LOCK)

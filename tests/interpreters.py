@@ -1,10 +1,10 @@
-"""`make interpreters`: the source distribution runs its own tests on each other Python that is promised.
+"""The stage `interpreters`: the source distribution runs its own tests on each other Python that is promised.
 
 Rules:
 - The package is installed from the unpacked archive, and what a node needs from wheels alone: no compiler.
 - A Python that is not on the machine is fetched from conda-forge if `micromamba` is there, and else named as left out.
   With FALCONQ_REQUIRE_ALL that is a failure.
-- `make test` has the newest dependencies in CI, so one of these Pythons gets the lowest ones that have wheels for it.
+- One of these Pythons gets the lowest dependencies that have wheels for it, and the others get those of the lock file.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.deploy.tools import ROOT, run, tool
-from tests.lowest import PRODUCT_EXTRAS
+from tests.lowest import LOCK, PRODUCT_EXTRAS
 
 PROMISED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 TESTS = (
@@ -74,13 +74,13 @@ def passes(python: str, tests: list[str], folder: Path, *, is_lowest: bool) -> b
     # PySyncObj has no wheel, and nothing to compile.
     wheels = ("--only-binary", ":all:", "--no-binary", "pysyncobj")
     product = (*install, *wheels, "--requirements", tree / "pyproject.toml")
-    run(*product)
-    run(*install, "--editable", f"{tree}[dev]")
+    run(*product, "--constraint", LOCK)
+    run(*install, "--constraint", LOCK, "--editable", f"{tree}[dev]")
     if is_lowest:
         # The oldest OpenTelemetry brings a protobuf that warns on this Python. tests/cluster has it on Python 3.11.
         extras = [f"--extra={name}" for name in PRODUCT_EXTRAS if name != "otel"]
         run(*product, "--upgrade", "--resolution=lowest-direct", *extras)
-    print(f"-- {run(own, '-V').strip()}, with the {'lowest' if is_lowest else 'newest'} dependencies", flush=True)
+    print(f"-- {run(own, '-V').strip()}, with the {'lowest' if is_lowest else 'locked'} dependencies", flush=True)
     return subprocess.run([own, "-m", "pytest", "-q", *tests], cwd=tree, check=False).returncode == 0
 
 

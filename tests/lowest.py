@@ -1,7 +1,7 @@
 """Makes the environment of `make test LOWEST=1`, which has the lowest versions that pyproject.toml allows.
 
 This applies to what users install: the dependencies and the product's extras. The tools for tests are installed
-first, in their newest versions, so that their own bounds don't raise ours. Some of the oldest releases have wheels
+first, in their locked versions, so that their own bounds don't raise ours. Some of the oldest releases have wheels
 only for Python 3.11.
 """
 
@@ -19,6 +19,7 @@ from packaging.version import Version
 from tests.deploy.tools import ROOT, run, tool
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+LOCK = ROOT / "requirements.lock"
 PRODUCT_EXTRAS = [name for name in PROJECT["optional-dependencies"] if name not in {"dev", "site"}]
 
 
@@ -40,6 +41,13 @@ def lowest_versions() -> dict[str, Version]:
     return {canonicalize_name(each.name): lower_bound(each) for each in needed}
 
 
+def locked_versions() -> dict[str, str]:
+    """Returns the version of each package that the lock file has for this interpreter."""
+    pins = [Requirement(line) for line in LOCK.read_text().splitlines() if not line.startswith("#")]
+    needed = [each for each in pins if each.marker is None or each.marker.evaluate()]
+    return {canonicalize_name(each.name): str(each.specifier).removeprefix("==") for each in needed}
+
+
 def differences(wanted: dict[str, Version], python: Path) -> list[str]:
     """Names each package that this interpreter does not have in the wanted version."""
     listed = json.loads(run(tool("uv"), "pip", "list", "--quiet", "--format", "json", "--python", python))
@@ -56,7 +64,7 @@ def main(folder: Path) -> None:
     pins = [f"{name}=={version}" for name, version in wanted.items()]
     run(tool("uv"), "venv", "--clear", "--seed", "--python", sys.executable, folder)
     install = (tool("uv"), "pip", "install", "--python", python)
-    run(*install, "--editable", ".[dev]")
+    run(*install, "--constraint", LOCK, "--editable", ".[dev]")
     run(*install, "--compile-bytecode", "--editable", f".[{','.join(PRODUCT_EXTRAS)}]", *pins)
     if wrong := differences(wanted, python):
         sys.exit("\n".join(wrong))

@@ -1,4 +1,4 @@
-"""`make manual-programs`: the Python of all pages has correct types, and each page names the packages that it needs."""
+"""`.ci/run manual`: the Python of all pages has correct types, and each page names the packages that it needs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make tutorial`: the guides work with the built wheel, in the folder and with the packages that each of them names.
+"""`.ci/run tutorial`: the guides work with the built wheel, in the folder and with the packages that each one names.
 
 They are installed from the package index, which `make test-all` does not need.
 """

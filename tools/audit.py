@@ -1,6 +1,6 @@
 """Looks for known weaknesses in the code and in what the image is made of, and writes a bill of materials.
 
-Run by `make audit`, which installs the tools. It fails for what bandit finds, and with `--strict` for published
+Run by `.ci/run audit`, which installs the tools. It fails for what bandit finds, and with `--strict` for published
 advisories and for packages that could not be checked. Without that it only lists them:
 a build must not depend on what others publish meanwhile.
 """

@@ -84,7 +84,7 @@ def test_a_control_is_measured_on_both_trees(tmp_path: Path) -> None:
 
 
 def test_a_pipeline_that_was_filled_to_its_limit_gets_all_its_jobs_done(tmp_path: Path) -> None:
-    # One run shares its clusters among the cases. `make pipeline` has the other cases, and adds faults.
+    # One run shares its clusters among the cases. `.ci/run pipeline` has the other cases, and adds faults.
     cases = ("token-bytes", "token-in-flight", "kills", "poison", "dedupe-max", "disk-full")
     tool("tsc")
     shown, code = perform(*(f"--pipeline={case}" for case in cases), "--target", tmp_path)

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from tests.ci.stages import Share, Stage
+from tests.ci.stages import Stage
 
-NARROWING = ("ARGS", "LOWEST", "MAKEFLAGS", "MFLAGS", "MAKELEVEL", "PYTEST_ADDOPTS")
+NARROWING = ("ARGS", "LOCK", "LOWEST", "MAKEFLAGS", "MFLAGS", "MAKELEVEL", "PYTEST_ADDOPTS")
 """With one of these variables, a stage could pass although it ran only some of its tests."""
 
 
@@ -17,15 +17,12 @@ def steps_for(stages: Sequence[Stage]) -> list[Stage]:
     """Returns the steps of a run in their order. `make test` ends before any optional tool is installed."""
     packages = " ".join(sorted({name for stage in stages for name in stage.packages}))
     tools = " ".join(sorted({name for stage in stages for name in stage.tools}))
-    first = [_setup("prerequisites", ".ci/install packages python3 python3-venv make")]
+    first = [_setup("prerequisites", ".ci/install packages python3 python3-venv make git")]
     if packages:
         download = _setup("download", f".ci/install download {packages}", "prerequisites")
-        first.append(replace(download, share=Share.BACKGROUND))
+        first.append(replace(download, slots=0))
     first.append(_setup("environment", "make .venv/.installed", "prerequisites"))
-    # The audit has an environment of its own, and uses the core that pip leaves idle.
-    first += [
-        replace(s, after=("prerequisites" if s.name == "audit" else "environment",)) for s in stages if s.is_plain
-    ]
+    first += [replace(stage, after=("environment",)) for stage in stages if stage.is_plain]
 
     optional = []
     if packages:
@@ -34,11 +31,16 @@ def steps_for(stages: Sequence[Stage]) -> list[Stage]:
         optional.append(_setup("lowest-versions", "make .venv-lowest/.installed", "environment", "test"))
     if tools:
         optional.append(replace(_setup("tools", f".ci/install tools {tools}", "environment", "test"), is_plain=False))
-    return first + optional + [replace(s, after=(*s.after, *_installers(s))) for s in stages if not s.is_plain]
+    steps = first + optional
+    for stage in (each for each in stages if not each.is_plain):
+        # Some long checks measure times, so they begin only when no other step is left, not even in the background.
+        earlier = [step.name for step in steps if not step.is_setup] if stage.is_long else stage.after
+        steps.append(replace(stage, after=(*earlier, *_installers(stage))))
+    return steps
 
 
 def _setup(name: str, command: str, *after: str) -> Stage:
-    return Stage(name=name, about="", command=command, share=Share.SMALL, after=after, is_plain=True, is_setup=True)
+    return Stage(name=name, about="", command=command, after=after, is_plain=True, is_setup=True)
 
 
 def _installers(stage: Stage) -> list[str]:

@@ -1,8 +1,8 @@
 """Remembers with which content of its paths a stage has passed.
 
 A *fingerprint* has a hash for each of a stage's paths. It comes from the files in the working tree, so it needs no
-history, survives a rebase, and sees uncommitted changes. A pass leaves its fingerprint in `build/ci/passed`, which Git
-ignores. `.ci/run --record` copies it to `.ci/passed`, and only such a *record* leaves a stage out.
+history, survives a rebase, and sees uncommitted changes. A pass leaves its fingerprint in `.ci/passed`. A plain run
+leaves the stage out while that *record* matches, so it is a cache and no proof.
 """
 
 from __future__ import annotations
@@ -27,13 +27,12 @@ class Records:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.recorded = root / ".ci/passed"
-        self.seen = root / "build/ci/passed"
 
     def fingerprint(self, stage: Stage) -> str | None:
         """Returns None if the stage has no paths, or if Git can't list the files."""
         if not stage.paths or (files := self.files()) is None:
             return None
-        contents = {DEFINITION: [repr((stage.shell_command, stage.packages, stage.tools)).encode()]}
+        contents = {DEFINITION: [repr((stage.command, stage.packages, stage.tools)).encode()]}
         for path in (*stage.paths, *(f"Makefile:{name}" for name in targets_of(stage))):
             contents[path] = self.content(path, files)
         for path in stage.tests:
@@ -62,9 +61,7 @@ class Records:
         ]
 
     def why_needed(self, stage: Stage) -> str:
-        """Returns why a whole run includes the stage, or an empty string if it may be left out."""
-        if not stage.paths:
-            return "it always runs"
+        """Returns why a plain run includes this stage with paths, or an empty string if it may be left out."""
         if (now := self.fingerprint(stage)) is None:
             return "Git can't list the files"
         if (recorded := _read(self.recorded / stage.name)) is None:
@@ -74,21 +71,17 @@ class Records:
         changed = [line.partition(" ")[2] for line in now.splitlines()[1:] if line not in recorded.splitlines()]
         return f"something has changed in {', '.join(changed or [DEFINITION])}"
 
-    def note(self, stage: Stage, fingerprint_before: str | None, *, has_passed: bool) -> None:
-        """Remembers a pass, unless the stage's files changed while it ran. A failure erases an earlier pass."""
-        (self.seen / stage.name).unlink(missing_ok=True)
-        if has_passed and fingerprint_before and fingerprint_before == self.fingerprint(stage):
-            self.seen.mkdir(parents=True, exist_ok=True)
-            (self.seen / stage.name).write_text(fingerprint_before)
-
-    def can_record(self, stage: Stage) -> bool:
-        """Returns whether the stage has passed here with its present files, and its record does not say so yet."""
-        seen = _read(self.seen / stage.name)
-        return seen is not None and seen == self.fingerprint(stage) != _read(self.recorded / stage.name)
-
-    def record(self, stage: Stage) -> None:
-        self.recorded.mkdir(parents=True, exist_ok=True)
-        (self.recorded / stage.name).write_bytes((self.seen / stage.name).read_bytes())
+    def update(self, stage: Stage, fingerprint: str | None) -> bool:
+        """Records a pass with this fingerprint, or deletes the record for None. Returns whether that was a change."""
+        file = self.recorded / stage.name
+        if _read(file) == fingerprint:
+            return False
+        if fingerprint is None:
+            file.unlink()
+        else:
+            self.recorded.mkdir(parents=True, exist_ok=True)
+            file.write_text(fingerprint)
+        return True
 
 
 def targets_of(stage: Stage) -> list[str]:

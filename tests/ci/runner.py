@@ -1,4 +1,4 @@
-"""Runs steps side by side as far as their shares allow, shows their output one after the other, and times them."""
+"""Runs steps side by side as far as the slots allow, shows their output one after the other, and times them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.ci.plan import environment_of
 from tests.ci.records import Records
-from tests.ci.stages import Share, Stage
+from tests.ci.stages import SLOTS, Stage
 
 PASSED, FAILED, STOPPED, LEFT_OUT = "passed", "FAILED", "stopped", "left out"
 POLL_SECONDS = 0.05
@@ -37,6 +37,7 @@ class Run:
     cpu_seconds: float = 0.0
     """This includes each descendant that its parent has waited for."""
     fingerprint: str | None = None
+    """It is None if the stage has no paths, or if they changed while it ran."""
     shown_bytes: int | None = None
     """It is None until the step's heading is shown."""
 
@@ -49,10 +50,13 @@ class Run:
 class Runner:
     """Runs steps once. After a failure it stops, unless it `keeps_going` with the steps that don't need that one."""
 
-    def __init__(self, steps: Sequence[Stage], records: Records, *, keeps_going: bool, may_skip: bool) -> None:
+    def __init__(
+        self, steps: Sequence[Stage], records: Records, *, seed: int, keeps_going: bool, may_skip: bool
+    ) -> None:
         """With `may_skip`, a stage that this machine can't run is left out instead of failing."""
         self.runs = {step.name: Run(step, records.root / f"build/ci/{step.name}.log") for step in steps}
         self._records, self._keeps_going, self._may_skip = records, keeps_going, may_skip
+        self._seed = seed
         self._unshown: list[Run] = []
         self._stop_reason = ""
         self._kill_at = float("inf")
@@ -92,15 +96,15 @@ class Runner:
             if self._stop_reason or missing:
                 run.verdict, run.reason = LEFT_OUT, self._stop_reason or f"it needs {missing[0].step.name}"
                 continue
-            room = 0 if is_blocked else Share.WHOLE - sum(each.step.share for each in self._running())
-            if run.step.share <= room and all(each.verdict for each in earlier):
+            room = 0 if is_blocked else SLOTS - sum(each.step.slots for each in self._running())
+            if run.step.slots <= room and all(each.verdict for each in earlier):
                 self._start(run)
-            elif run.step.share:
+            elif run.step.slots:
                 is_blocked = True
 
     def _start(self, run: Run) -> None:
         step, root = run.step, self._records.root
-        variables = environment_of(step, root)
+        variables = environment_of(step, root) | {"SEED": str(self._seed)}
         if step.precondition:
             checked = subprocess.run(
                 step.precondition, shell=True, cwd=root, env=variables, capture_output=True, text=True, check=False
@@ -123,7 +127,7 @@ class Runner:
                 stderr=log,
                 process_group=0,
             )
-        if step.share:
+        if step.slots:
             self._unshown.append(run)
 
     def _poll(self, run: Run) -> None:
@@ -143,9 +147,10 @@ class Runner:
             run.send(signal.SIGKILL)  # Some of its children may have ignored the interrupt.
             run.verdict = STOPPED
             return
-        if not run.step.share:
+        if not run.step.slots:
             self._unshown.append(run)
-        self._records.note(run.step, run.fingerprint, has_passed=code == 0)
+        if run.fingerprint != self._records.fingerprint(run.step):
+            run.fingerprint = None
         if code:
             run.reason = f"exit code {code}; see {run.log.relative_to(self._records.root)}"
         self._conclude(run, FAILED if code else PASSED)

@@ -1,30 +1,21 @@
-"""The stages of `.ci/run` in the order in which they start, with the likeliest failures first.
+"""The one list of all checks. `.ci/run` starts its stages in this order, which puts the longest of each group first.
 
-A stage without `paths` tests the product itself, and always runs. A stage with `paths` tests it together with outside
-software, and is left out while those paths are as they were at its recorded pass. Its paths are what only this stage
-can judge. A fault from any other file is found by `make release-check` at the latest.
+- The `CORE` always runs.
+- A stage with `paths` is left out of a plain run while those are as they were at its recorded pass. Its paths are the
+  files whose faults it is likeliest to find. A fault from any other file is found by `.ci/run --all` at the latest.
+- The `LONG` checks run only with `--all`, or by their names.
 """
 
 from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from enum import IntEnum
 from fnmatch import fnmatchcase
 
-
-class Share(IntEnum):
-    """How much of the machine a step occupies. Steps run side by side while their shares fit into `WHOLE`."""
-
-    BACKGROUND = 0
-    """It has a low priority, starts as soon as it can, and takes the CPU time that the others leave."""
-    SMALL = 1
-    """Its result does not depend on the load."""
-    THIRD = 2
-    """It runs a few real processes at a time, which mostly wait."""
-    MOST = 5
-    """It would disturb tests with real processes."""
-    WHOLE = 6
+CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+SLOTS = 2 * CORES
+"""So many tests with real processes run at a time. They mostly wait, but more of them would starve their nodes."""
+HALF = CORES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,13 +24,15 @@ class Stage:
 
     name: str
     about: str
-    share: Share
+    slots: int = 1
+    """How many of the `SLOTS` it occupies, and so the number of pytest's workers for its `tests`.
+
+    With 0, it starts as soon as it can, and must give itself a low priority.
+    """
     command: str = ""
     """A shell command. The default runs the stage's `tests`."""
     tests: tuple[str, ...] = ()
     """The files and folders whose tests it runs with the lowest versions, as far as `make test` has not run them."""
-    workers: int = 0
-    """The number of pytest's workers for the `tests`. With 0, pytest runs them itself."""
     paths: tuple[str, ...] = ()
     """Files, folders and patterns, besides the `tests`. `Makefile:NAME` is the rule of one target."""
     packages: tuple[str, ...] = ()
@@ -50,6 +43,8 @@ class Stage:
     """The earlier steps that must have ended, if they are part of the run."""
     is_plain: bool = False
     """Whether it runs as on a newcomer's machine, without the optional tools and without `FALCONQ_REQUIRE_ALL`."""
+    is_long: bool = False
+    """Whether it is left out of every plain run."""
     is_setup: bool = False
     """Whether it installs something, so that the steps `after` it can't run if it fails."""
     precondition: str = ""
@@ -57,8 +52,13 @@ class Stage:
 
     @property
     def shell_command(self) -> str:
-        workers = f" -n ${{JOBS:-{self.workers}}} --maxprocesses 8" if self.workers else ""
-        return self.command or f".venv-lowest/bin/python -m pytest --suite {self.name} --durations 15{workers}"
+        workers = f" -n {self.slots} --maxprocesses 8" if self.slots > 1 else ""
+        return self.command or f".venv-lowest/bin/python -m pytest --suite {self.name} --durations 5{workers}"
+
+    @property
+    def has_seed(self) -> bool:
+        """Whether its command uses the run's fresh seed."""
+        return "$SEED" in self.command
 
 
 def within(folder: str, names: str) -> tuple[str, ...]:
@@ -69,9 +69,14 @@ def product(names: str) -> tuple[str, ...]:
     return within("falconq_cluster", names)
 
 
-CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-REAL_WORKERS = CORES + 1
-"""So many tests with real processes run at a time. More would starve their nodes, and the seeds use what is left."""
+def cluster(names: str) -> tuple[str, ...]:
+    return within("tests/cluster", names)
+
+
+PYTHON = ".venv/bin/python"
+PYTEST = f"{PYTHON} -m pytest -q"
+SIMULATION = f"{PYTHON} -m tests.sim --jobs {CORES}"
+MODEL = f"{PYTHON} -m tests.unit.machine.mixed --jobs {CORES}"
 HUGE_PAGES = (
     "env PYTHONMALLOC=malloc"
     " GLIBC_TUNABLES=glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x2000000:glibc.malloc.tcache_count=1000"
@@ -83,6 +88,9 @@ BASICS = ("git", "curl", "jq", "procps", "util-linux", "mount", "iproute2")
 COMPILER = ("gcc", "libc6-dev")
 """It builds the shims that slow down or count a node's syncs."""
 NAMESPACES = (*BASICS, "iptables")
+REAL_NODES = (*BASICS, *COMPILER, "strace", "nginx", "haproxy", "faketime", "awscli")
+"""awscli is an SQS client that speaks the Query protocol, and faketime gives nodes other wall clocks."""
+FAULTS = (*NAMESPACES, *COMPILER, "e2fsprogs")
 BROWSER = (*BASICS, "chromium", "fonts-dejavu-core")
 CONTAINERS = (*NAMESPACES, "runc", "fuse-overlayfs", "uidmap", "mmdebstrap")
 
@@ -94,79 +102,180 @@ MANIFESTS = within("k8s", "base overlays components shard certificate-namespace 
 PROBES = product("node/probe.py node/quorum.py node/readiness.py config/probe.py cli/commands/probes.py")
 INSTALLATION = ("pyproject.toml", *product("entry.py installation.py"))
 MANUAL = ("docs", "README.md")
+LOCK = "requirements.lock"
+
+
+def real(name: str, about: str, tests: tuple[str, ...], paths: tuple[str, ...] = (), slots: int = 1) -> Stage:
+    """Returns a stage with real nodes."""
+    return Stage(name=name, about=about, tests=tests, paths=paths, slots=slots, packages=REAL_NODES, tools=("node",))
+
 
 CORE = (
-    Stage(name="test", about="Lint, types and the short suite", command="make test", share=Share.WHOLE, is_plain=True),
     Stage(
-        name="cluster",
-        about="Real nodes, and the guides' commands",
-        tests=("tests/cluster", "tests/fuzz"),
-        workers=REAL_WORKERS,
-        share=Share.WHOLE,
-        # awscli is an SQS client that speaks the Query protocol, and faketime gives nodes other wall clocks.
-        packages=(*BASICS, *COMPILER, "strace", "nginx", "haproxy", "faketime", "awscli"),
-        tools=("node",),
+        name="test",
+        about="`make test` without root, in a fresh copy and a fresh home",
+        command=".ci/as-newcomer make test",
+        slots=SLOTS,
+        is_plain=True,
+    ),
+    Stage(name="seeds", about="Ten seeds of the simulation", command=f"{IDLE} {SIMULATION} --seeds 1-10", slots=0),
+    Stage(name="model", about="Fifty seeds of the model", command=f"{IDLE} {MODEL} 1-50", slots=0),
+    real("replication", "Elections, kills, partitions and clocks", cluster("replication")),
+    real("guides", "The commands of the README and the guides", cluster("guides")),
+    real("delivery", "Leases, retries, order, fairness and rates", cluster("delivery")),
+)
+
+OWN = (
+    Stage(
+        name="kept-seeds",
+        about="Each seed of the simulation that has found a defect",
+        command=f"{IDLE} {SIMULATION} --kept all",
+        slots=0,
+        paths=(*product("raft machine"), "tests/sim"),
     ),
     Stage(
-        name="clients",
-        about="Each kind of worker, the TypeScript client and generated clients",
-        tests=("tests/clients",),
-        workers=REAL_WORKERS,
-        share=Share.WHOLE,
-        packages=(*BASICS, *COMPILER, "nginx", "golang-go", "postgresql"),
-        tools=("node",),
-    ),
-    Stage(
-        name="sim",
-        about="Short seeds, ablations, the slow unit tests, and any test that no other stage names",
-        tests=("tests",),
-        workers=CORES,
-        share=Share.WHOLE,
-        packages=(*BASICS, *COMPILER, "strace"),
-    ),
-    Stage(
-        name="seeds",
-        about="The simulation with fixed seeds",
-        command=f"{IDLE} make prove-fixed",
-        share=Share.BACKGROUND,
-    ),
-    Stage(name="model", about="The model with fixed seeds", command=f"{IDLE} make model-fixed", share=Share.BACKGROUND),
-    Stage(
-        name="cost",
-        about="The instructions of the main paths",
-        command="make bench ARGS=cost",
-        share=Share.SMALL,
-        packages=("git", "valgrind"),
-    ),
-    Stage(
-        name="properties",
-        about="The properties with 200 examples each",
-        command=f"{HUGE_PAGES} make properties",
-        share=Share.SMALL,
+        name="whole-model",
+        about="Enough seeds of the model for each operation to take effect",
+        command=f"{IDLE} {MODEL} 1-300 --complete",
+        slots=0,
+        paths=(*product("machine"), "tests/unit/machine/mixed"),
     ),
     Stage(
         name="audit",
         about="Known weaknesses in the code and in the image's packages",
-        command="nice -n 10 make audit",
-        share=Share.BACKGROUND,
-        is_plain=True,
+        command="nice -n 10 .venv-audit/bin/python tools/audit.py",
+        slots=0,
+        paths=("falconq_cluster", "deploy", "tools"),
+        tools=("audit",),
+    ),
+    Stage(
+        name="workers",
+        about="Each kind of worker, in Python and TypeScript",
+        tests=("tests/clients/workers",),
+        slots=HALF,
+        paths=(
+            *product("client supervisor cli/commands/worker.py"),
+            "clients/typescript",
+            "docs/clients/middleware.md",
+        ),
+        packages=(*BASICS, *COMPILER, "nginx", "postgresql"),
+        tools=("node",),
+    ),
+    real(
+        "tasks",
+        "Workers of Celery, Dramatiq and Taskiq",
+        cluster("tasks"),
+        (*product("celery tasks client"), "docs/clients/celery*", *cluster("support/celery_* support/task_*")),
+        HALF,
+    ),
+    real(
+        "shards",
+        "Relays, moves, splits and upgrades of shards",
+        cluster("shards"),
+        (*product("shards machine gateway/relay cli/commands/shard*"), *cluster("support/*shard* support/*_moves.py")),
+        HALF,
+    ),
+    Stage(
+        name="sim",
+        about="Short runs of the simulation",
+        tests=("tests/sim",),
+        slots=HALF,
+        paths=product("raft machine broker shards"),
+    ),
+    Stage(
+        name="ablations",
+        about="The simulation notices each disabled guard",
+        tests=("tests/sim/test_ablations.py",),
+        slots=HALF,
+        paths=("tests/sim",),
+    ),
+    Stage(
+        name="unit",
+        about="The unit tests that are slow, or need a program or root",
+        tests=("tests/unit",),
+        slots=HALF,
+        paths=("falconq_cluster", "bench", "chaos", ".ci/run", *within("tests", "ci suites.py stored surface")),
+        packages=(*BASICS, *COMPILER, "strace"),
+    ),
+    Stage(
+        name="clients",
+        about="The TypeScript client, generated clients, and clients behind proxies",
+        tests=("tests/clients",),
+        paths=(*product("client gateway/routes"), "clients/typescript", "examples"),
+        packages=(*BASICS, *COMPILER, "nginx", "golang-go", "postgresql"),
+        tools=("node",),
+    ),
+    real(
+        "requests",
+        "Bad, fuzzed and abandoned requests, and the memory that they take",
+        (*cluster("requests"), "tests/fuzz"),
+        product("gateway app.py sockets.py"),
+    ),
+    real(
+        "client",
+        "The Python client and the pytest plugin",
+        cluster("client"),
+        product("client supervisor testing declarations cli/commands/worker.py"),
+    ),
+    real("jobs", "Flows, outcomes and room", cluster("jobs"), product("machine broker gateway/routes/jobs")),
+    real(
+        "disks",
+        "Full and damaged disks, and their repair",
+        cluster("disks"),
+        product("storage node raft/journal raft/repair raft/snapshots raft/divergence cli/commands/data_check.py"),
+    ),
+    real(
+        "judges",
+        "Parts of the soak, the chaos judge and the benchmarks",
+        cluster("long_checks"),
+        ("tests/soak", "chaos/judge", "bench", *product("gateway/routes/routes.py")),
+    ),
+    real(
+        "sqs",
+        "The SQS endpoint",
+        cluster("sqs"),
+        (*product("sqs machine broker"), "docs/clients/sqs.md", "examples/sqs", *cluster("support/sqs*")),
+    ),
+    real(
+        "messages",
+        "Topics, publishing, retention and schedules",
+        cluster("messages"),
+        product("machine broker gateway/routes gateway/parsing gateway/rendering"),
+    ),
+    real(
+        "operations",
+        "Members, upgrades, metrics and traces",
+        cluster("operations"),
+        (*product("node raft machine telemetry gateway/telemetry app.py assembly.py"), "tests/stored"),
+    ),
+    real(
+        "commands",
+        "The command line, and how the Makefile finds a Python",
+        cluster("commands"),
+        (*product("cli dev declarations config entry.py"), "Makefile"),
+    ),
+    real("backups", "Backups and recovery", cluster("backups"), product("node raft storage machine/format cli")),
+    real(
+        "security",
+        "Tokens, certificates and secrets",
+        cluster("security"),
+        product("auth tls.py config gateway/http raft/transport cli/commands/certs.py"),
     ),
 )
+"""These need only the product, and the tools that drive it."""
 
 OUTSIDE = (
     Stage(
         name="site",
         about="The manual as a site, its links, and its search in Chromium",
         tests=("tests/e2e/test_site.py",),
-        share=Share.THIRD,
         paths=(*MANUAL, "mkdocs.yml", "tools/site", *BROWSER_SUPPORT),
         packages=BROWSER,
     ),
     Stage(
         name="manual",
         about="The types and imports of the manual's programs, with the wheel",
-        command="make manual-programs",
-        share=Share.SMALL,
+        command=f"{PYTEST} tests/manual_programs.py",
         paths=(
             *MANUAL,
             "examples/shop",
@@ -178,9 +287,8 @@ OUTSIDE = (
         name="browser",
         about="The dashboard and the API's page in Chromium",
         tests=("tests/e2e",),
-        share=Share.THIRD,
         paths=(
-            *product("gateway/dashboard gateway/routes/docs.* gateway/http/origins.py"),
+            *product("gateway/dashboard gateway/routes gateway/rendering gateway/http/origins.py"),
             *product("gateway/parsing/topic_settings.py gateway/parsing/units.py"),  # The forms follow their schemas.
             *BROWSER_SUPPORT,
         ),
@@ -191,7 +299,6 @@ OUTSIDE = (
         name="monitoring",
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
-        share=Share.THIRD,
         paths=(
             *within("deploy", "prometheus grafana compose"),
             *within("k8s", "components/monitoring chart/files/alerts examples/workers"),
@@ -210,7 +317,6 @@ OUTSIDE = (
         about="The overlays and the chart, with Kustomize, Helm and linters",
         tests=within("tests/deploy", "test_chart*.py test_*manifests.py test_deploy_*.py")
         + within("tests/deploy", "test_chaos_runs.py test_kube_guides.py"),
-        share=Share.THIRD,
         paths=(
             *("k8s", "deploy/*.y*ml", ".yamllint.yaml", "tools/kubernetes_files.py", "chaos/kube", "chaos/mesh"),
             *product("__init__.py config declarations"),
@@ -225,17 +331,15 @@ OUTSIDE = (
         name="chaos",
         about="Each chaos experiment briefly, in network namespaces",
         tests=("tests/chaos",),
-        share=Share.THIRD,
         # An ablation replaces a function of dedupe.py.
         paths=("chaos", *product("raft storage machine/operations/dedupe.py")),
-        packages=(*NAMESPACES, *COMPILER, "e2fsprogs"),
+        packages=FAULTS,
         tools=("node",),
     ),
     Stage(
         name="pods",
         about="The rendered pods and their scripts in network namespaces, and the systemd units",
         tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),
-        share=Share.THIRD,
         paths=(
             *(*MANIFESTS, "k8s/scripts", "k8s/restore", "deploy/systemd", *PROBES, *PODS_SUPPORT),
             *within("docs/operate", "backup.md cluster.md"),
@@ -248,25 +352,25 @@ OUTSIDE = (
         name="celery",
         about="The suites that kombu and Celery publish",
         command="make celery-suites && make celery-suites ARGS=--oldest",
-        share=Share.THIRD,
-        paths=("tests/upstream", *product("celery tasks/leases.py tasks/queues.py")),
+        paths=("tests/upstream", *product("celery tasks")),
         packages=(*BASICS, "redis-server"),
     ),
     Stage(
         name="interpreters",
         about="The source distribution on each other Python",
-        command="make interpreters",
-        share=Share.THIRD,
-        paths=("pyproject.toml", "tests/interpreters.py", *product("storage tls.py raft/library.py raft/transport")),
+        command=f"{PYTHON} -m tests.interpreters",
+        paths=(
+            *("pyproject.toml", LOCK, "tests/interpreters.py"),
+            *product("storage tls.py raft/library.py raft/transport"),
+        ),
         packages=(*BASICS, *COMPILER, "strace"),
     ),
     Stage(
         name="first-run",
         about="`make run` and the README in a fresh copy",
-        command="make first-run",
-        share=Share.THIRD,
+        command=f"{PYTEST} -s tests/first_run.py",
         paths=(
-            *(*INSTALLATION, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
+            *(*INSTALLATION, LOCK, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
             *product("dev cli/main.py cli/help.py"),
         ),
         packages=(*BASICS, "awscli"),
@@ -274,8 +378,7 @@ OUTSIDE = (
     Stage(
         name="tutorial",
         about="The tutorial, the extras and the client alone, from their wheels",
-        command="make tutorial",
-        share=Share.THIRD,
+        command=f"{PYTEST} tests/tutorial.py tests/client_alone.py",
         paths=(
             *(*INSTALLATION, "README.md", "clients/python", "examples/shop", *product("testing")),
             *within("docs", "start/tutorial.md guides/testing.md clients/python.md"),
@@ -288,8 +391,7 @@ OUTSIDE = (
     Stage(
         name="django",
         about="Fresh Django projects, beside django-tasks-db",
-        command="make django-tasks",
-        share=Share.THIRD,
+        command=f"{PYTEST} tests/django_tasks/projects.py",
         paths=("tests/django_tasks", "docs/clients/django.md", *product("tasks/django")),
         packages=BASICS,
         after=("interpreters",),  # Both may fetch the same Python.
@@ -298,7 +400,7 @@ OUTSIDE = (
         name="applications",
         about="Airflow, Wagtail, pretalx and the oldest task libraries",
         command="make applications",
-        share=Share.MOST,
+        slots=SLOTS - 1,
         paths=("tests/applications", "docs/clients/applications.md", "clients/python", *product("celery tasks")),
         packages=(*BASICS, "postgresql"),
         after=("interpreters", "django"),  # They may fetch the same Python.
@@ -307,7 +409,7 @@ OUTSIDE = (
         name="kubernetes",
         about="An install, and kills under load, on a real Kubernetes",
         command="make kube-test ARGS=--short",
-        share=Share.MOST,
+        slots=SLOTS,
         paths=(
             *MANIFESTS,
             *IMAGE,
@@ -333,7 +435,6 @@ OUTSIDE = (
         about="The distributions, the images and the compose file, with Podman",
         tests=within("tests/deploy", "test_containers.py test_compose.py test_judge.py")
         + within("tests/deploy", "test_image_files.py test_packages.py"),
-        share=Share.THIRD,
         paths=(
             *(*IMAGE, *INSTALLATION, "falconq_cluster/__init__.py", "clients/python", "deploy/compose"),
             *("k8s/components/chaos", "k8s/overlays/chaos", "chaos/__main__.py", "chaos/discovery.py"),
@@ -344,8 +445,128 @@ OUTSIDE = (
         after=("kubernetes",),  # It reuses the layers of that image.
     ),
 )
+"""These test the product together with other people's software."""
 
-STAGES = {stage.name: stage for stage in (*CORE, *OUTSIDE)}
+
+def long(name: str, about: str, *commands: str, packages: tuple[str, ...] = (), tools: tuple[str, ...] = ()) -> Stage:
+    """Returns a long check, which has the machine to itself. Its commands find the run's fresh seed in `$SEED`."""
+    command = " && ".join(commands)
+    return Stage(name=name, about=about, command=command, slots=SLOTS, is_long=True, packages=packages, tools=tools)
+
+
+def chaos(target: str, words: str) -> str:
+    return f"{PYTHON} -m chaos run {words} --target build/chaos/{target} --seed $SEED"
+
+
+LONG = (
+    long(
+        "newest",
+        "`make run` and `make test` with the newest versions of all dependencies",
+        f"{PYTEST} -s tests/newest.py",
+        "PATH=/usr/bin:$PATH .ci/as-newcomer env -u FALCONQ_REQUIRE_ALL make test LOCK=/dev/null",
+        packages=(*BASICS, "awscli"),
+    ),
+    long("cost", "The instructions of the main paths", "make bench ARGS=cost", packages=("git", "valgrind")),
+    long(
+        "properties",
+        "The properties with 200 examples each, the same ones every time",
+        f"{HUGE_PAGES} {PYTEST} -n {CORES} -m hypothesis --hypothesis-profile fixed tests/unit",
+    ),
+    long("fixed-seeds", "Seventy seeds of the simulation", f"{HUGE_PAGES} {SIMULATION} --seeds 1-70"),
+    # The kept seeds take about five minutes. The rarest features then need about a hundred fresh seeds to occur.
+    long(
+        "prove",
+        "Fresh seeds of the simulation, in which each feature must occur",
+        f"{HUGE_PAGES} {SIMULATION} --complete --kept all --seeds $SEED-$((SEED + 100000)) --seconds 1200",
+    ),
+    long(
+        "fresh-model",
+        "Fresh seeds of the model, in which each operation must take effect",
+        f"{HUGE_PAGES} {MODEL} $SEED-$((SEED + 100000)) --complete --seconds 600",
+    ),
+    long(
+        "fuzz",
+        "Damaged bytes, generated requests, and fresh examples of the properties",
+        f"{PYTHON} -m tests.fuzz.bytes --cases 30000 --seed $SEED",
+        f"{PYTHON} -m tests.fuzz --seconds 60 --seed $SEED",
+        f"{PYTEST} -n {CORES} -m hypothesis --hypothesis-profile long --hypothesis-seed $SEED tests/unit",
+        packages=BASICS,
+    ),
+    long(
+        "soak",
+        "A mixed load on shards whose nodes are killed",
+        f"{PYTHON} -m tests.soak --seconds 240 --seed $SEED",
+        packages=BASICS,
+    ),
+    long("stress", "The highest rate, while leaders are killed", "make stress SECONDS=90", packages=BASICS),
+    long(
+        "experiments",
+        "Each chaos experiment",
+        'make chaos SECONDS=20 ARGS="--seed $SEED"',
+        packages=FAULTS,
+        tools=("node",),
+    ),
+    long("partitions", "What a sick node costs its clients", "make partitions", packages=FAULTS, tools=("node",)),
+    long("controls", "Overload and slowness cause no election", "make controls", packages=FAULTS, tools=("node",)),
+    long(
+        "pipeline",
+        "A pipeline of real workers drains at every limit, also under faults",
+        chaos("pipeline", "--pipeline all"),
+        chaos(
+            "pipeline-faults",
+            "chaos/mesh/container-kill-leader.yaml chaos/mesh/partition-leader.yaml chaos/disk/power-loss.yaml"
+            " --seconds 15 --pipeline token-bytes",
+        ),
+        chaos("pipeline-disks", "--pipeline disk-low --scale 8"),
+        chaos("pipeline-outage", "--pipeline disk-full --stall 135"),
+        chaos(
+            "pipeline-gray",
+            "chaos/gray/*.yaml chaos/disk/repair.yaml --role leader --role follower --times 1 --pipeline token-bytes",
+        ),
+        packages=FAULTS,
+        tools=("node",),
+    ),
+    long(
+        "power-loss",
+        "All nodes lose power at once, and unsynced data is dropped",
+        chaos("power-loss", "chaos/disk/power-loss.yaml --times 15"),
+        packages=FAULTS,
+    ),
+    long(
+        "rolling-update",
+        "Pods are updated and rolled back under 500 publishes a second",
+        f"ROLLING_RATE=500 {PYTEST} -s tests/deploy/test_rolling.py",
+        packages=(*NAMESPACES, "openssl"),
+        tools=("kubectl",),
+    ),
+    long(
+        "celery-kills",
+        "10,000 Celery tasks while a worker and two leaders are killed",
+        f"TASKS=10000 {PYTEST} -s tests/cluster/tasks/test_celery_kills.py",
+        packages=REAL_NODES,
+    ),
+    long(
+        "task-outage",
+        "1,000 tasks each of Celery, Dramatiq and Taskiq through an outage of 40 s",
+        f"TASKS=1000 {PYTEST} -s tests/cluster/tasks/test_outage.py",
+        packages=REAL_NODES,
+    ),
+    long(
+        "shard-faults",
+        "Three rounds of kills, partitions, moves and splits of shards",
+        f"ROUNDS=3 {PYTEST} -s tests/cluster/shards/test_faults.py tests/cluster/shards/test_moves.py",
+        packages=REAL_NODES,
+    ),
+    long(
+        "full-load",
+        "The fault tests of real nodes, with publishers that never slow down",
+        f"FULL_LOAD=1 {PYTEST} $(grep -rl --include='test_*.py' 'Publishers(' tests/cluster)",
+        packages=REAL_NODES,
+        tools=("node",),
+    ),
+)
+
+STAGES = {stage.name: stage for stage in (*CORE, *OWN, *OUTSIDE, *LONG)}
 
 
 def covers(pattern: str, path: str) -> bool:

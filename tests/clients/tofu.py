@@ -1,4 +1,4 @@
-"""`make sqs-tofu`: OpenTofu applies examples/sqs to a node, and must then plan no change.
+"""`python -m tests.clients.tofu [PLUGINS]`: OpenTofu applies examples/sqs to a node, and must then plan no change.
 
 It needs `tofu` on the path. The argument is a folder that has the AWS provider; without it, OpenTofu downloads that.
 conda-forge has both: `micromamba create -p DIR -c conda-forge opentofu terraform-provider-aws`, then DIR/plugins.

@@ -24,7 +24,16 @@ FOLDERS = (
     "tests",
     "tools",
 )
-TOP = ("CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "Makefile", "README.md", "mkdocs.yml", "pyproject.toml")
+TOP = (
+    "requirements.lock",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "LICENSE",
+    "Makefile",
+    "README.md",
+    "mkdocs.yml",
+    "pyproject.toml",
+)
 
 
 @pytest.fixture(scope="module")

@@ -25,7 +25,7 @@ from tests.deploy.tools import only, settings_of
 
 MakePods = Callable[[str], Pods]
 RETRYING_RATE = int(os.environ.get("ROLLING_RATE", "100"))
-"""Publishes a second; `make rolling-update` has 500."""
+"""Publishes a second; `.ci/run rolling-update` has 500."""
 PLAIN_RATE = 50
 
 

@@ -1,4 +1,4 @@
-"""`make django-tasks`: fresh projects follow docs/clients/django.md, with Django 6 and with the backport.
+"""`.ci/run django`: fresh projects follow docs/clients/django.md, with Django 6 and with the backport.
 
 Each has only the client and what the guide names, from the package index. It then also gets django-tasks-db, and runs
 scenarios.py with the same worker.

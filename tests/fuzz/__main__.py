@@ -1,4 +1,4 @@
-"""`make fuzz`: the fuzzer for a given time, and a page that tells of it.
+"""`.ci/run fuzz`: the fuzzer for a given time, and a page that tells of it.
 
 Rules: ends with 1 when something is wrong. The text is of one run and says what was run.
 """

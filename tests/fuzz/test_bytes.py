@@ -1,4 +1,4 @@
-"""Every reader of bytes keeps its promise for some hundred damaged inputs; `make fuzz` has a million for each."""
+"""Every reader of bytes keeps its promise for some hundred damaged inputs; `.ci/run fuzz` has many more."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tests.fuzz.passes import run_pass
 NOW = datetime(2027, 1, 2, 12, tzinfo=UTC)
 SEED = 4
 VALID, INVALID = 4, 2
-"""Requests of each operation and round; `make fuzz` makes more."""
+"""Requests of each operation and round; `.ci/run fuzz` makes more."""
 
 
 async def test_requests_made_from_the_document_are_answered_as_it_says_and_alike_on_all_nodes() -> None:

@@ -25,7 +25,7 @@ class Kept(NamedTuple):
     seed: int
     found: str
     needs: str = ""
-    """The kind without which the seed could not have found it. `make prove` fails unless that kind has an effect."""
+    """The kind without which the seed could not have found it. `.ci/run prove` fails unless that kind has an effect."""
 
     @property
     def profile(self) -> Profile:

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.sim.ablations.ablations import ABLATIONS, UNREACHED, guard_disabled
-from tests.sim.ablations.search import SEEDED, catches, recorded
+from tests.sim.ablations.search import SEEDED, recorded
 from tests.sim.stories.player import StoryPlayer, stories
 from tests.sim.world.time import Violation
 
@@ -20,11 +20,10 @@ GUARDS = [
 
 @pytest.mark.parametrize("name", SEEDED)
 def test_a_disabled_guard_fails_a_seed(name: str) -> None:
-    trial, violation = next(catches(name), (None, ""))
-    assert trial, f"no seed notices the ablation {name}: {ABLATIONS[name].what}"
+    trial = recorded().get(name)
+    violation = trial.violation(name) if trial else ""
+    assert violation, f"no recorded seed notices it; record one with `python -m tests.sim.ablations {name}`"
     assert not re.search(r"TypeError.*argument", violation), f"the patch has the wrong signature: {violation}"
-    if trial != recorded().get(name):
-        print(f"{name} needed a search: run `python -m tests.sim.ablations {name}`")
 
 
 @pytest.mark.parametrize("name", [name for name, ablation in ABLATIONS.items() if ablation.story])

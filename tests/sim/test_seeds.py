@@ -1,6 +1,6 @@
 """The part of the simulation that `make test-all` runs: short runs of the kept seeds and of each kind.
 
-`make prove-fixed` and `make prove` run whole seeds in bulk.
+The stages `seeds`, `kept-seeds`, `fixed-seeds` and `prove` run whole seeds in bulk.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@ import sys
 import pytest
 
 from tests import suites
-from tests.ci.stages import STAGES
 from tests.clients import tools as npm
 from tests.clients import typescript
 from tests.cluster.support.pages import put_program
@@ -31,6 +30,9 @@ def test_with_program(): pass
 @pytest.mark.needs("no-such-program")
 def test_without_program(): pass
 
+@pytest.mark.root
+def test_with_root(): pass
+
 def test_skips(): pytest.skip("It lacks something.")
 
 def test_unmarked_program(): assert shutil.which("sh")
@@ -45,7 +47,7 @@ def outcomes(folder, *words):
     for file, name in (("test_b", "elsewhere"), ("e2e/test_c", "page"), ("e2e/test_site", "site")):
         (folder / f"tests/{file}.py").parent.mkdir(exist_ok=True)
         (folder / f"tests/{file}.py").write_text(f"def test_{name}(): pass")
-    (folder / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers =\n  slow\n  needs")
+    (folder / "pytest.ini").write_text("[pytest]\ntestpaths = tests\nmarkers =\n  slow\n  needs\n  root")
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "copied_suites", "-v", *words]
     environment = {"PATH": os.defpath, "PYTHONPATH": f"{folder}/tests:{tools.ROOT}"}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
@@ -56,10 +58,10 @@ def test_the_short_suite_fails_a_test_that_skips_or_runs_a_program(tmp_path):
     assert outcomes(tmp_path, "--suite=short") == {"fast": "PASSED", "skips": "FAILED", "unmarked_program": "FAILED"}
 
 
-def test_a_stage_that_always_runs_has_the_slow_unit_tests_and_those_that_no_stage_names(tmp_path):
-    passed = dict.fromkeys(("slow", "with_program", "elsewhere"), "PASSED")
-    assert outcomes(tmp_path, "--suite=sim") == passed | {"without_program": "SKIPPED"}
-    assert not STAGES["sim"].paths
+def test_a_later_stage_has_the_unit_tests_that_the_short_suite_leaves_out(tmp_path):
+    passed = dict.fromkeys(("slow", "with_program"), "PASSED")
+    with_root = "SKIPPED" if os.geteuid() else "PASSED"
+    assert outcomes(tmp_path, "--suite=unit") == passed | {"without_program": "SKIPPED", "with_root": with_root}
 
 
 @pytest.mark.parametrize(("stage", "test"), [("browser", "page"), ("site", "site")])

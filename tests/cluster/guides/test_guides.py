@@ -36,7 +36,7 @@ TESTED_ELSEWHERE = (
     "clients/celery-results.md",
     "clients/celery-beat.md",
 )
-"""`make tutorial` runs the first two with pytest, and tests/clients/workers the third. `make django-tasks` and
+"""`.ci/run tutorial` runs the first two with pytest, and tests/clients/workers the third. `.ci/run django` and
 `make applications` run the next two, and tests/cluster/tasks has Celery's workers."""
 EXAMPLE = re.compile(r"^```(python|ts|sh)$", re.MULTILINE)
 GUIDES = [

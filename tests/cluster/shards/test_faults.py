@@ -1,6 +1,6 @@
 """Kills, partitions and splits of real shards, under the clients and the judge of the chaos experiments.
 
-Each family has its own clients and history, and its clients send to the nodes of all shards. `make shard-faults`
+Each family has its own clients and history, and its clients send to the nodes of all shards. `.ci/run shard-faults`
 repeats the faults for longer.
 """
 

@@ -173,8 +173,8 @@ class Publishers:
     """Concurrent publishers that continue after failures, each with one request at a time.
 
     They run at full speed while a test waits for them and briefly afterwards, which is when tests inject their faults.
-    Otherwise they slow down, because full speed takes a whole core. In `make full-load` they never slow down, so that
-    late faults meet the full load too.
+    Otherwise they slow down, because full speed takes a whole core. In `.ci/run full-load` they never slow down, so
+    that late faults meet the full load too.
     """
 
     def __init__(

@@ -16,7 +16,7 @@ from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import until
 
 COUNT = int(os.environ.get("TASKS", "1000"))
-"""`make celery-kills` runs 10,000 tasks."""
+"""`.ci/run celery-kills` runs 10,000 tasks."""
 TASKS = [f"low{number}" if number % 3 else f"high{number}" for number in range(COUNT)]
 CALLERS = 8
 PREFETCH = 8

@@ -23,7 +23,7 @@ from tests.cluster.support.task_apps.work import FAILS_IN_OUTAGE, recorded, work
 from tests.cluster.support.waiting import until
 
 COUNT = int(os.environ.get("TASKS", "300"))
-"""`make task-outage` runs 1,000 tasks for each framework."""
+"""`.ci/run task-outage` runs 1,000 tasks for each framework."""
 SENDERS = 8
 """Concurrent publishes share their syncs, which keeps the test short on a slow disk."""
 OUTAGE_S = 40

@@ -1,4 +1,4 @@
-"""`make fuzz`, the first half: damaged bytes for every door, and its report."""
+"""`.ci/run fuzz`, the first half: damaged bytes for every door, and its report."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Finds the run that catches an ablation.
 
-`recorded.json` has one short run for each ablation, which is tried first. Any change of the product or the clients may
-shift what a seed does. Then a bounded search follows, so the test gets slower but still holds, until
-`python -m tests.sim.ablations` records the runs again.
+`recorded.json` has one short run for each ablation. Any change of the product or the clients may shift what a seed
+does. The ablation's test then fails, until `python -m tests.sim.ablations` has found and recorded another run.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import pytest
 
 from tests.ci import __main__ as program
 from tests.ci.records import Records
-from tests.ci.stages import Share, Stage
+from tests.ci.stages import SLOTS, Stage
 from tests.cluster.support.pages import put_program
 
 pytestmark = pytest.mark.needs("bash", "git", "make")
@@ -22,8 +22,8 @@ FOREVER = "trap 'touch build/cleaned; exit 1' INT; touch build/began; while :; d
 UNTIL_BEGAN = "until [ -e build/began ]; do sleep 0.05; done"
 
 
-def stage(name, command="true", share=Share.WHOLE, **more):
-    return Stage(name=name, about="A stage", command=command, share=share, **more)
+def stage(name, command="true", slots=SLOTS, **more):
+    return Stage(name=name, about="A stage", command=command, slots=slots, **more)
 
 
 CORE, OUTSIDE = stage("core"), stage("outside", "make outside", paths=("watched",))
@@ -70,19 +70,71 @@ def run(root, capfd):
 @pytest.fixture
 def recorded(run, root):
     run("outside")
-    run("--record")
     commit(root)
 
 
-def test_a_stage_runs_until_its_pass_is_recorded_and_is_then_left_out_with_the_reason(run, root):
-    for _ in range(2):
-        assert run() == (0, {"core": "passed", "outside": "passed"})
-        assert "Run `.ci/run --record`" in run.output
-        assert git(root, "status", "--porcelain") == ""
-    run("--record")
+def test_a_pass_is_recorded_and_the_stage_is_then_left_out_with_the_reason(run, root):
+    assert run() == (0, {"core": "passed", "outside": "passed"})
+    assert "The records of outside have changed" in run.output
     assert git(root, "status", "--porcelain", "-uall") == "?? .ci/passed/outside\n"
-    assert run() == (0, {"core": "passed", "outside": f"left out: {program.UNCHANGED}"})
-    assert run("--changed") == (0, {"outside": f"left out: {program.UNCHANGED}"})
+    assert run() == (0, {"core": "passed"})
+    assert f"{program.UNCHANGED}: outside." in run.output
+    assert run("--changed") == (0, {})
+
+
+def test_a_stage_that_fails_loses_its_record_although_its_paths_are_unchanged(run, root, recorded):
+    (root / "fails").touch()
+    assert run() == (0, {"core": "passed"})
+    assert run("outside")[0] == 1
+    assert git(root, "status", "--porcelain", ".ci") == " D .ci/passed/outside\n"
+    assert run()[0] == 1
+
+
+def test_a_stage_that_is_stopped_for_another_ones_failure_keeps_its_record(run, root):
+    stages = [
+        stage("fails", f"{UNTIL_BEGAN}; false"),
+        replace(OUTSIDE, command=f"test ! -e slow || {{ {FOREVER}; }}", slots=0),
+    ]
+    run("outside", stages=stages)
+    (root / "slow").touch()
+    assert run("--all", stages=stages)[1]["outside"] == "stopped: fails has failed"
+    assert Records(root).why_needed(stages[1]) == ""
+
+
+def test_a_long_check_runs_only_on_request_after_all_other_stages_and_its_failure_names_the_seed(run, root):
+    stages = [
+        stage("seeds", "sleep 0.3; touch build/ended", 0),
+        stage("soak", "test -e build/ended && echo $SEED > build/seed; false", is_long=True),
+    ]
+    assert run(stages=stages) == (0, {"seeds": "passed"})
+    (root / "build/ended").unlink()
+    assert run("--all", stages=stages)[0] == 1
+    assert f"Repeat it with: .ci/run soak --seed {(root / 'build/seed').read_text()}" in run.output
+    run("soak", "--seed", "7", stages=stages)
+    assert (root / "build/seed").read_text() == "7\n"
+
+
+def test_the_list_says_when_each_stage_runs(run, root, recorded):
+    def listed():
+        run("--list", stages=[CORE, OUTSIDE, stage("soak", is_long=True)])
+        return [line.split()[1] for line in run.output.splitlines()]
+
+    assert listed() == ["always", "passed", "--all"]
+    (root / "watched/file").write_text("second")
+    assert listed() == ["always", "changed", "--all"]
+
+
+def test_a_newcomer_has_no_root_a_fresh_home_and_only_the_files_that_git_does_not_ignore(root):
+    shutil.copy(program.ROOT / ".ci/as-newcomer", root / ".ci")
+    (root / "watched/file").rename(root / "watched/uncommitted")
+    (root / "watched/ignored.pyc").touch()
+    command = [root / ".ci/as-newcomer", "sh", "-c", "touch made ~/made; id -u; echo ~; ls watched; exit 3"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    user, home, *files = done.stdout.split()
+    assert (done.returncode, done.stderr, files) == (3, "", ["uncommitted"])
+    assert user != "0"
+    assert not Path(home).exists()
+    assert not (root / "made").exists()
 
 
 def test_a_stage_that_is_named_and_a_run_of_all_ignore_the_record(run, recorded):
@@ -126,18 +178,9 @@ def test_a_stage_runs_where_git_cannot_list_the_files(run, root, recorded):
     assert run()[1]["outside"] == "passed"
 
 
-@pytest.mark.parametrize("case", ["never ran", "failed later", "changed later", "changed meanwhile", "impossible"])
-def test_only_a_pass_with_the_present_files_is_recorded(run, root, case):
-    differences = {"changed meanwhile": {"command": "echo 2 > watched/file"}, "impossible": {"precondition": "false"}}
-    stages = [replace(OUTSIDE, **differences.get(case, {}))]
-    if case != "never ran":
-        assert run(stages=stages)[0] == 0
-    if case == "failed later":
-        (root / "fails").touch()
-        assert run(stages=stages)[0] == 1
-    (root / "watched/file").write_text("second" if case == "changed later" else "first")
-    run("--record", stages=stages)
-    assert "has not passed here" in run.output
+@pytest.mark.parametrize("difference", [{"command": "echo 2 > watched/file"}, {"precondition": "false"}])
+def test_only_a_pass_with_the_present_files_is_recorded(run, root, difference):
+    assert run(stages=[replace(OUTSIDE, **difference)])[0] == 0
     assert not (root / ".ci/passed").exists()
 
 
@@ -156,7 +199,7 @@ def test_a_stage_that_the_machine_cannot_run_is_left_out_unless_it_was_asked_for
 
 def test_a_failure_interrupts_what_runs_leaves_out_the_rest_and_is_shown_before_the_table(run, root):
     stages = [stage("fails", f"{UNTIL_BEGAN}; echo the $((1+1))nd cause; exit 3"), CORE]
-    assert run(stages=[*stages, stage("seeds", FOREVER, Share.BACKGROUND)]) == (
+    assert run(stages=[*stages, stage("seeds", FOREVER, 0)]) == (
         1,
         {
             "fails": "FAILED: exit code 3; see build/ci/fails.log",
@@ -165,18 +208,18 @@ def test_a_failure_interrupts_what_runs_leaves_out_the_rest_and_is_shown_before_
         },
     )
     assert (root / "build/cleaned").exists()
-    assert "== The last lines of fails\nthe 2nd cause\n\n== Times" in run.output
+    assert "== The last lines of fails\nthe 2nd cause\nRepeat it with: .ci/run fails\n\n== Times" in run.output
 
 
 def test_a_failure_in_the_background_fails_the_run(run):
-    stages = [stage("core", FOREVER), stage("seeds", f"{UNTIL_BEGAN}; false", Share.BACKGROUND)]
+    stages = [stage("core", FOREVER), stage("seeds", f"{UNTIL_BEGAN}; false", 0)]
     code, results = run(stages=stages)
     assert (code, results["core"]) == (1, "stopped: seeds has failed")
 
 
 def test_a_step_that_ignores_the_interrupt_is_killed(run, monkeypatch):
     monkeypatch.setattr("tests.ci.runner.STOP_SECONDS", 0.1)
-    deaf = stage("deaf", "trap '' INT; touch build/began; sleep 600", Share.BACKGROUND)
+    deaf = stage("deaf", "trap '' INT; touch build/began; sleep 600", 0)
     assert run(stages=[stage("fails", f"{UNTIL_BEGAN}; false"), deaf])[1]["deaf"] == "stopped: fails has failed"
 
 
@@ -194,11 +237,11 @@ def test_an_interrupted_run_fails_and_still_prints_its_table(run):
     assert run(stages=stages) == (1, {"core": f"stopped: {reason}", "outside": f"left out: {reason}"})
 
 
-def test_stages_run_side_by_side_only_while_their_shares_fit_and_their_lines_do_not_mix(run):
+def test_stages_run_side_by_side_only_while_their_slots_fit_and_their_lines_do_not_mix(run):
     stages = [
-        stage("first", f"echo a; {UNTIL_BEGAN}; echo b; touch build/first", Share.MOST),
-        stage("second", "echo c; touch build/began", Share.SMALL),
-        stage("third", "test -e build/first && echo d", Share.THIRD),
+        stage("first", f"echo a; {UNTIL_BEGAN}; echo b; touch build/first", SLOTS - 1),
+        stage("second", "echo c; touch build/began", 1),
+        stage("third", "test -e build/first && echo d", 2),
     ]
     assert run(stages=stages)[0] == 0
     assert re.findall(r"^\w$", run.output, re.MULTILINE) == ["a", "b", "c", "d"]
@@ -210,6 +253,7 @@ def test_the_program_needs_only_the_standard_library_and_refuses_an_unknown_stag
         done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
         return done.returncode, (done.stdout + done.stderr).splitlines()[-1]
 
-    assert output("--list") == (0, "model         The model with fixed seeds.")
+    code, listed = output("--list")
+    assert (code, listed.endswith("1-50")) == (0, True)
     code, refusal = output("tests")
-    assert (code, "there is no stage tests; the stages are test, cluster" in refusal) == (2, True)
+    assert (code, "there is no stage tests; the stages are test, seeds" in refusal) == (2, True)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.ci.plan import environment_of, steps_for
 from tests.ci.records import Records, targets_of
-from tests.ci.stages import CORE, OUTSIDE, STAGES, covers, stage_of
+from tests.ci.stages import CORE, LONG, OUTSIDE, OWN, STAGES, covers, stage_of
 
 ROOT = Path(__file__).parents[3]
 RECORDS = Records(ROOT)
@@ -25,8 +25,8 @@ def rule(target):
 
 
 def named_by_rules(stage):
-    """Returns the files and folders that the stage's targets name, also as a module."""
-    text = "".join(map(rule, targets_of(stage)))
+    """Returns the files and folders that the stage's command and its targets name, also as a module."""
+    text = " ".join([stage.command, *map(rule, targets_of(stage))])
     return [name if "/" in name else name.replace(".", "/") for name in re.findall(r"\btests[./][\w./]+", text)]
 
 
@@ -35,14 +35,15 @@ def other_test_files():
     return [name for name in MODULES if name not in COLLECTED and has_tests.search((ROOT / name).read_text())]
 
 
-def triggered_by(path):
-    by_paths = {stage.name for stage in OUTSIDE if any(covers(each, path) for each in stage.paths)}
-    return by_paths | ({stage_of(path)} & {stage.name for stage in OUTSIDE})
+def triggered_by(path, stages=OUTSIDE):
+    by_paths = {stage.name for stage in stages if any(covers(each, path) for each in stage.paths)}
+    return by_paths | ({stage_of(path)} & {stage.name for stage in stages})
 
 
 def test_each_file_that_pytest_finds_is_named_by_exactly_one_stage():
     for file in COLLECTED:
         naming = [(len(each), stage.name) for stage in STAGES.values() for each in stage.tests if covers(each, file)]
+        assert naming, f"give {file} to a stage in tests/ci/stages.py"
         assert [name for length, name in naming if length == max(naming)[0]] == [stage_of(file)], file
 
 
@@ -50,16 +51,13 @@ def test_each_other_file_with_tests_is_run_by_exactly_one_stage():
     files = other_test_files()
     running = Counter(
         file
-        for stage in OUTSIDE
+        for stage in STAGES.values()
         for file in files
-        if any(covers(each, file) and any(covers(path, file) for path in stage.paths) for each in named_by_rules(stage))
+        if any(covers(each, file) for each in named_by_rules(stage))
+        and (stage.is_long or any(covers(path, file) for path in stage.paths))
     )
     assert "tests/first_run.py" in files
     assert running == Counter(files)
-
-
-def test_a_new_file_of_tests_for_deployments_must_be_given_to_a_stage_that_installs_its_tools():
-    assert [file for file in COLLECTED if stage_of(file) == "sim" and not re.match("tests/(sim|unit)/", file)] == []
 
 
 @pytest.mark.slow
@@ -74,6 +72,8 @@ def test_the_tests_of_a_stage_that_may_be_left_out_can_still_be_imported():
 
 @pytest.mark.parametrize("stage", STAGES.values(), ids=STAGES)
 def test_each_path_and_target_of_a_stage_exists(stage):
+    for name in named_by_rules(stage):
+        assert (ROOT / name).exists() or (ROOT / f"{name}.py").exists(), name
     for path in (*stage.paths, *stage.tests, *(f"Makefile:{name}" for name in targets_of(stage))):
         assert rule(path.partition(":")[2]) if ":" in path else any(ROOT.glob(path.replace("/*", "/**/*", 1))), path
 
@@ -93,7 +93,6 @@ def test_a_stage_watches_the_modules_of_its_own_folder_that_its_tests_import(fol
         "falconq_cluster/machine/machine.py",
         "falconq_cluster/machine/versions.py",
         "falconq_cluster/broker/broker.py",
-        "falconq_cluster/gateway/routes/topics.py",
         "falconq_cluster/client/workers/engine.py",
         "clients/typescript/src/client.ts",
         "tests/cluster/support/harness.py",
@@ -111,17 +110,39 @@ def test_each_file_for_outside_software_starts_some_stage(folder):
     assert [path for path in files if not triggered_by(path.relative_to(ROOT).as_posix())] == []
 
 
-def test_the_core_always_runs_and_comes_first():
-    assert [name for name, stage in STAGES.items() if not stage.paths] == list(STAGES)[: len(CORE)]
+@pytest.mark.parametrize(
+    ("path", "stages"),
+    [
+        ("machine/machine.py", "kept-seeds whole-model sim jobs shards"),
+        ("raft/driver.py", "kept-seeds sim chaos"),
+        ("client/workers/engine.py", "workers client clients tasks"),
+        ("tasks/accepted.py", "tasks celery applications"),
+        ("gateway/routes/operating/overview.py", "browser requests"),
+    ],
+)
+def test_a_change_starts_the_stages_that_depend_on_it(path, stages):
+    assert (ROOT / "falconq_cluster" / path).exists()
+    assert triggered_by(f"falconq_cluster/{path}", (*OWN, *OUTSIDE)) >= set(stages.split())
+
+
+def test_each_package_starts_a_stage_with_real_nodes():
+    with_nodes = [stage for stage in OWN if any(each.startswith("tests/cl") for each in stage.tests)]
+    packages = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("falconq_cluster/*/__init__.py")]
+    assert [path for path in packages if not triggered_by(path, with_nodes)] == []
+
+
+def test_only_the_core_always_runs_and_it_comes_first():
+    assert list(STAGES.values()) == [*CORE, *OWN, *OUTSIDE, *LONG]
+    assert [stage for stage in STAGES.values() if not (stage.paths or stage.is_long)] == list(CORE)
 
 
 def test_make_test_runs_before_any_optional_tool_is_installed_and_all_later_stages_require_their_tools(monkeypatch):
     monkeypatch.setenv("FALCONQ_REQUIRE_ALL", "1")
     steps = {step.name: step for step in steps_for(list(STAGES.values()))}
-    assert steps["test"].shell_command == "make test"
+    assert steps["test"].shell_command == ".ci/as-newcomer make test"
     assert all("test" in steps[name].after for name in ("packages", "lowest-versions", "tools"))
     lenient = {name for name in STAGES if "FALCONQ_REQUIRE_ALL" not in environment_of(steps[name], ROOT)}
-    assert lenient == {"test", "audit"}
+    assert lenient == {"test"}
 
 
 def test_a_step_waits_only_for_earlier_ones():

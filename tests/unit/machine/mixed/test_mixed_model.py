@@ -1,4 +1,4 @@
-"""A few seeds of the mixed model test, and proof that it can fail. `make model-fixed` runs many more."""
+"""A few seeds of the mixed model test, and proof that it can fail. `.ci/run whole-model` runs many more."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from falconq_cluster.machine.views.export import Export
 from tests.unit.machine.mixed.moved import MOVED_TABLES, MovedRun
 
 MOVED_SEEDS = range(10, 301, 10)
-"""These are the seeds with moves that `make model-fixed` runs."""
+"""These are the seeds with moves that `.ci/run whole-model` runs."""
 
 
 @pytest.mark.slow
