@@ -192,9 +192,12 @@ class Selections:
                 text = f"the dead letters of {topic!r} are in the SQS queue {queue.name!r}; purge that queue instead"
                 raise FalconQError(WRONG_STATE, text)
             return ActionResult(count=0, failed=(), index=self._engine.raft.applied_index)
-        tombstone_count = state.topics[holder].retained_count - dead_letter_count(state, state.topics[topic])
+        tombstone_count = state.topics[holder].tombstone_count
+        letter_count = dead_letter_count(state, state.topics[topic])
         result = await self._waits.propose(Purge(NO_DEADLINE, holder), deadline_ms)
-        count = max(accepted(result, Purged).count - tombstone_count, 0)
+        # A purge counts tombstones too, but not those that the upkeep has trimmed meanwhile.
+        purged_count = accepted(result, Purged).count
+        count = max(purged_count - tombstone_count, min(letter_count, purged_count))
         return ActionResult(count=count, failed=(), index=result.index)
 
     async def _begin(self, selection: Selection) -> _Action:

@@ -355,3 +355,20 @@ async def test_a_lease_leads_to_its_worker_also_after_a_retried_pull(shop: Shop)
     assert (idle["id"], idle["pid"], idle["running"], idle["oldestJob"]) == ("idle", None, 0, None)
     for header in ("host=web", "id=" + "x" * 2000):
         assert await shop.send("POST", f"{C}/pull", {}, **{"Worker-Info": header}) == "bad_request"
+
+
+async def test_deleting_all_dead_letters_counts_them_although_the_upkeep_trims_a_deleted_one_meanwhile(
+    shop: Shop,
+) -> None:
+    def count_and_let_time_pass(*arguments: Any, count: Any = selections.dead_letter_count) -> int:
+        found = count(*arguments)
+        shop._rig.cluster.advance(3000)
+        return found
+
+    await shop.open()
+    await shop.publish(*({"message": number} for number in range(3)))
+    await shop.settle("reject", (await shop.pull(3)).values())
+    first = min(await shop.letters(), key=lambda each: each["message"])
+    assert codes(await shop.send("POST", f"{T}/dead-letters/delete", {"ids": [first["id"]]})) == (1, {})
+    with patch.object(selections, "dead_letter_count", count_and_let_time_pass):
+        assert codes(await shop.send("POST", f"{T}/dead-letters/delete", {"all": True})) == (2, {})
