@@ -104,7 +104,7 @@ class Runner:
 
     def _start(self, run: Run) -> None:
         step, root = run.step, self._records.root
-        variables = environment_of(step, root) | {"SEED": str(self._seed)}
+        variables = environment_of(step, root) | {"SEED": str(self._seed), "MAXFAIL": "0" if self._keeps_going else "1"}
         if step.precondition:
             checked = subprocess.run(
                 step.precondition, shell=True, cwd=root, env=variables, capture_output=True, text=True, check=False

@@ -53,7 +53,7 @@ class Stage:
     @property
     def shell_command(self) -> str:
         workers = f" -n {self.slots} --maxprocesses 8" if self.slots > 1 else ""
-        return self.command or f".venv-lowest/bin/python -m pytest --suite {self.name} --durations 5{workers}"
+        return self.command or f".venv-lowest/bin/python -m pytest --suite {self.name} --maxfail $MAXFAIL{workers}"
 
     @property
     def has_seed(self) -> bool:
@@ -124,6 +124,141 @@ CORE = (
     real("guides", "The commands of the README and the guides", cluster("guides")),
     real("delivery", "Leases, retries, order, fairness and rates", cluster("delivery")),
 )
+
+OUTSIDE = (
+    Stage(
+        name="chaos",
+        about="Each chaos experiment briefly, in network namespaces",
+        tests=("tests/chaos",),
+        # An ablation replaces a function of dedupe.py.
+        paths=("chaos", *product("raft storage machine/operations/dedupe.py")),
+        packages=FAULTS,
+        tools=("node",),
+    ),
+    Stage(
+        name="celery",
+        about="The suites that kombu and Celery publish",
+        command="make celery-suites && make celery-suites ARGS=--oldest",
+        paths=("tests/upstream", *product("celery tasks")),
+        packages=(*BASICS, "redis-server"),
+    ),
+    Stage(
+        name="pods",
+        about="The rendered pods and their scripts in network namespaces, and the systemd units",
+        tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),
+        paths=(
+            *(*MANIFESTS, "k8s/scripts", "k8s/restore", "deploy/systemd", *PROBES, *PODS_SUPPORT),
+            *within("docs/operate", "backup.md cluster.md"),
+            *within("tests/deploy", "fake_kubectl.py rolling.py service.py"),
+        ),
+        packages=(*NAMESPACES, "openssl", "strace", "systemd"),
+        tools=("kubectl",),
+    ),
+    Stage(
+        name="browser",
+        about="The dashboard and the API's page in Chromium",
+        tests=("tests/e2e",),
+        paths=(
+            *product("gateway/dashboard gateway/routes gateway/rendering gateway/http/origins.py"),
+            *product("gateway/parsing/topic_settings.py gateway/parsing/units.py"),  # The forms follow their schemas.
+            *BROWSER_SUPPORT,
+        ),
+        packages=(*BROWSER, "nginx"),
+        tools=("node",),
+    ),
+    Stage(
+        name="interpreters",
+        about="The source distribution on each other Python",
+        command=f"{PYTHON} -m tests.interpreters",
+        paths=(
+            *("pyproject.toml", LOCK, "tests/interpreters.py"),
+            *product("storage tls.py raft/library.py raft/transport"),
+        ),
+        packages=(*BASICS, *COMPILER, "strace"),
+    ),
+    Stage(
+        name="manifests",
+        about="The overlays and the chart, with Kustomize, Helm and linters",
+        tests=within("tests/deploy", "test_chart*.py test_*manifests.py test_deploy_*.py")
+        + within("tests/deploy", "test_chaos_runs.py test_kube_guides.py"),
+        paths=(
+            *("k8s", "deploy/*.y*ml", ".yamllint.yaml", "tools/kubernetes_files.py", "chaos/kube", "chaos/mesh"),
+            *product("__init__.py config declarations"),
+            *within("docs/operate", "helm.md kubernetes.md recovery.md shards.md upgrade.md"),
+            *("docs/internals/chaos.md", "tests/kube/*.py", *DEPLOY_SUPPORT),
+            *within("tests/deploy", "chart.py crds.py schemas"),
+        ),
+        packages=(*BASICS, "prometheus"),
+        tools=("checkov", "helm", "kubectl", "node"),
+    ),
+    Stage(
+        name="tutorial",
+        about="The tutorial, the extras and the client alone, from their wheels",
+        command=f"{PYTEST} tests/tutorial.py tests/client_alone.py",
+        paths=(
+            *(*INSTALLATION, "README.md", "clients/python", "examples/shop", *product("testing")),
+            *within("docs", "start/tutorial.md guides/testing.md clients/python.md"),
+            *within("docs/clients", "tasks.md celery.md"),
+            "docs/operate/security.md",
+            *within("tests", "tutorial.py client_alone.py"),
+        ),
+        packages=BASICS,
+    ),
+    Stage(
+        name="first-run",
+        about="`make run` and the README in a fresh copy",
+        command=f"{PYTEST} -s tests/first_run.py",
+        paths=(
+            *(*INSTALLATION, LOCK, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
+            *product("dev cli/main.py cli/help.py"),
+        ),
+        packages=(*BASICS, "awscli"),
+    ),
+    Stage(
+        name="monitoring",
+        about="Alerts and Grafana's boards, with Prometheus",
+        tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
+        paths=(
+            *within("deploy", "prometheus grafana compose"),
+            *within("k8s", "components/monitoring chart/files/alerts examples/workers"),
+            *product("telemetry node/*metrics.py"),
+            *within("docs/operate", "alerts.md autoscaling.md"),
+            *DEPLOY_SUPPORT,
+            "tests/deploy/exported_metrics.py",
+            "tests/deploy/crds.py",
+            "tests/deploy/schemas",
+        ),
+        packages=(*BASICS, "prometheus"),
+        tools=("kubectl", "node"),
+    ),
+    Stage(
+        name="manual",
+        about="The types and imports of the manual's programs, with the wheel",
+        command=f"{PYTEST} tests/manual_programs.py",
+        paths=(
+            *MANUAL,
+            "examples/shop",
+            *product("client testing"),
+            *within("tests", "manual_programs.py tutorial.py"),
+        ),
+    ),
+    Stage(
+        name="django",
+        about="Fresh Django projects, beside django-tasks-db",
+        command=f"{PYTEST} tests/django_tasks/projects.py",
+        paths=("tests/django_tasks", "docs/clients/django.md", *product("tasks/django")),
+        packages=BASICS,
+        after=("interpreters",),  # Both may fetch the same Python.
+    ),
+    Stage(
+        name="site",
+        about="The manual as a site, its links, and its search in Chromium",
+        tests=("tests/e2e/test_site.py",),
+        paths=(*MANUAL, "mkdocs.yml", "tools/site", *BROWSER_SUPPORT),
+        packages=BROWSER,
+    ),
+)
+"""These test the product together with other people's software."""
 
 OWN = (
     Stage(
@@ -264,138 +399,7 @@ OWN = (
 )
 """These need only the product, and the tools that drive it."""
 
-OUTSIDE = (
-    Stage(
-        name="site",
-        about="The manual as a site, its links, and its search in Chromium",
-        tests=("tests/e2e/test_site.py",),
-        paths=(*MANUAL, "mkdocs.yml", "tools/site", *BROWSER_SUPPORT),
-        packages=BROWSER,
-    ),
-    Stage(
-        name="manual",
-        about="The types and imports of the manual's programs, with the wheel",
-        command=f"{PYTEST} tests/manual_programs.py",
-        paths=(
-            *MANUAL,
-            "examples/shop",
-            *product("client testing"),
-            *within("tests", "manual_programs.py tutorial.py"),
-        ),
-    ),
-    Stage(
-        name="browser",
-        about="The dashboard and the API's page in Chromium",
-        tests=("tests/e2e",),
-        paths=(
-            *product("gateway/dashboard gateway/routes gateway/rendering gateway/http/origins.py"),
-            *product("gateway/parsing/topic_settings.py gateway/parsing/units.py"),  # The forms follow their schemas.
-            *BROWSER_SUPPORT,
-        ),
-        packages=(*BROWSER, "nginx"),
-        tools=("node",),
-    ),
-    Stage(
-        name="monitoring",
-        about="Alerts and Grafana's boards, with Prometheus",
-        tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
-        paths=(
-            *within("deploy", "prometheus grafana compose"),
-            *within("k8s", "components/monitoring chart/files/alerts examples/workers"),
-            *product("telemetry node/*metrics.py"),
-            *within("docs/operate", "alerts.md autoscaling.md"),
-            *DEPLOY_SUPPORT,
-            "tests/deploy/exported_metrics.py",
-            "tests/deploy/crds.py",
-            "tests/deploy/schemas",
-        ),
-        packages=(*BASICS, "prometheus"),
-        tools=("kubectl", "node"),
-    ),
-    Stage(
-        name="manifests",
-        about="The overlays and the chart, with Kustomize, Helm and linters",
-        tests=within("tests/deploy", "test_chart*.py test_*manifests.py test_deploy_*.py")
-        + within("tests/deploy", "test_chaos_runs.py test_kube_guides.py"),
-        paths=(
-            *("k8s", "deploy/*.y*ml", ".yamllint.yaml", "tools/kubernetes_files.py", "chaos/kube", "chaos/mesh"),
-            *product("__init__.py config declarations"),
-            *within("docs/operate", "helm.md kubernetes.md recovery.md shards.md upgrade.md"),
-            *("docs/internals/chaos.md", "tests/kube/*.py", *DEPLOY_SUPPORT),
-            *within("tests/deploy", "chart.py crds.py schemas"),
-        ),
-        packages=(*BASICS, "prometheus"),
-        tools=("checkov", "helm", "kubectl", "node"),
-    ),
-    Stage(
-        name="chaos",
-        about="Each chaos experiment briefly, in network namespaces",
-        tests=("tests/chaos",),
-        # An ablation replaces a function of dedupe.py.
-        paths=("chaos", *product("raft storage machine/operations/dedupe.py")),
-        packages=FAULTS,
-        tools=("node",),
-    ),
-    Stage(
-        name="pods",
-        about="The rendered pods and their scripts in network namespaces, and the systemd units",
-        tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),
-        paths=(
-            *(*MANIFESTS, "k8s/scripts", "k8s/restore", "deploy/systemd", *PROBES, *PODS_SUPPORT),
-            *within("docs/operate", "backup.md cluster.md"),
-            *within("tests/deploy", "fake_kubectl.py rolling.py service.py"),
-        ),
-        packages=(*NAMESPACES, "openssl", "strace", "systemd"),
-        tools=("kubectl",),
-    ),
-    Stage(
-        name="celery",
-        about="The suites that kombu and Celery publish",
-        command="make celery-suites && make celery-suites ARGS=--oldest",
-        paths=("tests/upstream", *product("celery tasks")),
-        packages=(*BASICS, "redis-server"),
-    ),
-    Stage(
-        name="interpreters",
-        about="The source distribution on each other Python",
-        command=f"{PYTHON} -m tests.interpreters",
-        paths=(
-            *("pyproject.toml", LOCK, "tests/interpreters.py"),
-            *product("storage tls.py raft/library.py raft/transport"),
-        ),
-        packages=(*BASICS, *COMPILER, "strace"),
-    ),
-    Stage(
-        name="first-run",
-        about="`make run` and the README in a fresh copy",
-        command=f"{PYTEST} -s tests/first_run.py",
-        paths=(
-            *(*INSTALLATION, LOCK, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
-            *product("dev cli/main.py cli/help.py"),
-        ),
-        packages=(*BASICS, "awscli"),
-    ),
-    Stage(
-        name="tutorial",
-        about="The tutorial, the extras and the client alone, from their wheels",
-        command=f"{PYTEST} tests/tutorial.py tests/client_alone.py",
-        paths=(
-            *(*INSTALLATION, "README.md", "clients/python", "examples/shop", *product("testing")),
-            *within("docs", "start/tutorial.md guides/testing.md clients/python.md"),
-            *within("docs/clients", "tasks.md celery.md"),
-            "docs/operate/security.md",
-            *within("tests", "tutorial.py client_alone.py"),
-        ),
-        packages=BASICS,
-    ),
-    Stage(
-        name="django",
-        about="Fresh Django projects, beside django-tasks-db",
-        command=f"{PYTEST} tests/django_tasks/projects.py",
-        paths=("tests/django_tasks", "docs/clients/django.md", *product("tasks/django")),
-        packages=BASICS,
-        after=("interpreters",),  # Both may fetch the same Python.
-    ),
+HEAVY = (
     Stage(
         name="applications",
         about="Airflow, Wagtail, pretalx and the oldest task libraries",
@@ -445,7 +449,7 @@ OUTSIDE = (
         after=("kubernetes",),  # It reuses the layers of that image.
     ),
 )
-"""These test the product together with other people's software."""
+"""These have other people's software too, and come last because they would disturb other tests with real processes."""
 
 
 def long(name: str, about: str, *commands: str, packages: tuple[str, ...] = (), tools: tuple[str, ...] = ()) -> Stage:
@@ -566,7 +570,7 @@ LONG = (
     ),
 )
 
-STAGES = {stage.name: stage for stage in (*CORE, *OWN, *OUTSIDE, *LONG)}
+STAGES = {stage.name: stage for stage in (*CORE, *OUTSIDE, *OWN, *HEAVY, *LONG)}
 
 
 def covers(pattern: str, path: str) -> bool:

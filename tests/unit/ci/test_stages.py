@@ -10,7 +10,7 @@ import pytest
 
 from tests.ci.plan import environment_of, steps_for
 from tests.ci.records import Records, targets_of
-from tests.ci.stages import CORE, LONG, OUTSIDE, OWN, STAGES, covers, stage_of
+from tests.ci.stages import CORE, HEAVY, LONG, OUTSIDE, OWN, STAGES, covers, stage_of
 
 ROOT = Path(__file__).parents[3]
 RECORDS = Records(ROOT)
@@ -35,7 +35,7 @@ def other_test_files():
     return [name for name in MODULES if name not in COLLECTED and has_tests.search((ROOT / name).read_text())]
 
 
-def triggered_by(path, stages=OUTSIDE):
+def triggered_by(path, stages=(*OUTSIDE, *HEAVY)):
     by_paths = {stage.name for stage in stages if any(covers(each, path) for each in stage.paths)}
     return by_paths | ({stage_of(path)} & {stage.name for stage in stages})
 
@@ -122,7 +122,7 @@ def test_each_file_for_outside_software_starts_some_stage(folder):
 )
 def test_a_change_starts_the_stages_that_depend_on_it(path, stages):
     assert (ROOT / "falconq_cluster" / path).exists()
-    assert triggered_by(f"falconq_cluster/{path}", (*OWN, *OUTSIDE)) >= set(stages.split())
+    assert triggered_by(f"falconq_cluster/{path}", STAGES.values()) >= set(stages.split())
 
 
 def test_each_package_starts_a_stage_with_real_nodes():
@@ -132,7 +132,7 @@ def test_each_package_starts_a_stage_with_real_nodes():
 
 
 def test_only_the_core_always_runs_and_it_comes_first():
-    assert list(STAGES.values()) == [*CORE, *OWN, *OUTSIDE, *LONG]
+    assert list(STAGES.values()) == [*CORE, *OUTSIDE, *OWN, *HEAVY, *LONG]
     assert [stage for stage in STAGES.values() if not (stage.paths or stage.is_long)] == list(CORE)
 
 
