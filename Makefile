@@ -40,7 +40,7 @@ $(BIN)/python:
 
 # The build group of pyproject.toml. An isolated build would take their newest versions instead.
 $(VENV)/.build: $(LOCK) | $(BIN)/python
-	@$(PIP_INSTALL) --quiet --no-compile editables hatchling setuptools
+	@$(PIP_INSTALL) --quiet --no-compile --upgrade editables hatchling setuptools
 	@touch $@
 
 # What a node needs, without the tools for tests: a fifth of the size.
