@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 import threading
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -62,6 +63,8 @@ BrokerConnectionError: Any = getattr(errors, "BrokerConnectionError", None) or v
 """It has this name from Dramatiq 2 on."""
 CONSUMER = "dramatiq"
 JOIN_POLL_S = 0.1
+NAMESPACE = re.compile(r"([A-Za-z0-9_][A-Za-z0-9_-]*)?")
+"""A namespace has no dot, or else `a` and `a.b` could share the topic `a.b.c`."""
 
 _finishing: ContextVar[_LeasedMessage | None] = ContextVar("finishing", default=None)
 """The message whose actor has ended, while middleware sends its retry, callbacks or next pipeline step."""
@@ -69,17 +72,30 @@ _deliveries = itertools.count()
 
 
 class DramatiqBroker(dramatiq.Broker):
-    """A Dramatiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`."""
+    """A Dramatiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`.
+
+    `url` is another name for `urls`, which Dramatiq's own brokers use. A `namespace` keeps applications apart: with
+    `shop`, the queue `default` is the topic `shop.default`.
+    """
 
     def __init__(
         self,
-        urls: str | Sequence[str],
+        urls: str | Sequence[str] | None = None,
         *,
+        url: str | Sequence[str] | None = None,
+        namespace: str = "",
         token: str | Path | None = None,
         ca_file: str | None = None,
         lease_ms: int = LEASE_MS,
         middleware: list[dramatiq.Middleware] | None = None,
     ) -> None:
+        if (urls is None) == (url is None):
+            raise TypeError("DramatiqBroker needs the addresses of the nodes as either urls or url")
+        if not NAMESPACE.fullmatch(namespace):
+            raise ValueError(
+                f"the namespace {namespace!r} may have only letters, digits, '_' and '-', and no leading '-'"
+            )
+        urls, self.namespace = urls or url or "", namespace
         super().__init__(middleware)
         self._client = TaskClient(urls, token=token, ca_file=ca_file)
         self._retries = PostponedRetries()
@@ -143,20 +159,23 @@ class DramatiqBroker(dramatiq.Broker):
             _finishing.reset(token)
 
     def consume(self, queue_name: str, prefetch: int = 1, timeout: int = WAIT_MS) -> dramatiq.Consumer:
-        source = Source(queue_name, CONSUMER)
+        source = self._source_of(queue_name)
         with _as_connection_errors():
             self._ensure(queue_name)
             keep_consumer(self._client, source)
         wait_s = min(timeout, WAIT_MS) / 1000
-        return _QueueConsumer(self._client, self._leases, self._retries, source, prefetch=prefetch, wait_s=wait_s)
+        return _QueueConsumer(
+            self._client, self._leases, self._retries, queue_name, source, prefetch=prefetch, wait_s=wait_s
+        )
 
     def flush(self, queue_name: str) -> None:
         """Removes the queue's waiting and delayed messages and its dead letters, as Dramatiq's own brokers do."""
+        topic = self._source_of(queue_name).topic
         with _as_connection_errors():
-            purge_queue(self._client, queue_name)
+            purge_queue(self._client, topic)
             # A dead-letter topic with another name may be shared. A token may be limited to the queue's own topic.
             with suppress(TopicNotFound, Forbidden):
-                self._client.purge_topic(f"{queue_name}.dead")
+                self._client.purge_topic(f"{topic}.dead")
 
     def flush_all(self) -> None:
         for queue_name in self.queues:
@@ -169,7 +188,7 @@ class DramatiqBroker(dramatiq.Broker):
         """
         started_at = time.monotonic()
         with _as_connection_errors():
-            while count_unfinished(self._client, Source(queue_name, CONSUMER), with_leased=True):
+            while count_unfinished(self._client, self._source_of(queue_name), with_leased=True):
                 if timeout is not None and time.monotonic() - started_at >= timeout / 1000:
                     raise QueueJoinTimeout(queue_name)  # type: ignore[no-untyped-call]
                 time.sleep(JOIN_POLL_S)
@@ -178,9 +197,12 @@ class DramatiqBroker(dramatiq.Broker):
         self._leases.close()
         self._client.close()
 
+    def _source_of(self, queue_name: str) -> Source:
+        return Source(f"{self.namespace}.{queue_name}" if self.namespace else queue_name, CONSUMER)
+
     def _ensure(self, queue_name: str) -> Levels:
         """Creates the queue's topic if it is missing, and returns its levels."""
-        self._levels[queue_name] = Levels.of(ensure_queue(self._client, Source(queue_name, CONSUMER)))
+        self._levels[queue_name] = Levels.of(ensure_queue(self._client, self._source_of(queue_name)))
         return self._levels[queue_name]
 
     def _send(
@@ -197,12 +219,12 @@ class DramatiqBroker(dramatiq.Broker):
         except ProblemError as error:
             if finishing is None or not (lacks_space(error) and finishing.is_retried_by(message)):
                 raise
-            outcome = self._retries.postpone(queue, finishing.job_id, message.encode(), (delay or 0) / 1000)
-            finishing.instead_of_ack = outcome
+            topic, delay_s = self._source_of(queue).topic, (delay or 0) / 1000
+            finishing.instead_of_ack = self._retries.postpone(topic, finishing.job_id, message.encode(), delay_s)
 
     def _publish(self, message: dramatiq.Message[Any], delay: int | None, key: str, levels: Levels) -> None:
         self._client.publish(
-            message.queue_name,
+            self._source_of(message.queue_name).topic,
             message_of(message.encode()),
             priority=levels.name(message.options.get("broker_priority")),
             partition_key=key_of(message.options),
@@ -295,6 +317,7 @@ class _QueueConsumer(dramatiq.Consumer):
         client: Client,
         leases: LeaseKeeper,
         retries: PostponedRetries,
+        queue_name: str,
         source: Source,
         *,
         prefetch: int,
@@ -302,7 +325,7 @@ class _QueueConsumer(dramatiq.Consumer):
     ) -> None:
         self._client, self._leases, self._retries, self._source = client, leases, retries, source
         self._room = threading.Semaphore(prefetch)
-        self._wait_s = wait_s
+        self._queue_name, self._wait_s = queue_name, wait_s
 
     def __next__(self) -> dramatiq.MessageProxy | None:
         if not self._room.acquire(timeout=self._wait_s):
@@ -342,7 +365,7 @@ class _QueueConsumer(dramatiq.Consumer):
         if early_s > 0:
             raise Postpone(early_s)
         # The worker finds the consumer that settles a message by this name.
-        return message if message.queue_name == self._source.topic else message.copy(queue_name=self._source.topic)
+        return message if message.queue_name == self._queue_name else message.copy(queue_name=self._queue_name)
 
     def _settle(self, message: dramatiq.MessageProxy, error: BaseException | None) -> None:
         self._leases.finish(message.lease_id, error)

@@ -1,4 +1,4 @@
-"""The broker for Taskiq. It uses one topic with the consumer `taskiq`.
+"""The broker for Taskiq. Each queue is a topic with the consumer `taskiq`, and a worker reads one of them.
 
 A task is pulled only when the worker requests the next one. Transient errors are logged and retried, and a refusal
 ends the worker. Taskiq has no nack, so the broker watches the asyncio task that processes each delivery.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import threading
 import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
@@ -49,6 +50,8 @@ require_supported("taskiq")
 log = logging.getLogger(__name__)
 
 CONSUMER = "taskiq"
+QUEUE_LABEL = "queue_name"
+"""This label sends a task to another topic than the broker's, as it chooses the queue on Redis and RabbitMQ."""
 PULL_TIMEOUT_S = 5.0
 """A stopping worker waits for the pull in progress, even during an outage."""
 
@@ -77,11 +80,11 @@ class TaskiqBroker(AsyncBroker):
         # Threads pull tasks and extend their leases, so a task that blocks the event loop loses no lease.
         self._blocking_client = Client(urls, token=token, ca_file=ca_file)
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
-        self._levels = Levels()
-        """The levels of the topic, as of the last time that it was looked up."""
+        self._levels: dict[str, Levels] = {}
+        """The levels of each topic, as of the last time that it was looked up."""
 
     async def startup(self) -> None:
-        await asyncio.to_thread(self._ensure_topic)
+        await self._ensure_topic(self._source.topic)
         await super().startup()
 
     async def shutdown(self) -> None:
@@ -115,7 +118,7 @@ class TaskiqBroker(AsyncBroker):
         while True:
             try:
                 if not is_prepared:
-                    await asyncio.to_thread(self._ensure_topic)
+                    await self._ensure_topic(self._source.topic)
                     await asyncio.to_thread(keep_consumer, self._blocking_client, self._source)
                     is_prepared = True
                 pulled = await self._pull()
@@ -131,22 +134,24 @@ class TaskiqBroker(AsyncBroker):
                 if (delivered := self._deliverable(message)) is not None:
                     yield delivered
 
-    def _ensure_topic(self) -> None:
-        self._levels = Levels.of(ensure_queue(self._blocking_client, self._source))
+    async def _ensure_topic(self, topic: str) -> Levels:
+        """Creates the topic if it is missing, and returns its levels."""
+        found = await asyncio.to_thread(ensure_queue, self._blocking_client, Source(topic, CONSUMER))
+        self._levels[topic] = Levels.of(found)
+        return self._levels[topic]
 
     async def _send(self, message: BrokerMessage, key: str, delivery: _Delivery | None) -> None:
-        if not self._levels.names:
-            await asyncio.to_thread(self._ensure_topic)
+        topic = str(message.labels.get(QUEUE_LABEL) or self._source.topic)
+        levels = self._levels.get(topic) or await self._ensure_topic(topic)
         try:
             try:
-                await self._publish(message, key)
+                await self._publish(topic, levels, message, key)
             except QUEUE_MAY_BE_GONE:
-                await asyncio.to_thread(self._ensure_topic)
-                await self._publish(message, key)
+                await self._publish(topic, await self._ensure_topic(topic), message, key)
         except ProblemError as error:
-            if delivery is None or not (lacks_space(error) and self._is_retry(message, delivery)):
+            is_own_queue_full = topic == self._source.topic and lacks_space(error)
+            if delivery is None or not (is_own_queue_full and self._is_retry(message, delivery)):
                 raise
-            topic = self._source.topic
             delivery.finish(self._retries.postpone(topic, delivery.job_id, message.message, _delay_s_of(message)))
 
     def _is_retry(self, message: BrokerMessage, delivery: _Delivery) -> bool:
@@ -156,11 +161,11 @@ class TaskiqBroker(AsyncBroker):
         old, new = map(self.formatter.loads, (delivery.data, message.message))
         return (old.task_name, old.args, old.kwargs) == (new.task_name, new.args, new.kwargs)
 
-    async def _publish(self, message: BrokerMessage, key: str) -> None:
+    async def _publish(self, topic: str, levels: Levels, message: BrokerMessage, key: str) -> None:
         await self._client.publish(
-            self._source.topic,
+            topic,
             message_of(message.message),
-            priority=self._levels.name(int(message.labels["priority"]) if "priority" in message.labels else None),
+            priority=levels.name(int(message.labels["priority"]) if "priority" in message.labels else None),
             partition_key=key_of(message.labels),
             delay_ms=int(_delay_s_of(message) * 1000) or None,
             idempotency_key=key,
@@ -244,6 +249,8 @@ class _Delivery(AcceptedTask):
         self.has_timeout = False
         """Whether the task's function is running under the label `timeout`."""
         self._processor: asyncio.Task[Any] | None = None
+        self._thread_id = threading.get_ident()
+        """The thread of the worker's event loop."""
         self._deadline: float | None = None
         """When the label `timeout` would end the task if it had never waited."""
 
@@ -258,9 +265,12 @@ class _Delivery(AcceptedTask):
 
     def adjust_time_limit(self) -> None:
         """Moves the deadline of the outermost cancel scope, which Taskiq opens for the label `timeout`."""
-        if self._processor is None or self._processor.get_loop() is not asyncio.get_running_loop():
+        if self._processor is None or not self.has_timeout:
             return
-        if self.has_timeout and (scope := _outermost_scope(self._processor)) is not None and not scope.cancel_called:
+        if threading.get_ident() != self._thread_id:  # The task sends from another thread, perhaps by another library.
+            with suppress(RuntimeError):  # The event loop is closed.
+                self._processor.get_loop().call_soon_threadsafe(self.adjust_time_limit)
+        elif (scope := _outermost_scope(self._processor)) is not None and not scope.cancel_called:
             now = self._processor.get_loop().time()
             if self._deadline is None:
                 self._deadline = time.monotonic() + scope.deadline - now - self.waited_s

@@ -287,7 +287,67 @@ async def test_a_stopping_dramatiq_worker_releases_prefetched_tasks_while_its_la
             await stopping
 
 
+async def test_two_dramatiq_applications_with_namespaces_never_take_each_others_tasks(url, client, topic):
+    brokers = {name: DramatiqBroker(url=url, namespace=f"{topic}{name}", token=ADMIN) for name in "ab"}
+    ran = []
+    actors = {name: dramatiq.actor(lambda n: ran.append(n), actor_name=name, broker=brokers[name]) for name in "ab"}  # noqa: PLW0108
+    with dramatiq_worker(brokers["a"]), dramatiq_worker(brokers["b"]):
+        for number in range(20):
+            actors["a"].send(number)
+        brokers["a"].join("default", timeout=DEADLINE_MS)
+    assert sorted(ran) == list(range(20))
+    for actor in actors.values():
+        actor.send(0)
+    brokers["a"].flush_all()
+    assert [client.consumer(f"{topic}{name}.default", "dramatiq").lag_count for name in "ab"] == [0, 1]
+    for broker in brokers.values():
+        broker.close()
+
+
+@pytest.mark.parametrize(
+    "arguments", [{}, {"urls": "http://a", "url": "http://b"}, {"url": "http://a", "namespace": "a.b"}]
+)
+def test_dramatiq_needs_one_address_and_a_namespace_without_a_dot(arguments):
+    with pytest.raises((TypeError, ValueError), match=r"either urls or url|the namespace 'a\.b'"):
+        DramatiqBroker(**arguments)
+
+
 # Taskiq.
+
+
+async def test_the_label_queue_name_sends_a_taskiq_task_and_its_requeue_to_that_topic(url, client, topic):
+    ran, gpu = [], f"{topic}.gpu"
+    sender, broker = (TaskiqBroker(url, topic=each, token=ADMIN) for each in (topic, gpu))
+
+    @broker.task(task_name="render", queue_name=gpu)
+    async def render(number, context: Context = TaskiqDepends()):  # noqa: B008
+        ran.append(number)
+        if ran.count(number) == 1:
+            await context.requeue()
+
+    for number in range(10):
+        await render.kicker().with_broker(sender).with_labels(priority=9).kiq(number)
+    await sender.shutdown()
+    assert {each.priority for each in client.peek(gpu).messages} == {"9"}
+    async with taskiq_worker(broker):
+        await becomes("each has run twice", lambda: sorted(ran) == sorted([*range(10)] * 2))
+    assert topic not in {each.name for each in client.topics()}
+
+
+@pytest.mark.parametrize("labels", [{}, {"timeout": 60}])
+async def test_a_taskiq_task_sends_the_task_of_another_library_from_a_thread(url, client, queue, labels):
+    broker, other = TaskiqBroker(url, topic=queue, token=ADMIN), DramatiqBroker(url, token=ADMIN)
+    actor, errors = dramatiq.actor(lambda: None, actor_name="other", queue_name=f"{queue}-other", broker=other), []
+
+    @broker.task(task_name="sends", **labels)
+    async def sends():
+        errors.extend(await asyncio.gather(asyncio.to_thread(actor.send), return_exceptions=True))
+
+    await sends.kiq()
+    async with taskiq_worker(broker):
+        await becomes("it has ended", lambda: errors)
+    other.close()
+    assert client.topic(f"{queue}-other").stored_count == 1, errors
 
 
 @pytest.mark.parametrize("hook", ["pre_execute", "post_execute", "on_error"])
