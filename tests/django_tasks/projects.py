@@ -23,6 +23,7 @@ MORE_SETTINGS = """
 from mysite.settings import *
 
 INSTALLED_APPS += ["django_tasks_db"]
+DATABASES = {"first": {**DATABASES["default"], "NAME": ":memory:"}, **DATABASES}
 TASKS["retrying"] = {**TASKS["default"], "QUEUES": [], "OPTIONS": {"max_attempts": 2, "enqueue_on_commit": False}}
 """
 PREPARED_MAIN = """
@@ -51,7 +52,12 @@ def url():
 @pytest.mark.parametrize(
     ("version", "packages", "module", "scenarios"),
     [
-        ("3.12", ["django>=6"], "django.tasks", "comparison results_and_bad_input priorities_and_retries commits"),
+        (
+            "3.12",
+            ["django>=6"],
+            "django.tasks",
+            "comparison results_and_bad_input priorities_and_retries commits captured_callbacks",
+        ),
         (
             None,
             ["django==5.2.*", "django-tasks"],

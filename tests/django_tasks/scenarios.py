@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
-from unittest import TestCase
+from unittest import TestCase, TestSuite
 
 import django
 from asgiref.sync import async_to_sync
@@ -308,6 +308,20 @@ def commits():
 
     with override_settings(TASKS={"default": {"BACKEND": "falconq_cluster.tasks.django.Backend"}}):
         assert not run_checks()
+
+
+def captured_callbacks():
+    """`default` is not the first database here, and is the one whose callbacks a test captures."""
+
+    class Test(django.test.TestCase):
+        databases = "__all__"
+
+        def test(self):
+            with self.captureOnCommitCallbacks(execute=True) as callbacks:
+                result = samples.echo.enqueue()
+            assert (len(callbacks), finished(result).status) == (1, "SUCCESSFUL")
+
+    TestSuite([Test("test")]).debug()
 
 
 def declared_topics():

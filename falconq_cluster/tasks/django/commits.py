@@ -7,16 +7,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 
 def open_transactions() -> list[str]:
     """Returns the aliases of the databases in which this thread has an atomic block.
 
     A `TestCase` opens an atomic block in every database. Those blocks are ignored if any other is open. If none is,
-    only the first database is returned.
+    only one database is returned, preferably `default`, whose callbacks `captureOnCommitCallbacks()` runs.
     """
     opened = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
+    opened.sort(key=lambda each: each.alias != DEFAULT_DB_ALIAS)
     own = [each for each in opened if not all(getattr(block, "_from_testcase", False) for block in each.atomic_blocks)]
     return [each.alias for each in own or opened[:1]]
 
