@@ -17,7 +17,7 @@ from tests.cluster.support.postgres import postgres
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
-SENTRY, DJANGO, SQLALCHEMY = (text for _, text in FENCED.findall((DOCS / "clients/middleware.md").read_text()))
+SENTRY, DJANGO, FLASK, SQLALCHEMY = (text for _, text in FENCED.findall((DOCS / "clients/middleware.md").read_text()))
 WORKERS = """
 import asyncio, os, time
 from pathlib import Path
@@ -84,6 +84,14 @@ async def handle_async(job):
     await sync_to_async(add)(job.message)
 
 threads, tasks = make(lambda job: add(job.message), django_connections), make(handle_async, django_connections_async)
+"""
+WITH_FLASK = """
+from flask import current_app, g
+
+def handle(job):
+    note("found", f"{current_app.name}/{g.setdefault('first', job.message)}")
+
+threads = make(handle, flask_context)
 """
 WITH_SQLALCHEMY = """
 from sqlalchemy import text
@@ -192,6 +200,14 @@ def test_a_django_job_that_passes_its_time_limit_frees_its_row_and_never_commits
     site.wait_until_settled(1)
     site.stop(process)
     assert (total(database), list(site.errors())) == (1, ["slow"])
+
+
+def test_each_job_has_a_flask_context_of_its_own(site):
+    site.client.publish_batch(site.topic, [1, 2])
+    process = start(site, "threads", FLASK, WITH_FLASK, concurrency=1)
+    site.wait_until_settled()
+    site.stop(process)
+    assert sorted(site.read("found").split()) == ["shop/1", "shop/2"]
 
 
 @KINDS
