@@ -3,6 +3,8 @@
 - A durable queue is a topic of its own, whose workers share one consumer.
 - Any other queue that is bound to an exchange is a consumer of the exchange's topic, and keeps the messages that its
   binding matches. Broadcasts and replies therefore need no state that processes share.
+- That topic keeps messages only briefly, so a task for such a queue goes to the queue's own topic too. The first task
+  creates it, and the queue is then read from both. Release 0.6.0 and earlier sent those tasks to the exchange's topic.
 - The delivery tag of a message is its lease id.
 """
 
@@ -11,8 +13,9 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64decode
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
 from queue import Empty
@@ -23,10 +26,11 @@ from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
 from falconq_cluster.celery.names import CONSUMER, name_of
-from falconq_cluster.celery.outages import Step, Unavailable, briefly, patiently
+from falconq_cluster.celery.outages import KEPT, Step, Unavailable, briefly, patiently
 from falconq_cluster.celery.pacing import Pacing
 from falconq_cluster.celery.runs import SCHEDULE_OPTION, headers_of_run
 from falconq_cluster.celery.session import ConnectionLost, Session
+from falconq_cluster.celery.writer import write
 from falconq_cluster.client import Client, Message, ProblemError
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, KeyReused, TopicNotFound
@@ -61,15 +65,8 @@ TRANSIENT = 1
 """AMQP's delivery mode for a message that may be lost."""
 FAILURE = "falconq_failure"
 """The attribute of a kombu message that tells why and where it failed."""
-KEPT = "falconq_is_kept"
-"""The attribute of a kombu message that a worker will settle even if its connection is lost."""
 RECEIVED_AT = "falconq_received_at"
 """This attribute of a message has the monotonic time at which its channel got it."""
-
-
-def keep_through_outages(message: Any) -> None:
-    """Lets the message keep its lease after its connection is lost, so that its task does not run twice."""
-    setattr(message, KEPT, True)
 
 
 def note_failure(message: Any, error: BaseException, traceback: str | None = None) -> None:
@@ -123,6 +120,7 @@ class TopicChannel(virtual.Channel):
         self.session: Session = connection.session
         self.is_stopping = False
         self.pacing = Pacing()
+        self._looks_at: dict[str, float] = {}
         super().__init__(connection, **kwargs)
 
     @property
@@ -157,7 +155,7 @@ class TopicChannel(virtual.Channel):
     def _prepare(self, queue: str, step: Step) -> None:
         """Runs a setup request for a queue. A worker does not pull from the queue until the request has succeeded."""
         if not self.connection.is_of_worker:
-            step()
+            write(step)
         elif not self.session.left_out.run(queue, step, DECLARE_S):
             self.connection.check()
 
@@ -169,13 +167,14 @@ class TopicChannel(virtual.Channel):
     def leave_out_if_unavailable(self, queue: str) -> None:
         def probe() -> None:
             with suppress(TopicNotFound, Forbidden):
-                self.session.client.topic(self.source_of(queue).topic)
+                for source in self.sources_of(queue):
+                    self.session.client.topic(source.topic)
 
         self.session.left_out.run(queue, probe, DECLARE_S)
 
     def _has_queue(self, queue: str, **_options: Any) -> bool:
         try:
-            self.session.client.topic(self.source_of(queue).topic)
+            self.session.client.topic(self.sources_of(queue)[0].topic)
         except TopicNotFound:
             return False
         return True
@@ -224,41 +223,55 @@ class TopicChannel(virtual.Channel):
             session.levels[topic] = Levels.of(found)
         return topic
 
-    def source_of(self, queue: str) -> Source:
-        return self.session.subscriptions.get(queue) or Source(self.session.names.topic_of(queue), CONSUMER)
+    def _own_source(self, queue: str) -> Source:
+        return Source(self.session.names.topic_of(queue), CONSUMER)
+
+    def sources_of(self, queue: str) -> list[Source]:
+        """Returns the queue's subscription if it has one, and then its own topic as far as that is known to exist."""
+        if (subscription := self.session.subscriptions.get(queue)) is None:
+            return [self._own_source(queue)]
+        return [subscription, self._own_source(queue)] if queue in self.session.with_tasks else [subscription]
+
+    def look_for_tasks(self, queue: str) -> None:
+        """Learns whether a task has given this subscribed queue a topic of its own. It asks once a second."""
+        session = self.session
+        is_open = queue in session.subscriptions and queue not in session.with_tasks and not queue.endswith(MAILBOX)
+        if is_open and time.monotonic() >= self._looks_at.get(queue, 0):
+            with suppress(TopicNotFound, Forbidden, Unavailable), briefly(EVENT_S):
+                session.client.topic(self._own_source(queue).topic)
+                session.with_tasks.add(queue)
+            self._looks_at[queue] = time.monotonic() + EVENT_S
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:  # noqa: FBT001, FBT002 (kombu)
-        """Deletes the queue with its messages. `if_unused` always keeps it, because its other users are unknown."""
-        source = self.source_of(queue)
-        if queue in self.session.temporary and self.session.left_out.cancel(queue):
-            pass  # If its consumer exists, it expires.
-        elif queue in self.session.subscriptions:
-            self.session.leases.wait_until_settled(source)  # An acknowledgement would find no consumer.
-            self.session.client.delete_consumer(*source)
-        elif not if_unused and not (if_empty and count_unfinished(self.session.client, source, with_leased=True)):
-            self.session.client.delete_topic(source.topic)
-            self.session.levels.pop(source.topic, None)
-        else:
-            return
-        self.session.subscriptions.pop(queue, None)
-        self.session.durable.discard(queue)
-        self.session.temporary.discard(queue)
-        self.session.exclusive.discard(queue)
-        self.session.permanent.discard(source)
+        """Deletes the queue with its messages. `if_unused` always keeps its topic, whose other users are unknown."""
+        session, sources = self.session, self.sources_of(queue)
+        if queue in session.temporary and session.left_out.cancel(queue):
+            sources = []  # If its consumer exists, it expires.
+        for source in sources:
+            if source == session.subscriptions.get(queue):
+                session.leases.wait_until_settled(source)  # An acknowledgement would find no consumer.
+                session.client.delete_consumer(*source)
+            elif not if_unused and not (if_empty and count_unfinished(session.client, source, with_leased=True)):
+                session.client.delete_topic(source.topic)
+                session.levels.pop(source.topic, None)
+                session.permanent.discard(source)
+            elif queue not in session.subscriptions:
+                return
+        session.subscriptions.pop(queue, None)
+        for queues in (session.durable, session.temporary, session.exclusive, session.with_tasks):
+            queues.discard(queue)
         for binding in list(self.state.queue_bindings(queue)):
             self.queue_unbind(queue, binding.exchange, binding.routing_key, binding.arguments)
 
     def _size(self, queue: str) -> int:
         """Returns the number of waiting messages, without leased and delayed ones. A worker may get 0 instead."""
-        if not self.connection.is_of_worker:
-            return self._count_waiting(queue)
-        with suppress(Unavailable), briefly(DECLARE_S):
+        with suppress(Unavailable), briefly(DECLARE_S) if self.connection.is_of_worker else nullcontext():
             if queue not in self.session.left_out:
-                return self._count_waiting(queue)
+                self.look_for_tasks(queue)
+                return sum(map(self._count_waiting, self.sources_of(queue)))
         return 0
 
-    def _count_waiting(self, queue: str) -> int:
-        source = self.source_of(queue)
+    def _count_waiting(self, source: Source) -> int:
         try:
             consumer = self.session.client.consumer(*source)
         except ConsumerNotFound:
@@ -269,18 +282,19 @@ class TopicChannel(virtual.Channel):
 
     def _purge(self, queue: str) -> int:
         """Returns the number of waiting and delayed messages. The cluster's own count includes acknowledged ones."""
-        client, source = self.session.client, self.source_of(queue)
+        client, count = self.session.client, 0
         try:
-            if queue in self.session.subscriptions:
-                count = self._size(queue)
-                client.seek(*source, "latest")
-                return count
-            count = 0
-            with suppress(Forbidden):  # Counting needs the role `consume`, and purging does not.
-                count = count_unfinished(client, source, with_leased=False)
-            purge_queue(client, source.topic)
-            with suppress(TopicNotFound):
-                count -= client.topic(source.topic).delayed_count  # A cluster that is being upgraded keeps them.
+            self.look_for_tasks(queue)
+            for source in self.sources_of(queue):
+                if source == self.session.subscriptions.get(queue):
+                    count += self._count_waiting(source)
+                    client.seek(*source, "latest")
+                    continue
+                with suppress(Forbidden):  # Counting needs the role `consume`, and purging does not.
+                    count += count_unfinished(client, source, with_leased=False)
+                purge_queue(client, source.topic)
+                with suppress(TopicNotFound):
+                    count -= client.topic(source.topic).delayed_count  # A cluster that is being upgraded keeps them.
             return max(count, 0)
         except ProblemError as error:
             # `celery purge` takes a channel error for an empty queue, and reports success.
@@ -298,27 +312,27 @@ class TopicChannel(virtual.Channel):
             headers[KEY_OPTION] = message["properties"][KEY_OPTION] = key  # A retry keeps only the headers.
         # Kombu's JSON keeps the types of dates, UUIDs, decimals and bytes, as it does with other brokers.
         encoded = message | {"headers": json.loads(kombu_json.dumps(headers))}
-        if not is_dispensable(message, exchange):
-            for topic in self._targets(exchange, routing_key, is_task="task" in headers):
-                patiently(partial(self._publish, client, encoded, message, [topic], new_key()))
-            return
         # The channel may be closed by the time that the message is sent, so its bindings are read now.
-        durable, key = self._durable_targets(exchange, routing_key), new_key()
-        self.session.unsent.run(
-            exchange,
-            lambda: self._publish(client, encoded, message, durable or [self._exchange_topic(exchange)], key),
-            EVENT_S,
-        )
+        declared = self.state.exchanges.get(exchange, {})
+        kind, queues = declared.get("type", "direct"), self._bound(exchange, routing_key) if exchange else {routing_key}
+        is_task = "task" in headers and kind != "fanout"
+        keys = defaultdict[str, str](new_key)
 
-    def _publish(
-        self,
-        client: Client,
-        encoded: dict[str, Any],
-        message: dict[str, Any],
-        topics: list[str],
-        key: str,
-    ) -> None:
-        """Publishes the message to each topic, with `key` as the idempotency key.
+        def send() -> None:
+            for topic in self._targets(exchange, queues, is_task=is_task):
+                patiently(partial(self._publish, client, encoded, message, topic, keys[topic]))
+
+        if is_dispensable(message, exchange):
+            self.session.unsent.run(exchange, send, EVENT_S)
+        elif not queues and declared.get("durable", True) and (kind == "direct" or (kind == "topic" and is_task)):
+            # Nobody would ever read the message, because bindings are known only where they were declared.
+            text = f"no queue is bound to the exchange {exchange!r} with {routing_key!r} here"
+            raise ChannelError(f"{text}; name or declare the queue")
+        else:
+            write(send)
+
+    def _publish(self, client: Client, encoded: dict[str, Any], message: dict[str, Any], topic: str, key: str) -> None:
+        """Publishes the message to the topic, with `key` as the idempotency key.
 
         A retry publishes no duplicate. It computes a shorter delay, so the node may refuse it with `KeyReused`, which
         means that an earlier attempt has succeeded.
@@ -326,19 +340,17 @@ class TopicChannel(virtual.Channel):
         headers, priority = message["headers"], self._get_message_priority(message)
         send: Callable[..., object]
         if (collect := message["properties"].get(SCHEDULE_OPTION)) is not None:
-            for topic in topics:
-                self._look_up_again(topic)  # A schedule would create its topic with the wrong settings.
+            self._look_up_again(topic)  # A schedule would create its topic with the wrong settings.
             send = partial(collect, message=encoded)
         else:
             send = partial(client.publish, message=encoded, delay_ms=delay_ms_of(headers), idempotency_key=key)
-        for topic in topics:
-            publish = partial(send, topic, ttl_ms=ttl_ms_of(message), partition_key=key_of(headers))
-            with suppress(KeyReused):
-                try:
-                    publish(priority=self._level(topic, priority))
-                except QUEUE_MAY_BE_GONE:
-                    self._look_up_again(topic)
-                    publish(priority=self._level(topic, priority))
+        publish = partial(send, topic, ttl_ms=ttl_ms_of(message), partition_key=key_of(headers))
+        with suppress(KeyReused):
+            try:
+                publish(priority=self._level(topic, priority))
+            except QUEUE_MAY_BE_GONE:
+                self._look_up_again(topic)
+                publish(priority=self._level(topic, priority))
 
     def _look_up_again(self, topic: str) -> None:
         """Creates a topic again that was deleted, and learns the levels that it has now."""
@@ -357,26 +369,18 @@ class TopicChannel(virtual.Channel):
         levels, urgency = self.session.levels[topic], PRIORITIES - 1 - priority if is_zero_first else priority
         return levels.name(urgency * len(levels.names) // PRIORITIES)
 
-    def _targets(self, exchange: str, routing_key: str, *, is_task: bool) -> list[str]:
-        """Returns the topics of the durable queues whose bindings match, or else the topic of the exchange."""
-        declared = self.state.exchanges.get(exchange, {})
-        if not exchange:
-            return [self.source_of(routing_key).topic]
-        if durable := self._durable_targets(exchange, routing_key):
-            return durable
-        bound, kind = self._bound(exchange, routing_key), declared.get("type", "direct")
-        if not bound and declared.get("durable", True) and (kind == "direct" or (kind == "topic" and is_task)):
-            # Nobody would ever read the message, because bindings are known only where they were declared.
-            text = (
-                f"no queue is bound to the exchange {exchange!r} with {routing_key!r} here; name or declare the queue"
-            )
-            raise ChannelError(text)
-        return [self._exchange_topic(exchange)]
-
-    def _durable_targets(self, exchange: str, routing_key: str) -> list[str]:
-        durable = self._bound(exchange, routing_key) - self.session.subscriptions.keys()
-        # Temporary queues are excluded too, because one whose subscription is postponed is not in `subscriptions` yet.
-        return [self.source_of(queue).topic for queue in sorted(durable - self.session.temporary)]
+    def _targets(self, exchange: str, queues: set[str], *, is_task: bool) -> list[str]:
+        """Returns the topics of those of these queues that get the message in their own, or else the exchange's."""
+        session = self.session
+        if is_task:
+            for queue in queues & session.subscriptions.keys() - session.with_tasks:
+                self._create(queue)
+                session.with_tasks.add(queue)
+        elif not exchange:
+            return [self.sources_of(queue)[0].topic for queue in queues]
+        else:  # A temporary queue whose subscription is postponed is not in `subscriptions` yet.
+            queues = queues - session.subscriptions.keys() - session.temporary
+        return [session.names.topic_of(queue) for queue in sorted(queues)] or [self._exchange_topic(exchange)]
 
     def _bound(self, exchange: str, routing_key: str) -> set[str]:
         """Returns the queues of this connection whose bindings match."""
@@ -427,8 +431,11 @@ class TopicChannel(virtual.Channel):
         return payload
 
     def _keep_consumer(self, queue: str) -> None:
-        session, source = self.session, self.source_of(queue)
-        if not (queue in session.temporary or queue in session.subscriptions or source in session.permanent):
+        session = self.session
+        self.look_for_tasks(queue)
+        if queue in session.temporary or queue in session.subscriptions:
+            return
+        if (source := self._own_source(queue)) not in session.permanent:
             keep_consumer(session.client, source)
             session.permanent.add(source)
 
@@ -459,10 +466,10 @@ class TopicChannel(virtual.Channel):
         """Whether the channel has consumers and has reached its prefetch limit."""
         return bool(self._active_queues) and not self.qos.can_consume()
 
-    def accepts(self, queue: str, payload: Mapping[str, Any]) -> bool:
+    def accepts(self, queue: str, source: Source, payload: Mapping[str, Any]) -> bool:
         """Returns whether the message is for this queue. Every message in a queue's own topic is."""
         info = payload["properties"]["delivery_info"]
-        is_own = queue not in self.session.subscriptions
+        is_own = source != self.session.subscriptions.get(queue)
         is_named = not info["exchange"] and info["routing_key"] == queue
         return is_own or is_named or queue in self._bound(info["exchange"], info["routing_key"])
 

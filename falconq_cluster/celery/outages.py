@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.tasks.accepted import AcceptedTask, complete, running_task
@@ -28,6 +28,8 @@ PATIENT_S = 10.0
 """The timeout of a request in the background."""
 BACKLOG_MAX = 10_000
 """Beyond this many waiting steps of one name, further ones are dropped."""
+KEPT = "falconq_is_kept"
+"""The attribute of a kombu message that a worker will settle even if its connection is lost."""
 
 patience_s: ContextVar[float | None] = ContextVar("patience_s", default=None)
 Step = Callable[[], object]
@@ -37,6 +39,11 @@ class Unavailable(ProblemError):
     """A transient error of a request that was made `briefly`. Kombu neither reconnects nor retries after it."""
 
     kind = "unreachable"
+
+
+def keep_through_outages(message: Any) -> None:
+    """Lets the message keep its lease after its connection is lost, so that its task does not run twice."""
+    setattr(message, KEPT, True)
 
 
 @contextmanager

@@ -97,7 +97,9 @@ class Session:
     permanent: set[Source] = field(default_factory=set)
     """Consumers that this connection has made permanent."""
     subscriptions: dict[str, Source] = field(default_factory=dict)
-    """For each queue without a topic of its own, its consumer of an exchange's topic."""
+    """For each queue that is temporary or gets broadcasts, its consumer of an exchange's topic."""
+    with_tasks: set[str] = field(default_factory=set)
+    """Those of the subscribed queues that are known to have a topic of their own too."""
     levels: dict[str, Levels] = field(default_factory=dict)
     """The priority levels of each topic that was looked up."""
     exchanges: dict[str, str] = field(default_factory=dict)

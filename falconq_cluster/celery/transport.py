@@ -28,6 +28,7 @@ from falconq_cluster.celery.pacing import Pacing
 from falconq_cluster.celery.priorities import by_urgency
 from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.session import OF_WORKER, WITHOUT_BUFFER, ConnectionLost, KombuClient, Session
+from falconq_cluster.celery.writer import write
 from falconq_cluster.client import Message, ProblemError, RejectMessage
 from falconq_cluster.client.errors import ConsumerNotFound, TopicNotFound
 from falconq_cluster.client.workers.leases import Source, lease_of
@@ -136,8 +137,8 @@ class Transport(virtual.Transport):
         super().__init__(client, **kwargs)
         self.session = session_of(client)
         self._is_fair = client.transport_options.get("queue_order_strategy") != "priority"
-        self._pulled: deque[tuple[Message, TopicChannel, str]] = deque()
-        """Messages that were not delivered yet, each with its channel and queue."""
+        self._pulled: deque[tuple[Source, Message, TopicChannel, str]] = deque()
+        """Messages that were not delivered yet, each with its source, channel and queue."""
         self._pulled_lock = threading.RLock()
         """A signal handler may enter this lock again."""
         self._background: Background | None = None
@@ -160,7 +161,7 @@ class Transport(virtual.Transport):
     def establish_connection(self) -> Any:
         """Checks that a node responds. Raises `ProblemError` otherwise."""
         try:
-            self.session.client.within(self.client.connect_timeout or CONNECT_S).cluster()
+            write(self.session.client.within(self.client.connect_timeout or CONNECT_S).cluster)
         except ProblemError:
             self.session.client.close()  # A proxy's socket stays open, and kombu closes only what it has established.
             raise
@@ -197,7 +198,7 @@ class Transport(virtual.Transport):
                 channel.release_unstarted()
         # A forked process must not take `_pulled_lock`, which a thread of its parent may have held.
         pulled, self._pulled = self._pulled, deque()
-        for message, _, _ in list(pulled):
+        for _, message, _, _ in list(pulled):
             self.session.leases.finish(lease_of(message), Released())
         self.channels.clear()
         self._avail_channels.clear()
@@ -246,10 +247,10 @@ class Transport(virtual.Transport):
         while True:
             with self._pulled_lock:
                 try:
-                    message, channel, queue = self._pulled.popleft()
+                    source, message, channel, queue = self._pulled.popleft()
                 except IndexError:
                     return False
-            if (payload := self._payload(message, channel, queue)) is not None:
+            if (payload := self._payload(source, message, channel, queue)) is not None:
                 self._callbacks[queue](payload)
                 return True
 
@@ -260,13 +261,13 @@ class Transport(virtual.Transport):
             for each in pulled:
                 self._keep(*each)
 
-    def _keep(self, message: Message, channel: TopicChannel, queue: str) -> None:
+    def _keep(self, source: Source, message: Message, channel: TopicChannel, queue: str) -> None:
         if channel.is_consuming(queue):
-            self._pulled.append((message, channel, queue))
+            self._pulled.append((source, message, channel, queue))
         else:
             self.session.leases.finish(lease_of(message), Released())
 
-    def _payload(self, message: Message, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
+    def _payload(self, source: Source, message: Message, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
         """Returns the message in kombu's format. A message that is not for this queue is settled instead."""
         payload = payload_of(message, queue)
         if payload is None:
@@ -274,7 +275,7 @@ class Transport(virtual.Transport):
                 lease_of(message), RejectMessage("the message is not for Celery: its 'body' or 'headers' are invalid")
             )
             return None
-        if channel.accepts(queue, payload):
+        if channel.accepts(queue, source, payload):
             return payload
         self.session.leases.finish(lease_of(message))
         return None
@@ -291,6 +292,8 @@ class Transport(virtual.Transport):
     def _lease(self, receivers: Receivers, count: int, wait_s: float) -> int:
         """Sends one pull, and returns the number of its messages. Any thread may call this."""
         session = self.session
+        for channel, queue in receivers.values():
+            channel.look_for_tasks(queue)
         try:
             with briefly(PULL_S) if self.is_of_worker else nullcontext():
                 sources, is_fair = list(receivers), self._is_fair
@@ -312,22 +315,23 @@ class Transport(virtual.Transport):
             raise
         with self._pulled_lock:
             for source, message in pulled:
-                self._keep(message, *receivers[source])
+                self._keep(source, message, *receivers[source])
         return len(pulled)
 
     def get(self, channel: TopicChannel, queue: str) -> dict[str, Any] | None:
         """Returns the next message of one queue, if there is one now."""
-        self.session.leases.wait_until_settled(
-            channel.source_of(queue)
-        )  # A message that was just requeued must be found.
-        while pulled := self.session.leases.pull(self.session.client, [channel.source_of(queue)]):
-            if (payload := self._payload(pulled[0][1], channel, queue)) is not None:
+        for source in channel.sources_of(queue):
+            self.session.leases.wait_until_settled(source)  # A message that was just requeued must be found.
+        while pulled := self.session.leases.pull(self.session.client, channel.sources_of(queue)):
+            if (payload := self._payload(*pulled[0], channel, queue)) is not None:
                 return payload
         return None
 
 
 def receivers_of(*channels: TopicChannel) -> Receivers:
-    return {channel.source_of(queue): (channel, queue) for channel in channels for queue in channel.open_queues()}
+    return {
+        source: (each, queue) for each in channels for queue in each.open_queues() for source in each.sources_of(queue)
+    }
 
 
 def room_of(receivers: Receivers) -> int:
@@ -338,7 +342,7 @@ def room_of(receivers: Receivers) -> int:
 
 def _prepare_worker(sender: Any, **_: Any) -> None:
     if issubclass(sender.app.connection_for_read().get_transport_cls(), Transport):
-        from falconq_cluster.celery.worker import prepare  # noqa: PLC0415 (it imports Celery's worker)
+        from falconq_cluster.celery.worker.steps import prepare  # noqa: PLC0415 (it imports Celery's worker)
 
         prepare(sender)
 

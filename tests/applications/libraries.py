@@ -15,8 +15,10 @@ from tests.tutorial import INSTALL_SECONDS
 
 TASKS = """
 import os, pathlib, time
-from celery import Celery, group
+from celery import Celery, group, signals
+from flask import Flask, current_app
 
+Flask("shop").app_context().push()
 app = Celery("tasks", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
 app.conf.worker_prefetch_multiplier = 1
 
@@ -32,6 +34,18 @@ def replaced(self, has_group):
 @app.task
 def echo(value):
     return value
+
+@app.task(time_limit=1)
+def hangs():
+    time.sleep(600)
+
+@app.task
+def note_failure(request, error, traceback):
+    pathlib.Path("failed").write_text(current_app.name)
+
+@signals.task_revoked.connect
+def note_revocation(**_):
+    pathlib.Path("revoked").write_text(current_app.name)
 
 @app.task
 def slow():
@@ -77,13 +91,20 @@ def test_the_extra_resolves_beside_an_application_without_changing_its_celery(ap
 
 @pytest.mark.parametrize("pins", ["celery==5.4.0 kombu==5.4.0", "celery==5.5.*", "celery==5.6.*", "celery==5.7.*"])
 def test_celery_runs_workflows_and_an_orderly_stop_loses_no_task(tmp_path, pins):
-    with running_node() as node, installed(tmp_path, f"{CLIENT}[celery]", "gevent", *pins.split()) as place:
+    with running_node() as node, installed(tmp_path, f"{CLIENT}[celery]", "gevent", "flask", *pins.split()) as place:
         place.variables["BROKER"] = broker_of(node.url)
         (tmp_path / "tasks.py").write_text(TASKS)
         (tmp_path / "calls.py").write_text(CALLS)
         for count, pool in enumerate(("prefork", "gevent"), 1):
             worker = place.start(f"celery -A tasks worker -c 1 -P {pool} --without-mingle")
             place.shell("rm -f started gate; python calls.py")
+            if pool == "prefork":  # A greenlet begins without Flask's context, on any broker.
+                place.shell("python -c 'from tasks import *; hangs.apply_async(link_error=note_failure.s())'")
+                place.shell("python -c 'from tasks import *; hangs.apply_async(expires=0.001)'")
+                for name in ("failed", "revoked"):
+                    wait_for(
+                        f"{name} is noted", lambda name=name: (tmp_path / name).exists() and place.read(name) == "shop"
+                    )
             place.shell(f"python -c 'import tasks; tasks.slow.apply_async(task_id=\"{pool}\")'")
             wait_for("the task has started", (tmp_path / "started").exists)
             worker.terminate()
@@ -94,7 +115,7 @@ def test_celery_runs_workflows_and_an_orderly_stop_loses_no_task(tmp_path, pins)
 
 
 def test_a_worker_of_an_earlier_celery_does_not_start_and_says_why(tmp_path):
-    with installed(tmp_path, CLIENT, "celery==5.3.6") as place:
+    with installed(tmp_path, CLIENT, "flask", "celery==5.3.6") as place:
         place.variables["BROKER"] = "falconq://127.0.0.1:1//"
         (tmp_path / "tasks.py").write_text(TASKS)
         assert place.start("celery -A tasks worker").wait(DEADLINE_SECONDS) != 0

@@ -22,11 +22,11 @@ from kombu.utils.functional import LRUCache
 from falconq_cluster.celery.differences import chord_expires, end_replacements_with_one_task, failure_expires
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Unavailable, accepted_task, briefly
-from falconq_cluster.celery.results import orphans
 from falconq_cluster.celery.results.chords import RENEWAL_S_MAX, Chord, Meta, Metas, Place, members_among
 from falconq_cluster.celery.results.store import KEYS_MAX, READERS, WRITE_S, Store
 from falconq_cluster.celery.secrets import masked
 from falconq_cluster.celery.transport import client_of
+from falconq_cluster.celery.writer import in_celerys_thread, read, write
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge, UnknownOutcome
 from falconq_cluster.client.workers.leases import is_transient
@@ -103,10 +103,10 @@ class ResultBackend(KeyValueStoreBackend):
         """The keys of the tasks for which this process has stored a state that is not their last."""
         self.known_members: dict[str, frozenset[str]] = {}
         self.store = Store(self.client, topic, _longest(self.expires, self._failure_keep_s, self.chord_keep_s))
-        orphans.watch_tasks()
         end_replacements_with_one_task()
         _read_before_retries()
         signals.worker_ready.connect(_adapt_worker)
+        signals.task_received.connect(_adapt_worker)  # With --quiet, a worker may load the backend only later.
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -124,16 +124,22 @@ class ResultBackend(KeyValueStoreBackend):
         return isinstance(exc, ProblemError) and is_transient(exc) and exc.code.code != UnknownOutcome.kind
 
     def get(self, key: str) -> bytes | None:
-        return _payload_of(self.store.get(key))
+        return _payload_of(read(partial(self.store.get, key)))
 
     def mget(self, keys: Sequence[str]) -> list[bytes | None]:
         return list(map(_payload_of, self.store.get_many(keys)))
 
     def set(self, key: str, value: str | bytes) -> None:
-        self._write(key, value, self.expires, self._has_changed(key))
+        write(lambda: self._write(key, value, self.expires, self._has_changed(key)))
 
     def delete(self, key: str) -> None:
-        self.store.delete(key, unless=self._has_changed(key))
+        write(lambda: self.store.delete(key, unless=self._has_changed(key)))
+
+    def encode(self, data: Any) -> Any:
+        return in_celerys_thread(partial(super().encode, data))
+
+    def decode_result(self, payload: Any) -> Any:
+        return in_celerys_thread(partial(super().decode_result, payload))
 
     def _has_changed(self, key: str) -> Check | None:
         """Returns a check for whether the key's value has changed, so that a retried write can't overwrite a newer one.
@@ -156,10 +162,14 @@ class ResultBackend(KeyValueStoreBackend):
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
         meta = self._get_result_meta(result, state, traceback, request) | {"task_id": bytes_to_str(task_id)}
-        key, keep_s = self.get_key_for_task(task_id), self._keep_s_of(state)
+        write(partial(self._store_meta, self.get_key_for_task(task_id), meta, state, request))
+        return result
+
+    def _store_meta(self, key: str, meta: Meta, state: str, request: Any) -> None:
+        keep_s = self._keep_s_of(state)
         if state == states.RETRY:
             self._write_retry(key, meta, getattr(request, BEFORE_RETRY, None))
-            return result
+            return
         retry_count = getattr(request, "retries", 0)
         if state in states.READY_STATES and retry_count:
             self._write_meta(key + COPY, meta, min(keep_s or COPY_S, COPY_S), None)
@@ -170,7 +180,6 @@ class ResultBackend(KeyValueStoreBackend):
             self._unfinished[key] = None
         if is_later or not self._write_first(key, meta, keep_s):
             self._write_state(key, meta, keep_s)
-        return result
 
     def _keep_s_of(self, state: str) -> float | None:
         return self._failure_keep_s if state == states.FAILURE else self.expires
@@ -239,7 +248,7 @@ class ResultBackend(KeyValueStoreBackend):
                 raise
             # Celery has no further way to report a failure, so the caller would wait forever.
             brief: Meta = {name: meta[name] for name in ("status", "date_done", "task_id", "group_id") if name in meta}
-            start = repr(self.exception_to_python(meta["result"]))[:ERROR_CHARS_MAX]
+            start = in_celerys_thread(lambda: repr(self.exception_to_python(meta["result"])))[:ERROR_CHARS_MAX]
             failure = self.prepare_exception(ResultTooLarge(f"the task raised {start}…, and {error}"))
             brief |= {"result": failure, "traceback": None, "children": []}
             self._write(key, self.encode(brief), keep_s, unless)
@@ -261,7 +270,8 @@ class ResultBackend(KeyValueStoreBackend):
 
     def write_part(self, key: str, state: str, result: Any) -> None:
         """Stores the end of a task for its chord, unless a success is stored already."""
-        self._write_state(key, {"status": state, "result": self.encode_result(result, state)}, self.chord_keep_s)
+        encoded = in_celerys_thread(partial(self.encode_result, result, state))
+        self._write_state(key, {"status": state, "result": encoded}, self.chord_keep_s)
 
     def read_parts(self, keys: Sequence[str]) -> list[Meta | None]:
         payloads = map(_payload_of, self.store.get_many(keys, WRITE_S))
@@ -380,7 +390,7 @@ class ResultBackend(KeyValueStoreBackend):
     def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **_: Any) -> None:
         del body  # Each task of the header carries it.
         group_id, results = header_result_args
-        Chord(self, group_id).begin(results)
+        write(partial(Chord(self, group_id).begin, results))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if not request.group or not request.id:
@@ -389,13 +399,13 @@ class ResultBackend(KeyValueStoreBackend):
             Chord(self, request.group).note_end, request.id, state, result, request.chord, _place_of(request)
         )
         try:
-            note_end()
+            write(note_end)
         # The task has already finished, but Celery would call its errbacks if this exception escaped.
         except exceptions.SoftTimeLimitExceeded:
-            note_end()
+            write(note_end)
 
     def take_over_chord(self, request: Any) -> None:
-        """Reports to its chord for a task whose process has died, and sends the body if that is due. See `orphans`."""
+        """Reports to its chord for a task whose process has died, and sends the body if that is due."""
         [end] = [None] if request.ignore_result else self.read_parts([self.get_key_for_task(request.id)])
         if end and "task_id" in end:  # Otherwise it could not be decoded, which fails the chord.
             if end["status"] != states.SUCCESS:
@@ -424,9 +434,8 @@ class ResultBackend(KeyValueStoreBackend):
         """Tells chords of their tasks that will never be sent. Celery reports only some, and a repeat does no harm."""
         for options in members_among(signatures):
             place = Place(options.get("group_index"), has_run=False)
-            Chord(self, options["group_id"]).note_end(
-                options["task_id"], states.FAILURE, error, options["chord"], place
-            )
+            chord = Chord(self, options["group_id"])
+            write(partial(chord.note_end, options["task_id"], states.FAILURE, error, options["chord"], place))
 
 
 @cache
@@ -440,7 +449,7 @@ def _read_before_retries() -> None:
         if isinstance(backend, ResultBackend) and own.id and not own.is_eager:
             is_ignored = vars(own).get("ignore_result", task.ignore_result)
             if not is_ignored or task.store_errors_even_if_ignored:
-                setattr(own, BEFORE_RETRY, backend.read_with_copy(backend.get_key_for_task(own.id)))
+                write(lambda: setattr(own, BEFORE_RETRY, backend.read_with_copy(backend.get_key_for_task(own.id))))
         return build(task, request, *args, **kwargs)
 
     Task.signature_from_request = read_and_build
@@ -448,9 +457,9 @@ def _read_before_retries() -> None:
 
 def _adapt_worker(sender: Any, **_: Any) -> None:
     """Adapts a worker that uses this backend with another broker. With FalconQ as the broker, it is adapted already."""
-    from falconq_cluster.celery.worker import complete_accepted_tasks  # noqa: PLC0415 (it imports Celery's worker)
+    from falconq_cluster.celery.worker.steps import adapt_consumer  # noqa: PLC0415 (it imports Celery's worker)
 
-    if isinstance(sender.app.backend, ResultBackend) and complete_accepted_tasks(sender):
+    if isinstance(sender.app.backend, ResultBackend) and adapt_consumer(sender):
         sender.update_strategies()
 
 

@@ -43,6 +43,7 @@ from celery.result import ResultSet
 
 from falconq_cluster.celery.differences import send_body
 from falconq_cluster.celery.results.store import WRITE_S, Store, map_concurrently
+from falconq_cluster.celery.writer import in_celerys_thread
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge
 
@@ -298,16 +299,19 @@ class Chord:
                 self._fail(body, f"Dependency {task_id} raised {cause!r}", cause)
                 return
         try:
-            send_body(self._backend.app, body, _values_of(members, metas))
+            in_celerys_thread(partial(send_body, self._backend.app, body, _values_of(members, metas)))
         except Exception as error:  # noqa: BLE001 (the body's caller gets it)
             self._fail(body, f"Callback error: {error!r}", error)
 
     def _fail(self, body: Any, reason: str, cause: object) -> None:
-        try:
-            raise ChordError(reason) from (cause if isinstance(cause, Exception) else None)
-        except ChordError as error:  # Celery stores the traceback of the exception that is being handled.
-            log.exception("The chord %s has failed.", self._id)
-            self._backend.chord_error_from_stack(body, error)
+        def fail() -> None:
+            try:
+                raise ChordError(reason) from (cause if isinstance(cause, Exception) else None)
+            except ChordError as error:  # Celery stores the traceback of the exception that is being handled.
+                log.exception("The chord %s has failed.", self._id)
+                self._backend.chord_error_from_stack(body, error)
+
+        in_celerys_thread(fail)
 
     def _end(self, run: str, task_ids: Sequence[str]) -> None:
         try:

@@ -20,16 +20,17 @@ from uuid import uuid4
 
 import pytest
 from billiard.einfo import ExceptionInfo
-from celery import Celery, exceptions, signals, states
+from celery import Celery, exceptions, states
 from celery.app.task import Context
 from celery.app.trace import build_tracer
 from celery.contrib.testing.mocks import TaskMessage
 from celery.worker.request import Request
 from kombu import pools
 
-from falconq_cluster.celery.records import RecordingRequest, recorder
 from falconq_cluster.celery.results import chords
 from falconq_cluster.celery.results.backend import ResultTooLarge
+from falconq_cluster.celery.worker.requests import RequestMixin
+from falconq_cluster.celery.writer import writer
 from falconq_cluster.client import Client
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import DiskLow, Forbidden, UnknownOutcome
@@ -401,8 +402,7 @@ def test_the_main_process_sends_the_body_at_once_if_the_last_task_has_died_after
     message = TaskMessage(task.name, "1", group="group")
     message.payload = (), {}, {"chord": body}
     message.delivery_info = {"redelivered": how == "deduplicated"}
-    request = type("WorkersRequest", (RecordingRequest, Request), {})(message, app=app, task=task)
-    signals.task_received.send(sender=None, request=request)
+    request = type("WorkersRequest", (RequestMixin, Request), {})(message, app=app, task=task)
     with monkeypatch.context() as patch:
         patch.setattr(chords.Chord, step, lambda *_: sys.exit())
         with pytest.raises(SystemExit):
@@ -417,7 +417,7 @@ def test_the_main_process_sends_the_body_at_once_if_the_last_task_has_died_after
             raise exceptions.WorkerLostError
         except exceptions.WorkerLostError:
             request.on_failure(ExceptionInfo())
-    recorder().drain()
+    writer().serve(lambda: not writer().writes, DEADLINE_SECONDS)
     if "earlier" in how or "decoded" in how:
         with pytest.raises(exceptions.ChordError, match="earlier use of its id" if "earlier" in how else "DecodeError"):
             app.AsyncResult("body").get(timeout=0)

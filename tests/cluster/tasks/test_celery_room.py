@@ -16,7 +16,7 @@ import celery
 import pytest
 from celery import Celery, chain, chord, states
 from celery.concurrency.asynpool import ResultHandler
-from kombu import pools
+from kombu import Exchange, Queue, pools
 from kombu.exceptions import OperationalError
 
 from falconq_cluster.celery.differences import read_results_whole
@@ -286,6 +286,68 @@ def test_the_main_process_responds_and_keeps_the_leases_while_its_own_writes_wai
     assert application.states("expired") == {states.REVOKED}
     assert application.noted("errback") == ["dies"]
     assert application.noted("received") == ["dies", "errback", "rejects", "sleeps"]
+
+
+@pytest.mark.parametrize("kind", ["healthy", "disk", "outage"])
+def test_the_applications_code_runs_in_celerys_thread_whether_or_not_the_writes_wait(application, kind):
+    task, inline = application.task, application.task("inline")
+    task("hooked", time_limit=4, link_error=[inline, task("errback")]).delay()
+    chord([task("dies") | task("plain", "unsent")], task("total", link_error=[inline])).delay()
+    task("sleeps").delay()
+    task("unknown").delay()
+    _, begin, end = fault(application, kind) if kind != "healthy" else (None, list, list)
+    with application.worker("-c 3 -I tests.cluster.support.task_apps.flask_app"):
+        application.until("the tasks are accepted", lambda: len(application.noted("received")) == 3)
+        application.app.control.revoke("sleeps", terminate=True)
+        application.until("it is revoked", lambda: "task_revoked" in str(application.noted("called")))
+        begin()
+        application.go()
+        if kind == "disk":
+            application.until("its errback has run", lambda: "errback-of-hooked" in str(application.noted("called")))
+            assert application.client.consumer(application.queue, "celery").in_flight == 2
+        elif kind == "outage":
+            application.outlast("main")
+        end()
+        application.settle()
+    calls = {tuple(each.split("/")) for each in application.noted("called")}
+    assert {each[1:] for each in calls} == {("MainThread", "shop")}
+    kinds = (
+        "task_revoked task_failure task_unknown before_task_publish encode decode errback-of-hooked errback-of-total"
+    )
+    assert {name for name, *_ in calls} >= set(kinds.split())
+    assert application.states("hooked", "dies", "total", "unknown") == {states.FAILURE}
+    assert set(application.noted("errback")) == {"hooked"}
+
+
+@pytest.mark.parametrize("kind", ["healthy", "outage"])
+def test_the_states_of_many_greenlets_that_time_out_together_are_stored(application, kind):
+    task_ids = [application.task("plain", f"task{number}", time_limit=3).delay().id for number in range(20)]
+    with application.worker("-P gevent -c 20"):  # No task gets past `task_prerun`.
+        application.until("the tasks are accepted", lambda: len(application.noted("received")) == len(task_ids))
+        if kind == "outage":
+            application.node.node.kill()
+            application.outlast("main", seconds=2)
+            application.node.restore()
+        application.settle()
+    assert application.states(*task_ids) == {states.FAILURE}
+
+
+@pytest.mark.parametrize("flag", ["durable", "auto_delete", "exclusive"])
+def test_a_task_of_a_temporary_queue_is_kept_and_one_of_an_earlier_release_runs_too(application, flag):
+    queue = Queue("brief", Exchange("brief", delivery_mode=1), "brief", **{flag: flag != "durable"})
+    application.app.conf.task_queues, brief = [queue], f"{application.host}.brief"
+    application.go()
+    with application.worker("-P solo -Q brief", QUEUE=json.dumps({flag: flag != "durable"})):
+        application.until("it listens", lambda: application.app.control.ping(timeout=0.2))
+        assert brief not in {each.name for each in application.client.topics()}
+        application.task("plain", "new", queue="brief").delay()
+        old = {"headers": {"task": "plain", "id": "old"}, "body": "[[], {}, {}]"}
+        application.client.publish(f"{brief}.exchange", old)
+        application.until("both have run", lambda: application.noted("ended") == ["new", "old"])
+    application.task("plain", "waits", queue="brief", exchange="brief", routing_key="brief").delay()
+    settings = application.client.topic(brief).settings
+    assert (settings["workQueue"], settings["retention"].get("ms") or None) == (True, None)
+    assert application.client.peek(brief).messages[-1].message["headers"]["id"] == "waits"
 
 
 def test_a_worker_answers_commands_while_the_state_of_a_revoked_task_waits(application):

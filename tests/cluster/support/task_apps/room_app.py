@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from celery import Celery, signals
 from celery._state import get_current_worker_task
 from celery.exceptions import Reject
+from kombu import Exchange, Queue
 
 from falconq_cluster.celery.results import chords
 from falconq_cluster.client import ProblemError
@@ -27,6 +28,8 @@ app.conf.update(
     worker_prefetch_multiplier=1,
     broker_transport_options={"visibility_timeout": 2} | json.loads(os.environ.get("OPTIONS", "{}")),
 )
+if "QUEUE" in os.environ:
+    app.conf.task_queues = [Queue("brief", Exchange("brief"), "brief", **json.loads(os.environ["QUEUE"]))]
 chords.CLAIM_S = 2 * TIMEOUT_S
 
 

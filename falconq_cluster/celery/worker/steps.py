@@ -1,4 +1,4 @@
-"""The changes to a Celery worker that uses this transport. Programs that only send tasks never import this module."""
+"""The boot steps that adapt a worker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from celery.worker import state
 from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
-from falconq_cluster.celery.batches import adapt_batches
 from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
 from falconq_cluster.celery.differences import (
     keep_running_tasks,
@@ -22,13 +21,14 @@ from falconq_cluster.celery.differences import (
     scheduled_requests,
     settle_at_once,
 )
-from falconq_cluster.celery.failures import ReportFailures, mix_into_requests
 from falconq_cluster.celery.outages import Unavailable, briefly
-from falconq_cluster.celery.pools import adapt_pool, is_terminating
-from falconq_cluster.celery.records import RecordingRequest, recorder, uses_cluster
-from falconq_cluster.celery.results import orphans
+from falconq_cluster.celery.patches import require_patched_names
 from falconq_cluster.celery.secrets import without_tokens
 from falconq_cluster.celery.session import OF_WORKER, WITHOUT_BUFFER
+from falconq_cluster.celery.worker.batches import adapt_batches
+from falconq_cluster.celery.worker.pools import adapt_pool, is_terminating
+from falconq_cluster.celery.worker.requests import adapt_requests
+from falconq_cluster.celery.writer import POLL_S, writer
 from falconq_cluster.client.reserve import use_reserve
 from falconq_cluster.tasks.leases import close_detached_keepers
 
@@ -36,40 +36,44 @@ log = logging.getLogger(__name__)
 
 
 def prepare(worker: Any) -> None:
-    """Adapts a worker before its boot steps are created."""
+    """Adapts a worker that uses this transport, before its boot steps are created."""
+    require_patched_names()
     worker.app.steps["worker"].add(ReleasePrefetched)
-    worker.app.steps["consumer"].add(ReportFailures)
-    worker.app.steps["consumer"].add(OutliveOutages)
-    worker.app.steps["consumer"].add(CompleteAcceptedTasks)
-    signals.worker_shutdown.connect(_settle_tasks_of_lost_connections)
-    orphans.watch_tasks()  # With --quiet, the main process may load the result backend too late for that.
+    worker.app.steps["consumer"].add(AdaptConsumer)
+    signals.worker_shutdown.connect(lambda **_: close_detached_keepers(), weak=False)
     if worker.app.conf.worker_enable_remote_control:
         # Mingle is how a new worker learns which tasks are revoked.
         Mingle.compatible_transports.add("falconq")
 
 
-def _settle_tasks_of_lost_connections(**_: Any) -> None:
-    close_detached_keepers()
+class AdaptConsumer(bootsteps.Step):
+    """Lets a worker start and go on while some of its topics are unavailable, and finish what it has accepted."""
 
+    requires = (Mingle, Control)
 
-class CompleteAcceptedTasks(bootsteps.Step):
-    """A boot step of the consumer, which makes tasks retry their requests while the cluster is full or down."""
-
-    requires = (Control,)
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        settle_at_once(consumer)
+        adapt_batches(consumer)
+        consumer.connection_for_read = partial(_connect_for_worker, consumer, consumer.connection_for_read)
 
     def create(self, consumer: Any) -> None:
-        complete_accepted_tasks(consumer)
+        for step in consumer.steps:
+            if isinstance(step, Mingle):
+                step.sync = partial(_mingle_briefly, step.sync)
+        adapt_consumer(consumer)
 
 
-def complete_accepted_tasks(consumer: Any) -> bool:
-    """Adapts the consumer, its pool and its tasks. Returns False if that has been done before."""
+def adapt_consumer(consumer: Any) -> bool:
+    """Makes tasks and handlers wait while the cluster is full or down. Returns False if that has been done before."""
     pool = consumer.pool
     if pool is None or "apply_async" in vars(pool):
         return False
+    require_patched_names()
     adapt_pool(pool)
-    pool.on_stop = partial(_stop_after_records, pool.on_stop)
-    mix_into_requests(consumer.app, RecordingRequest)
-    consumer.on_unknown_task = partial(_on_unknown_task, consumer.app, consumer.on_unknown_task)
+    adapt_requests(consumer)
+    writer().timer, pool.on_stop = consumer.timer, partial(_stop_after_writes, pool.on_stop)
+    consumer.on_ready = partial(_on_ready, consumer.on_ready)
     for step in consumer.steps:
         if isinstance(step, Control):
             node = step.box.node
@@ -78,17 +82,15 @@ def complete_accepted_tasks(consumer: Any) -> bool:
     return True
 
 
-def _stop_after_records(stop: Callable[[], None]) -> None:
+def _on_ready(on_ready: Callable[[], None]) -> None:
+    writer().look_again()
+    on_ready()
+
+
+def _stop_after_writes(stop: Callable[[], None]) -> None:
     stop()
-    if not is_terminating():  # A cold shutdown calls this in a signal handler, where no greenlet may wait.
-        recorder().drain(is_terminating)
-
-
-def _on_unknown_task(app: Any, handle: Callable[..., Any], body: Any, message: Any, error: KeyError) -> None:
-    if uses_cluster(app.backend):
-        recorder().run(message, partial(handle, body, message, error))
-    else:
-        handle(body, message, error)
+    while writer().writes and not is_terminating():  # A cold shutdown calls this in a signal handler.
+        writer().serve(lambda: not writer().writes, POLL_S)
 
 
 def _reply_without_tokens(reply: Callable[..., Any], data: Any, *args: Any, **kwargs: Any) -> Any:
@@ -103,23 +105,6 @@ def _revoke_briefly(handlers: Any, *args: Any, **kwargs: Any) -> Any:
     """
     with briefly(EVENT_S), use_reserve():
         return handlers["revoke"](*args, **kwargs)
-
-
-class OutliveOutages(bootsteps.Step):
-    """A step of the worker's consumer, which lets it start and go on while some of its topics are unavailable."""
-
-    requires = (Mingle,)
-
-    def __init__(self, consumer: Any, **options: Any) -> None:
-        super().__init__(consumer, **options)
-        settle_at_once(consumer)
-        adapt_batches(consumer)
-        consumer.connection_for_read = partial(_connect_for_worker, consumer, consumer.connection_for_read)
-
-    def create(self, consumer: Any) -> None:
-        for step in consumer.steps:
-            if isinstance(step, Mingle):
-                step.sync = partial(_mingle_briefly, step.sync)
 
 
 def _connect_for_worker(consumer: Any, connect: Any, *args: Any, **kwargs: Any) -> Any:

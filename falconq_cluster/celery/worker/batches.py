@@ -14,7 +14,7 @@ from typing import Any
 
 from celery.concurrency.prefork import TaskPool as PreforkPool
 
-from falconq_cluster.celery.channel import keep_through_outages
+from falconq_cluster.celery.outages import keep_through_outages
 
 
 def adapt_batches(consumer: Any) -> None:
