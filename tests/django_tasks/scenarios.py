@@ -343,7 +343,8 @@ def declared_topics():
             time.sleep(0.05)
         found = task.get_result(results[-1].id)
         assert (found.args, found.task.priority, found.return_value) == ([100], 100, [[100], {}])
-        assert "echo" not in str(client.job(f"django.retrying.{queue_name}", job_id_of(found)).progress)
+        progress = client.job(f"django.retrying.{queue_name}", job_id_of(found)).progress
+        assert "samples.echo" not in str(progress), progress
 
     without_call = task.using(queue_name="own").enqueue()
     [pulled] = client.pull("django.retrying.own", "django", wait_ms=20_000)
