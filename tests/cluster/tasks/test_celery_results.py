@@ -30,7 +30,7 @@ from kombu import pools
 from falconq_cluster.celery.results import chords
 from falconq_cluster.celery.results.backend import ResultTooLarge
 from falconq_cluster.celery.worker.requests import RequestMixin
-from falconq_cluster.celery.writer import writer
+from falconq_cluster.celery.writer import SETTLEMENTS, writer
 from falconq_cluster.client import Client
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import DiskLow, Forbidden, UnknownOutcome
@@ -388,7 +388,8 @@ def test_a_redelivered_task_sends_the_body_if_it_died_with_the_claim(
 def test_the_main_process_sends_the_body_at_once_if_the_last_task_has_died_after_its_work(
     make_app: MakeApp, client: Client, host: str, monkeypatch: pytest.MonkeyPatch, step: str, how: str
 ) -> None:
-    app = make_app(worker_deduplicate_successful_tasks=how == "deduplicated")
+    is_skipped = how == "deduplicated"  # Celery skips a task that has succeeded only with both settings.
+    app = make_app(worker_deduplicate_successful_tasks=is_skipped, task_acks_late=is_skipped)
 
     @app.task(shared=False, ignore_result=how == "lost without a state")
     def task() -> int:
@@ -401,6 +402,7 @@ def test_the_main_process_sends_the_body_at_once_if_the_last_task_has_died_after
         app.backend.mark_as_done("1", "stale", Context(id="1", group="earlier"))
     message = TaskMessage(task.name, "1", group="group")
     message.payload = (), {}, {"chord": body}
+    delattr(message, SETTLEMENTS)  # A mock has every attribute.
     message.delivery_info = {"redelivered": how == "deduplicated"}
     request = type("WorkersRequest", (RequestMixin, Request), {})(message, app=app, task=task)
     with monkeypatch.context() as patch:

@@ -300,6 +300,8 @@ def test_the_applications_code_runs_in_celerys_thread_whether_or_not_the_writes_
         application.until("the tasks are accepted", lambda: len(application.noted("received")) == 3)
         application.app.control.revoke("sleeps", terminate=True)
         application.until("it is revoked", lambda: "task_revoked" in str(application.noted("called")))
+        if kind == "outage" and celery.VERSION < (5, 7):  # It forgets time limits when any broker's connection is lost.
+            application.until("it has timed out", lambda: "errback-of-hooked" in str(application.noted("called")))
         begin()
         application.go()
         if kind == "disk":
