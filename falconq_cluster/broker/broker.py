@@ -88,8 +88,8 @@ from falconq_cluster.machine.commands.topics import (
     TopicSet,
 )
 from falconq_cluster.machine.operations.consumers import later_mistakes
-from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
+from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError

@@ -41,7 +41,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.room import NEW_WORK, Claim
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, TopicConfig
 from falconq_cluster.machine.versions import require_version
 from falconq_cluster.machine.views.topics import Views
@@ -253,7 +253,7 @@ class BrokerEngine:
     ) -> Waiter:
         """Proposes the operation; `done` is called once, never within this call. Raises: FalconQError if refused.
 
-        `claim` says how far the operation may go beyond limits on room, as a forward may (machine/room.py).
+        `claim` says how far the operation may go beyond limits on room, as a forward may (machine/room/).
         """
         if self._leaderless.is_too_long:
             raise self._limits.no_leader("there is no leader with a quorum; nothing was applied")

@@ -35,7 +35,7 @@ from falconq_cluster.gateway.relay.relay import Relay
 from falconq_cluster.gateway.rendering.answers import created_response, published_response
 from falconq_cluster.gateway.rendering.problems import error_of_defect, problem
 from falconq_cluster.gateway.routes.publish import BASIC_PUBLISH, PUBLISH, LanePublishes
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.telemetry import Metrics
 
 _RENDERERS = {BASIC_PUBLISH.id: published_response, PUBLISH.id: created_response}

@@ -129,7 +129,7 @@ from falconq_cluster.machine.operations.topics import delete_topic, set_topic
 from falconq_cluster.machine.operations.unique import append_unique, place
 from falconq_cluster.machine.operations.unique_before_v12 import keep_order_after_change, place_by_prediction
 from falconq_cluster.machine.rolling_hash import DIGEST_BYTES, hash_of_entry, hash_of_positions
-from falconq_cluster.machine.room import Claim
+from falconq_cluster.machine.room.rule import Claim
 from falconq_cluster.machine.state.loading import read_state
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.transaction import Transaction

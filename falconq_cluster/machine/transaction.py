@@ -19,7 +19,7 @@ from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.events import Event, UniqueKeysChanged, ValuesErased
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.room import NEW_WORK
+from falconq_cluster.machine.room.rule import NEW_WORK
 from falconq_cluster.machine.state.dedupe_table import Generation
 from falconq_cluster.machine.state.job_pages import JobPages
 from falconq_cluster.machine.state.key_store import KeyStore
@@ -171,7 +171,7 @@ class Transaction:
         self.retention_default_ms = RETENTION_DEFAULT_MS
         """The retention of a new topic whose settings name none."""
         self.claim = NEW_WORK
-        """The current operation's right to exceed limits, for example by using their reserve (machine/room.py)."""
+        """The current operation's right to exceed limits, for example by using their reserve (machine/room/)."""
         self.remembered: dict[tuple[int, str, bool], Remembered | None] = {}
         """Caches the deduplicated appends that the entry has read or written.
 

@@ -178,7 +178,7 @@ LATER_SETTINGS_VERSION = 12
 WORK_QUEUES_VERSION = 12
 """A topic can be a work queue, and can keep outcomes by default. Dead letters that retention drops are counted."""
 RESERVE_VERSION = 12
-"""The writes that accepted jobs need in order to end may use a limit's reserve (machine/room.py).
+"""The writes that accepted jobs need in order to end may use a limit's reserve (machine/room/).
 
 A write that replaces a job may use that job's room, and a schedule's run waits for room.
 """

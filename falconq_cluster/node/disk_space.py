@@ -3,7 +3,7 @@
 Rules:
 - The mark is the free space below which the disk is low. It leaves room for the journal, the flushes and the
   compactions that consuming and retention need.
-- Jobs that were already accepted may still write until the free space falls to half of the mark (machine/room.py).
+- Jobs that were already accepted may still write until the free space falls to half of the mark (machine/room/).
 - New work is taken again once the free space exceeds the mark by a quarter.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from falconq_cluster.clock import Clock, Timer, until_tick_ms
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.ports import EventLog
 
 CHECK_MS = 500

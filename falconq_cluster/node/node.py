@@ -25,7 +25,7 @@ from falconq_cluster.errors import EXIT_BUG, REPLACE_DATA, ConfigurationError, C
 from falconq_cluster.machine.events import Erased, ValuesErased
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.compaction import Compaction
 from falconq_cluster.node.damage import DamageGuard, RepairLimits, finding_of, salvage_journal

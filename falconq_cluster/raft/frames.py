@@ -14,7 +14,7 @@ import msgspec
 
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.machine.format.rows import MemberChanges
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 
 PROTOCOL_VERSION = 1
 

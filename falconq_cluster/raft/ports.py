@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.frames import Frame, Hello
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.progress import EntryProgress

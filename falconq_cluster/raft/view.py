@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.driver import RaftDriver
 from falconq_cluster.raft.fitness import STARTING
 from falconq_cluster.raft.log_time import STEP_MS_MIN

@@ -41,7 +41,7 @@ LAYERS = (
     "storage",
     "machine/times",
     "machine/stored_settings",
-    "machine/room",
+    "machine/room/rule",
     "machine/limits",
     "machine/versions",
     "machine/later_settings",
@@ -72,6 +72,8 @@ LAYERS = (
     "entry",
     "__main__",
 )
+PEERS = {"machine/room": "machine/operations"}
+"""Packages that share another one's layer. Operations ask for room, and the answer depends on retention."""
 IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "testing")
 """These packages run in a user's program."""
 IN_NODES = ("storage", "machine", "raft", "broker", "shards", "auth", "gateway", "sqs", "node", "assembly", "app")
@@ -173,8 +175,8 @@ def part_of(path: Path) -> str:
 
 def layer_of(part: str) -> str:
     """The layer of a module, by its folders."""
-    [layer] = [layer for layer in LAYERS if part == layer or part.startswith(f"{layer}/")]
-    return layer
+    layer = max((layer for layer in (*LAYERS, *PEERS) if part == layer or part.startswith(f"{layer}/")), key=len)
+    return PEERS.get(layer, layer)
 
 
 def is_within(part: str, places: tuple[str, ...]) -> bool:

@@ -8,7 +8,7 @@ import pytest
 
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, Purged
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.node.disk_space import CHECK_MS, DiskWatch, Space
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.record import MembersRecord

@@ -9,7 +9,7 @@ from falconq_cluster.machine.commands.consumers import DeleteConsumer, Seek, Sta
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import ConfigureTopic, Purge
 from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.operations.quota_refusals import exceeded
+from falconq_cluster.machine.room.quota_refusals import exceeded
 from falconq_cluster.machine.stored_settings import REJECT, Quotas, Retention, TopicSettings
 from falconq_cluster.node.dead_letter_risk import risk_of
 from tests.unit.gateway.rig import running_gateway

@@ -15,7 +15,7 @@ from falconq_cluster.broker.api.token_quota import KeyName
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Uniqueness, key_in_batch
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN, RecordError, pack_record
-from falconq_cluster.machine.room import NEW_WORK, Claim
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 
 Priority = str | int | None
 """A level's name or position (higher is more urgent). None is the least urgent level."""
@@ -87,7 +87,7 @@ class PublishBatch(msgspec.Struct):
     may_create: bool = True
     """Whether a missing topic is created, provided that the node's settings allow it."""
     uses_reserve: bool = False
-    """Whether the batch continues work that the cluster has accepted, and so may use the reserve (machine/room.py)."""
+    """Whether the batch continues work that the cluster has accepted, and so may use the reserve (machine/room/)."""
     source: tuple[str, str] | None = None
     """The topic and the consumer of the jobs that need this publish in order to finish, if they are known."""
     leases: Sequence[tuple[int, int, bytes]] = ()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.room import Claim
+from falconq_cluster.machine.room.rule import Claim
 
 KeyName = tuple[str, bool]
 """(idempotency key or producer id, whether it is a producer's)."""

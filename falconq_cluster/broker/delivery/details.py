@@ -13,7 +13,7 @@ from falconq_cluster.broker.api.settlements import LeaseAction
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.machine.delivery.failures import shortened_traceback
 from falconq_cluster.machine.format.job_rows import NO_RESULT
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 
 
 def details_of(actions: Sequence[LeaseAction], engine: BrokerEngine) -> list[bytes]:

@@ -43,7 +43,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
 from falconq_cluster.machine.operations.homes import misplaced
-from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
+from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.views.topics import Views
 
 HEARD: frozenset[type[e.Event]] = frozenset(

@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.deliver import (
     WorkerPull,
     creates_consumer,
 )
-from falconq_cluster.machine.room import NEW_WORK, Claim
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 
 POLLS_MAX = 128
 """At most this many polls share an operation, so that their workers' acknowledgements fit into the same command."""

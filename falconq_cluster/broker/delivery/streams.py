@@ -38,8 +38,8 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.operations.stream import LINEAGE_BYTES
+from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
 
 PULL_COUNT = 100
 """The maximum number of messages that one pull leases for a stream."""

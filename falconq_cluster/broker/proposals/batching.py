@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, With
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.room import NEW_WORK
+from falconq_cluster.machine.room.rule import NEW_WORK
 from falconq_cluster.machine.state.state import TopicState
 
 BLOCKED_MAX = MachineLimits().blocked_max

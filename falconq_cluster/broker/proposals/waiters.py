@@ -20,7 +20,7 @@ from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError, copied
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
-from falconq_cluster.machine.room import NEW_WORK
+from falconq_cluster.machine.room.rule import NEW_WORK
 
 
 class ProposalResult(msgspec.Struct, frozen=True):
@@ -115,7 +115,7 @@ class Waiter:
         self.keeps_route = False
         """Whether its submitter, and not the outbox, reroutes the operation when the topic gains partitions (P16)."""
         self.claim = NEW_WORK
-        """How far the operation may go beyond limits on room, as a forward may (machine/room.py)."""
+        """How far the operation may go beyond limits on room, as a forward may (machine/room/)."""
         self.read_bytes = 0
         """An estimate of the message bytes that this node reads from its store when the operation is applied."""
         self.request_count = 1

@@ -23,7 +23,7 @@ from falconq_cluster.broker.room.passes import AwaitedWrites, Passes
 from falconq_cluster.errors import FalconQError, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany
 from falconq_cluster.machine.operations.homes import is_foreign
-from falconq_cluster.machine.room import Claim
+from falconq_cluster.machine.room.rule import Claim
 
 
 class Publisher:

@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.append import Append, AppendMany
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.commands.flows import ForwardSteps
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, exceeded
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED, exceeded
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 

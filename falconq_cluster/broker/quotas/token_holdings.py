@@ -22,8 +22,8 @@ from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import Settle
-from falconq_cluster.machine.operations.quota_refusals import IN_FLIGHT, REMEMBERED_KEYS
-from falconq_cluster.machine.room import NEW_WORK, Claim, count_that_fits, leases_that_fit
+from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT, REMEMBERED_KEYS
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim, count_that_fits, leases_that_fit
 from falconq_cluster.machine.views.quota_usage import QuotaUsage
 
 SUM_MS = 1000

@@ -17,13 +17,13 @@ import msgspec
 
 from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
-from falconq_cluster.broker.quotas.overdrafts import Overdrafts, Sizes
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.rate_limits import PublishLimiter, refusal
+from falconq_cluster.broker.room.overdrafts import Overdrafts, Sizes
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.operations.quota_refusals import STORED_BYTES, no_room
-from falconq_cluster.machine.room import Claim, fits
-from falconq_cluster.machine.room import Usage as RoomUsage
+from falconq_cluster.machine.room.quota_refusals import STORED_BYTES, no_room
+from falconq_cluster.machine.room.rule import Claim, fits
+from falconq_cluster.machine.room.rule import Usage as RoomUsage
 from falconq_cluster.machine.state.names import fits_pattern
 from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas
 

@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import Redrive
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.commands.edit import RedriveFromQueue, RedriveInOrder, RedriveMessage
-from falconq_cluster.machine.room import Claim, Depth
+from falconq_cluster.machine.room.rule import Claim, Depth
 from falconq_cluster.machine.views.topics import Views
 
 LOOKUPS_MAX = 100

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from falconq_cluster.machine.operations.admission import fullest
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
+from falconq_cluster.machine.room.admission import fullest
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import REJECT
 

@@ -16,7 +16,7 @@ from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.machine.operations.retention import left_for
-from falconq_cluster.machine.room import OVERRUN_FACTOR_MAX
+from falconq_cluster.machine.room.rule import OVERRUN_FACTOR_MAX
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.job_lists import JobFilter, JobListStep, ListPosition, LiveStatus
 

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, REMEMBERED_KEYS, STORED_BYTES
 from falconq_cluster.machine.operations.topics import TOPICS_MAX
-from falconq_cluster.machine.room import LATER_STAGE
+from falconq_cluster.machine.room.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED, REMEMBERED_KEYS, STORED_BYTES
+from falconq_cluster.machine.room.rule import LATER_STAGE
 
 REMEMBERED_MS = 10_000
 """A wait for room is forgotten once its write has not been refused for this long."""

@@ -64,7 +64,7 @@ class WithinCapacity(Operation, frozen=True, tag=50):
 
 
 class UseReserve(Operation, frozen=True, tag=191):
-    """Say whether the following operations of this command may exceed limits by using the reserve (machine/room.py).
+    """Say whether the following operations of this command may exceed limits by using the reserve (machine/room/).
 
     They may if accepted jobs need them in order to end, and not if they bring new work.
     """

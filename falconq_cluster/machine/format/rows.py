@@ -409,7 +409,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The number and the size of the topic's jobs when it became too full for ordinary writes, or () while they fit.
 
     Only writes with `Claim.is_circular`, such as a forward from the topic to itself, may add a bounded amount beyond
-    this mark (machine/room.py).
+    this mark (machine/room/rule.py).
     """
     superseded_count: int = 0
     """The number of its `UniqueRow`s of superseded jobs. Pulls look for such jobs only if this is not 0."""
@@ -418,11 +418,11 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     awaited_until_ms: ElapsedMsOrZero = 0
     """Until then it may have a final job or a step before one, whose flow still keeps its results."""
     full_stages: tuple[str, ...] = ()
-    """The full topics to which its jobs have led. They hold back its new jobs (machine/operations/later_stages.py)."""
+    """The full topics to which its jobs have led. They hold back its new jobs (machine/room/later_stages.py)."""
     passing_mark: tuple[int, ...] = ()
     """The number and the size of the topic's unfinished jobs when other keys began to pass a paused one, or ().
 
-    It bounds what those keys add (machine/operations/paused_backlog.py).
+    It bounds what those keys add (machine/room/paused_backlog.py).
     """
 
     def is_awaited(self, elapsed_ms: int) -> bool:

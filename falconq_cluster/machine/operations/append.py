@@ -55,11 +55,11 @@ from falconq_cluster.machine.operations.dedupe import (
     results_of_repeats,
 )
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, refusal_of_delays
-from falconq_cluster.machine.operations.later_stages import refusal_of_jobs
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.retention import is_over_size, needs_room, note_expiring
 from falconq_cluster.machine.operations.sqs.fifo_delays import fifo_due_ms
 from falconq_cluster.machine.operations.topics import create_topic, new_config, no_room, refusal_of_reserved
+from falconq_cluster.machine.room.later_stages import refusal_of_jobs
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX, TopicConfig

@@ -35,8 +35,8 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.events import KeysExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import DedupeRow, DeletionRow, decode_row, encode_row
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_keys
-from falconq_cluster.machine.room import count_that_fits
+from falconq_cluster.machine.room.quota_refusals import refusal_of_keys
+from falconq_cluster.machine.room.rule import count_that_fits
 from falconq_cluster.machine.state.dedupe_table import GENERATIONS_MAX, Generation, weight_of
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import TopicConfig

@@ -37,7 +37,6 @@ from falconq_cluster.machine.operations.delayed.waiting import (
     wait,
 )
 from falconq_cluster.machine.operations.preamble import advance, expired
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.operations.retention import note_expiring
 from falconq_cluster.machine.operations.splitting import (
     Piece,
@@ -48,6 +47,7 @@ from falconq_cluster.machine.operations.splitting import (
     stored_at,
     take_apart,
 )
+from falconq_cluster.machine.room.quota_refusals import refusal_of_moved
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.levels import PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState

@@ -20,8 +20,8 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
 from falconq_cluster.machine.operations.homes import misplaced
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
-from falconq_cluster.machine.room import LATER_STAGE
+from falconq_cluster.machine.room.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.room.rule import LATER_STAGE
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
@@ -70,7 +70,7 @@ def momentary_pause(topic: str, consumer: str, key: str) -> PauseFor:
 
 
 def pause_in_source(tx: Transaction, operation: AnyOperation, result: object) -> None:
-    """Pauses the key of a job if its write was refused for a paused key (machine/operations/paused_backlog.py)."""
+    """Pauses the key of a job if its write was refused for a paused key (machine/room/paused_backlog.py)."""
     results = result.others.values() if isinstance(result, AppendedKeyed) else (result,)
     refusals = (each for each in results if isinstance(each, Refused) and PAUSED_KEY in each.details)
     for refusal in {each.details[PAUSED_KEY]: each for each in refusals}.values():

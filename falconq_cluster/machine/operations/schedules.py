@@ -44,8 +44,8 @@ from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.operations.last_run import CHECKS_MAX, check_count, is_settled, last_id
 from falconq_cluster.machine.operations.preamble import refused_early
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
-from falconq_cluster.machine.room import NO_ROOM
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.machine.room.rule import NO_ROOM
 from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX

@@ -37,13 +37,11 @@ from falconq_cluster.machine.format.job_rows import PAGE_BITS, UNIQUE_BYTES, Job
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import RecordError, record_keys
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.operations.admission import above_mark, refusal_of_full
 from falconq_cluster.machine.operations.append import add_part, refusal_of_many, refusal_of_room, store
 from falconq_cluster.machine.operations.clock import SHIFTING
 from falconq_cluster.machine.operations.dedupe import remember
 from falconq_cluster.machine.operations.delayed.waiting import delay, due_ms_of, take_out
 from falconq_cluster.machine.operations.edit import blocked_consumers, no_room_to_edit, take_stored
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.operations.retention import SLACK_BYTES, SLACK_COUNT, is_near_dropping
 from falconq_cluster.machine.operations.splitting import StoredMessage
 from falconq_cluster.machine.operations.topics import create_topic, new_config
@@ -56,6 +54,8 @@ from falconq_cluster.machine.operations.unique_rows import (
     record_of,
     write_row,
 )
+from falconq_cluster.machine.room.admission import above_mark, refusal_of_full
+from falconq_cluster.machine.room.quota_refusals import refusal_of_stored
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import RESERVE_VERSION

@@ -23,11 +23,11 @@ from falconq_cluster.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import TokenRow, decode_row
 from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.homes import is_foreign
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
-from falconq_cluster.machine.room import Claim, TopicSizes
+from falconq_cluster.machine.room.credit import claim_of_forward
+from falconq_cluster.machine.room.rule import Claim, TopicSizes
 from falconq_cluster.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.stored_settings import TopicConfig

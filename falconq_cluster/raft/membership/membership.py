@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.frames import Hello, Status
 from falconq_cluster.raft.membership.configuration import Configuration
 from falconq_cluster.raft.membership.obstacles import Obstacles

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from falconq_cluster.broker.room.waits import RoomWaits
-from falconq_cluster.machine import room
 from falconq_cluster.machine.format.rows import TopicRow
-from falconq_cluster.machine.operations import quota_refusals, schedules, topics
+from falconq_cluster.machine.operations import schedules, topics
 from falconq_cluster.machine.operations.leases import ack_and_append
-from falconq_cluster.machine.room import Claim, Depth, Usage
+from falconq_cluster.machine.room import quota_refusals, rule
+from falconq_cluster.machine.room.rule import Claim, Depth, Usage
 from falconq_cluster.machine.stored_settings import dead_letter_config
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.views import topics as topic_views
@@ -29,7 +29,7 @@ def has_no_reserve() -> Patches:
 
 
 def has_an_endless_reserve() -> Patches:
-    return [(room, "reserve_of", lambda most, claim: 1000 * most)]
+    return [(rule, "reserve_of", lambda most, claim: 1000 * most)]
 
 
 def reports_no_wait() -> Patches:
@@ -42,7 +42,7 @@ def awaits_nothing() -> Patches:
 
 def refuses_final_jobs() -> Patches:
     def counts_delayed(usage: Usage, *arguments) -> bool:
-        return room.fits(usage._replace(delayed=0), *arguments)
+        return rule.fits(usage._replace(delayed=0), *arguments)
 
     return [(quota_refusals, "fits", counts_delayed)]
 

@@ -27,7 +27,7 @@ from falconq_cluster.machine.commands.codec import (
 from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.machine import NO_OP, Applied, Machine
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.frames import Frame, decode_frame, encode_frame
 from falconq_cluster.raft.leadership.read_index import Told

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.broker.api.publish import Options, PublishBatch
-from falconq_cluster.broker.quotas.overdrafts import RESERVES_MAX
 from falconq_cluster.broker.quotas.token_quotas import STORED_MS, Usage
+from falconq_cluster.broker.room.overdrafts import RESERVES_MAX
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.room import Claim, TopicSizes
+from falconq_cluster.machine.room.rule import Claim, TopicSizes
 from falconq_cluster.machine.stored_settings import Quotas
 
 QUOTA, RESERVE_PERCENT = 100_000, 50

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
-from falconq_cluster.machine.room import Depth
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.replica import Replica
 from falconq_cluster.raft.snapshots.install import CUT_AGAIN_MS, JOURNAL_PINNED_TIMES

@@ -46,8 +46,8 @@ from falconq_cluster.machine.operations.dead_letters.history import (
 )
 from falconq_cluster.machine.operations.edit import find_stored, not_found, note_taken_out, refusal_of_edit, take_stored
 from falconq_cluster.machine.operations.preamble import expired
-from falconq_cluster.machine.operations.quota_refusals import refusal_of_redriven
 from falconq_cluster.machine.operations.retention import Trimming
+from falconq_cluster.machine.room.quota_refusals import refusal_of_redriven
 from falconq_cluster.machine.state.levels import Cursor, LevelState
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_topic

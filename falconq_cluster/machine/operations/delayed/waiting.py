@@ -21,7 +21,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import Waiting
 from falconq_cluster.machine.format.records import cut_records
 from falconq_cluster.machine.format.rows import DelayedRow, DeletionRow, decode_row
-from falconq_cluster.machine.room import Claim, Usage, fits
+from falconq_cluster.machine.room.rule import Claim, Usage, fits
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION, EXACT_DELAYS_VERSION

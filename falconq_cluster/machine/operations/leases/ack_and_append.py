@@ -7,7 +7,7 @@ Rules:
   one more step, which waits for the others (machine/delivery/flows.py).
 - There is one exception to "all or nothing". If a job belongs to a cancelled flow, the forward is refused with
   `lease_lost`, but that job still ends as cancelled.
-- A forward is accepted work, so it may use the reserve and the room of the messages that it settles (machine/room.py).
+- A forward is accepted work, so it may use the reserve and the room of the messages that it settles (machine/room/).
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.flows import ForwardSteps
 from falconq_cluster.machine.delivery.facts import kept_at
 from falconq_cluster.machine.format.job_rows import JobRun
-from falconq_cluster.machine.operations.admission import TOPIC_FULL
 from falconq_cluster.machine.operations.append import append_many
-from falconq_cluster.machine.operations.credit import claim_of_forward
 from falconq_cluster.machine.operations.dedupe import first_result
 from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.kept_forward import KeptForward, kept_like
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import advance, refused_early
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.machine.room.admission import TOPIC_FULL
+from falconq_cluster.machine.room.credit import claim_of_forward
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction

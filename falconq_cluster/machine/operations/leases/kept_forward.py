@@ -24,13 +24,13 @@ from falconq_cluster.machine.delivery.flows import (
 )
 from falconq_cluster.machine.delivery.outcomes import keep_longer
 from falconq_cluster.machine.format.job_rows import Awaited, Flow, FlowTaskRow, JobRun, Links, Steps
-from falconq_cluster.machine.operations.admission import note_final_job, refusal_of_awaiting
 from falconq_cluster.machine.operations.append import refusal_of_many, refusal_of_room, store_many
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
-from falconq_cluster.machine.operations.later_stages import refusal_of_later_stage
 from falconq_cluster.machine.operations.open_flows import may_run
-from falconq_cluster.machine.room import LATER_STAGE
+from falconq_cluster.machine.room.admission import note_final_job, refusal_of_awaiting
+from falconq_cluster.machine.room.later_stages import refusal_of_later_stage
+from falconq_cluster.machine.room.rule import LATER_STAGE
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction

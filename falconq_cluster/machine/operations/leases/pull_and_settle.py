@@ -84,9 +84,9 @@ from falconq_cluster.machine.operations.leases.outdated import cancel_outdated, 
 from falconq_cluster.machine.operations.leases.returning import dead_letter, wait_again
 from falconq_cluster.machine.operations.pauses import pause_with_job
 from falconq_cluster.machine.operations.preamble import advance, refused_early
-from falconq_cluster.machine.operations.quota_refusals import in_flight_left, refusal_of_in_flight
 from falconq_cluster.machine.operations.sqs.receives import dead_letter_exhausted, receive_again
-from falconq_cluster.machine.room import leases_that_fit
+from falconq_cluster.machine.room.quota_refusals import in_flight_left, refusal_of_in_flight
+from falconq_cluster.machine.room.rule import leases_that_fit
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState

@@ -41,7 +41,7 @@ from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
 from falconq_cluster.machine.operations.edit import find_stored, not_found, ordinal_of, refusal_of_edit
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES, lease_pull
 from falconq_cluster.machine.operations.preamble import advance
-from falconq_cluster.machine.operations.quota_refusals import QUOTA_EXCEEDED, refusal_of_moved
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED, refusal_of_moved
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction

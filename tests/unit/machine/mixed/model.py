@@ -100,11 +100,11 @@ from falconq_cluster.machine.format.records import batch_records, iter_records, 
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.operations.paused_backlog import PAUSED_KEY
 from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, MOMENT_MS, can_pause_keys
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.operations.unique_rows import read_row
-from falconq_cluster.machine.room import LATER_STAGE, NO_ROOM
+from falconq_cluster.machine.room.paused_backlog import PAUSED_KEY
+from falconq_cluster.machine.room.rule import LATER_STAGE, NO_ROOM
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, LATEST, REJECT, STRICT, dead_letter_topic
 from falconq_cluster.machine.versions import (

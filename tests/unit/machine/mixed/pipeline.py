@@ -34,7 +34,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS
-from falconq_cluster.machine.room import NO_ROOM, OVERRUN_FACTOR_MAX
+from falconq_cluster.machine.room.rule import NO_ROOM, OVERRUN_FACTOR_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, REJECT, Quotas, Retention, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import problems_of

@@ -11,7 +11,7 @@ from falconq_cluster.machine.delivery import consumers, outcomes
 from falconq_cluster.machine.operations import consumers as managing
 from falconq_cluster.machine.operations.dead_letters import redrive
 from falconq_cluster.machine.operations.leases import job_actions
-from falconq_cluster.machine.room import NEW_WORK, Claim
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun

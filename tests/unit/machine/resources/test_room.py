@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, count_that_fits, fits, leases_that_fit
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim, Usage, count_that_fits, fits, leases_that_fit
 
 pytestmark = pytest.mark.rule("P29")
 MOST = 160

@@ -21,7 +21,7 @@ from falconq_cluster.machine.delivery.key_index import current_index, is_keyed, 
 from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash
 from falconq_cluster.machine.delivery.rates import PAUSE_GAP_MS, key_usage
 from falconq_cluster.machine.format.records import RecordError, record_keys
-from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE
+from falconq_cluster.machine.room.rule import NEARLY_EMPTY_SHARE
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 

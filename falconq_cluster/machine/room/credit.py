@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import record_ends
 from falconq_cluster.machine.operations.retention import removes_settled
-from falconq_cluster.machine.room import Claim
+from falconq_cluster.machine.room.rule import Claim
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.storage.store import Reader
 

@@ -1,7 +1,4 @@
-"""The one rule for room: a limit refuses new work, and lets accepted work end (P29).
-
-*New work* comes in from outside, and must fit into every limit. *Accepted work* is what a job needs in order to end,
-such as a forward. If it were refused like new work, a full cluster could never empty itself.
+"""Whether a write fits under one limit. The limits of topics, tokens and nodes all ask `fits`.
 
 - A write that adds no more than it frees passes. This has a bound too (`OVERRUN_FACTOR_MAX`), because a seek can bring
   back the messages that the write has freed.
@@ -11,17 +8,11 @@ such as a forward. If it were refused like new work, a full cluster could never 
   for the stages that free the room.
 - A topic can be beyond its whole reserve, as after a redrive or under a lowered limit. Writes that close a circle may
   therefore always add half a reserve to the *mark*, which is the level at which others were first refused.
-  A token's quota lends such room to each of its topics instead (broker/quotas/overdrafts.py).
+  A token's quota lends such room to each of its topics instead (broker/room/overdrafts.py).
 - Dead letters and outcomes don't use up the reserve of the jobs under the same limit, up to `OVERRUN_FACTOR_MAX`.
-- Nor does the backlog of paused keys use up a topic's reserve for other keys (machine/operations/paused_backlog.py).
-- A final job fails without the results of its steps, so no limit leaves those out. They count as outcomes, and so hold
-  back further flows. Only the end of their flow frees them and its waiting final job. So no outcome and no delayed
-  message holds back a topic whose jobs an open flow may be waiting for. That topic refuses new work instead
-  (machine/operations/later_stages.py), and the origin bounds what its jobs add (broker/room/passes.py).
-- Beyond the reserve, accepted work is refused too, and its worker waits. So no client can grow a topic without bound by
-  calling its writes accepted work.
+- Only the end of a flow frees its results and its waiting final job, so those never hold back an *awaited* write.
 
-The limits of topics, tokens and nodes all ask `fits`. Disks report their `Depth`, and ask `Claim.depth_allowed`.
+Disks report their `Depth`, and ask `Claim.depth_allowed`.
 """
 
 from __future__ import annotations

@@ -22,7 +22,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 
-from falconq_cluster.machine.room import NEARLY_EMPTY_SHARE, OVERRUN_FACTOR_MAX, Claim, TopicSizes, Usage, reserve_of
+from falconq_cluster.machine.room.rule import (
+    NEARLY_EMPTY_SHARE,
+    OVERRUN_FACTOR_MAX,
+    Claim,
+    TopicSizes,
+    Usage,
+    reserve_of,
+)
 
 RESERVES_MAX = 5
 """With the default reserve, a token's jobs can thus reach four times its quota."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from falconq_cluster.machine.commands.append import Append, Part, has_delay
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, fits, leases_that_fit
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim, Usage, fits, leases_that_fit
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import BOUNDED_MOVES_VERSION, RESERVE_VERSION

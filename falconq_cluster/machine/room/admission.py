@@ -1,8 +1,6 @@
 """Admission: whether a topic has room for more messages, by its retention and its quota `storedBytes`.
 
-`machine/room.py` has the rule, and this module says what counts toward each limit:
-
-- Messages count toward all of them.
+- Messages count toward all limits.
 - Outcomes count toward `retention.bytes` only in a topic that refuses messages when it is full. In a topic that drops
   messages instead, the jobs' results are counted separately, and must stay below `retention.bytes` too.
 - The dead letters of a work queue count toward the queue's retention, since nothing else bounds them, unless the
@@ -19,11 +17,11 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
-from falconq_cluster.machine.operations.paused_backlog import PASSING_FACTOR_MAX, PAUSED_KEY, PausedBacklog
-from falconq_cluster.machine.operations.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
 from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
-from falconq_cluster.machine.room import NEW_WORK, Claim, Usage, fits
+from falconq_cluster.machine.room.paused_backlog import PASSING_FACTOR_MAX, PAUSED_KEY, PausedBacklog
+from falconq_cluster.machine.room.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
+from falconq_cluster.machine.room.rule import NEW_WORK, Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
 from falconq_cluster.machine.transaction import Transaction
@@ -76,7 +74,7 @@ def _refusal_with_mark(
 
     A circular write, such as a forward into the job's own topic, may pass where others are refused. The first one that
     does so records the topic's number and size of jobs as its *mark*, which bounds further growth. A write that fits in
-    the ordinary way removes the marks (machine/room.py).
+    the ordinary way removes the marks (machine/room/rule.py).
     """
     claim = tx.claim
     if not topic.mark and not topic.passing_mark and not claim.is_circular:

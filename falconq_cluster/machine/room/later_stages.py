@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.operations.admission import refusal_of_full, refusal_of_remains
 from falconq_cluster.machine.operations.delayed.waiting import due_ms_of, refusal_of_more
-from falconq_cluster.machine.room import LATER_STAGE, NEW_WORK
+from falconq_cluster.machine.room.admission import refusal_of_full, refusal_of_remains
+from falconq_cluster.machine.room.rule import LATER_STAGE, NEW_WORK
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
 
