@@ -182,6 +182,20 @@ groups:
             it then jumps forward by itself. If it is ahead, the difference shrinks by only three seconds a minute. To
             remove a large difference at once, run falconq cluster reset-clock, and add --shard if the cluster has
             several shards.
+      - alert: FalconQNoWorkers
+        expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_unattended_messages[1m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No worker takes the jobs of {{ $labels.topic }}, although {{ $value }} are due."
+          description: >-
+            For five minutes, jobs have been due and none has run. Retries whose time has come count too, as do jobs
+            whose leases have expired. A paused queue does not raise this alert.
+          runbook: >-
+            Start the workers, or read in their logs why they exit. If an autoscaler starts them, check that it can read
+            the queue. If they run only at certain times, silence the alert for this topic. If the alert's label
+            consumer names one that no program will use again, delete that consumer.
       - alert: FalconQLagGrows
         expr: >-
           (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
@@ -197,9 +211,9 @@ groups:
             For ten minutes, this consumer's backlog has been growing, and its oldest message has been more than five
             minutes old. If that goes on, jobs run later and later, and the topic may fill up or drop them.
           runbook: >-
-            Check that the consumer's workers are running, and that their jobs succeed. If they are too slow, start more
-            with the same consumer name. If nobody needs the messages, stop the workers and then delete the consumer. A
-            worker that still runs would create the consumer again, and repeat finished jobs.
+            Check that the workers are running, and that their jobs succeed. If they are too slow, start more of them.
+            If nobody needs the messages, stop the workers and then delete the consumer. A worker that still runs would
+            create the consumer again, and repeat finished jobs.
       - alert: FalconQRateTooLow
         expr: >-
           (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))

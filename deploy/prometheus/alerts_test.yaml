@@ -547,6 +547,29 @@ tests:
       - expr: *firing
         eval_time: 22m
 
+  - name: An autoscaler starts one queue's workers in time, and another's stay dead through a change of leader
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x100
+      - series: falconq_consumer_unattended_messages{job="falconq", instance="a", topic="scaled", consumer="c", shard="shard-0"}
+        values: 5x11 stale
+      - series: falconq_consumer_unattended_messages{job="falconq", instance="a", topic="hourly", shard="shard-0"}
+        values: _x40 1x11 stale
+      - series: falconq_consumer_unattended_messages{job="falconq", instance="b", topic="hourly", shard="shard-0"}
+        values: _x54 1x25 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m15s
+      - expr: *firing
+        eval_time: 14m
+      - expr: *firing
+        eval_time: 15m15s
+        exp_samples:
+          - {labels: '{alertname="FalconQNoWorkers"}', value: 1}
+      - expr: *firing
+        eval_time: 22m
+
   - name: A job hangs and its schedule keeps skipping, until the worker is restarted
     interval: 15s
     input_series:

@@ -198,6 +198,11 @@ class Sampler:
         `skipping` maps each schedule that keeps skipping runs to the number that it has skipped in a row. Both come
         from the last complete sample.
         """
+        self.unattended: Mapping[SeriesName, int] = {}
+        """Maps each consumer whose due jobs no worker takes to their number, as of the last complete sample.
+
+        A work queue that has no consumer yet is listed with an empty name for it.
+        """
         self.lost: Mapping[tuple[str], int] = {}
         """Maps each topic that has recently lost messages to their number, as of the last complete sample."""
         self.room_waits: Mapping[SeriesName, RoomWait] = {}
@@ -316,6 +321,7 @@ class Sampler:
         with_pauses: set[SeriesName] = set()
         long_jobs: dict[SeriesName, int] = {}
         skipping: dict[SeriesName, int] = {}
+        unattended: dict[SeriesName, int] = {}
         lost: dict[tuple[str], int] = {}
         for name in list(self._machine().state.topics.sorted_names):
             if (state := self._machine().state.topics.get(name)) is not None:
@@ -331,6 +337,8 @@ class Sampler:
                     long_jobs |= {
                         each.name: each.running_ms for each in topic.shown.consumers if "long_job" in each.attention
                     }
+                if topic.shown.stored:
+                    unattended.update(_unattended(topic.shown, state))
                 for schedule, count in topic.shown.skipping_schedules:
                     skipping[name, schedule] = count
                 if topic.shown.new_lost_messages:
@@ -339,7 +347,7 @@ class Sampler:
             self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
             yield SERIES_WORK
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
-        self.with_pauses = with_pauses
+        self.with_pauses, self.unattended = with_pauses, unattended
         self.long_jobs, self.skipping, self.lost = long_jobs, skipping, lost
         self._has_caught_up |= is_caught_up
         self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
@@ -636,6 +644,20 @@ def _longest(waits: Sequence[RoomWait]) -> dict[SeriesName, RoomWait]:
 def _is_held_back(shown: ConsumerActivity) -> bool:
     """Whether more workers would not help, because of a rate or because a pause holds back all of the backlog."""
     return shown.status == "rate_limited" or (shown.has_pause and shown.backlog > 0 and not shown.deliverable)
+
+
+def _unattended(shown: TopicActivity, topic: TopicState) -> Iterator[tuple[SeriesName, int]]:
+    """Yields each consumer that has due jobs which no worker takes, and the number of those jobs.
+
+    A consumer that expires within minutes is left out, because that is how a temporary subscription ends.
+    """
+    if shown.is_work_queue and not topic.consumers:
+        yield shown.name, shown.stored
+    for each in shown.consumers:
+        if each.deliverable and not each.in_flight and each.status in ("no_workers", "stalled"):
+            state = topic.consumers.get(each.name[1])
+            if state is not None and not 0 < state.config.expire_after_ms <= HISTORY_MS:
+                yield each.name, each.deliverable
 
 
 def _is_failing(consumer: _Consumer, now_ms: int) -> bool:

@@ -58,7 +58,7 @@ class TopicMetrics:
             *(metrics.topic_dead_letters, metrics.topic_stored, metrics.topic_delayed, metrics.topic_oldest_age),
             *(metrics.topic_outcome_bytes, metrics.topic_stored_bytes, metrics.topic_fill, metrics.waiting_for_room),
             *(metrics.dead_letters_lost, metrics.dead_letters_expiry, metrics.dead_letters_fill),
-            *(metrics.topic_recently_lost, metrics.consumer_is_waiting_for_room),
+            *(metrics.topic_recently_lost, metrics.consumer_is_waiting_for_room, metrics.consumer_unattended),
             *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
             *(metrics.consumer_redelivered, metrics.consumer_failed, metrics.consumer_is_failing),
             *(
@@ -79,6 +79,7 @@ class TopicMetrics:
         sampler = self._sampler
         yield from _show_largest(metrics.topic_recently_lost, sampler.lost, self._topics_max)
         if names:
+            yield from _show_largest(metrics.consumer_unattended, sampler.unattended, self._consumers_max)
             yield from _show_largest(metrics.consumer_long_job, sampler.long_jobs, self._consumers_max, unit=1000)
             yield from _show_largest(metrics.schedule_skipped, sampler.skipping, self._consumers_max)
 

@@ -368,6 +368,13 @@ class Metrics:
             "On the leader: 1 while forwards of the consumer wait for room.",
             ("topic", "consumer"),
         )
+        self.consumer_unattended = self._rows(
+            GaugeMetricFamily,
+            "falconq_consumer_unattended_messages",
+            "On the leader: jobs that are due, only while no worker has taken one for a minute. `consumer` is empty "
+            "for a work queue that has never had a worker.",
+            ("topic", "consumer"),
+        )
         self.consumer_long_job = self._rows(
             GaugeMetricFamily,
             "falconq_consumer_long_job_seconds",

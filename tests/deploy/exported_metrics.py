@@ -30,6 +30,8 @@ def exported() -> set[str]:
         metrics.dead_letters_fill,
     ):
         rows.add("t", value=1)
+    metrics.consumer_unattended.add("t", "c", value=1)
+    metrics.consumer_in_flight.add("t", "c", "low", value=1)
     metrics.consumer_long_job.add("t", "c", value=1)
     metrics.schedule_skipped.add("t", "s", value=1)
     metrics.moves.add("failed", value=1)

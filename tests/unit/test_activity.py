@@ -12,6 +12,7 @@ from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
     Ordering,
+    PauseConsumer,
     Seek,
     SetConsumer,
     SetRatedConsumer,
@@ -19,8 +20,9 @@ from falconq_cluster.machine.commands.consumers import (
     StartKind,
 )
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleJobs, SettleKind
-from falconq_cluster.machine.commands.topics import DeleteTopic, Purge
-from falconq_cluster.machine.stored_settings import Rate, TopicConfig
+from falconq_cluster.machine.commands.topics import ConfigureTopic, DeleteTopic, Purge
+from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.stored_settings import Rate, Retention, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.activity import SERIES_WORK, STEP_WORK
 from tests.unit.gateway.rig import running_gateway
@@ -124,6 +126,43 @@ async def test_a_consumer_says_whether_it_has_workers_and_when_it_will_have_caug
     node.wait(60)
     row = await node.consumer("t")
     assert (row["status"], row["needsAttention"]) == ("no_workers", False)
+
+
+async def test_jobs_are_unattended_while_they_are_due_and_no_worker_takes_them(node: Watched) -> None:
+    upgrade(node)
+    node.put("t", 3)
+    node.command(LeasePull(0, "t", "c", 3, 1 << 20, 200_000, 0, NONCE, 0))
+    node.command(Settle(0, "t", "c", [SettleItem(SettleKind.NACK, 0, 0, NONCE, 300_000)]))
+    counts = []
+    for seconds in (190, 20, 100):  # Nothing is due, then two leases have expired, and then the retry is due too.
+        node.stepped_ms -= 1000 * seconds
+        node.wait(seconds)
+        counts.append(node.sampler.unattended.get(("t", "c")))
+    assert counts == [None, 2, 3]
+    node.command(PauseConsumer(0, "t", "c", is_paused=True))
+    node.wait()
+    assert not node.sampler.unattended
+
+
+async def test_only_a_work_queue_is_unattended_before_its_first_worker(node: Watched) -> None:
+    upgrade(node)
+    given = TopicSettings(retention=Retention(acked=True), overflow="reject")
+    node.command(ConfigureTopic(0, "t", 0, is_change=False, given=given, later=LaterTopicSettings(is_work_queue=True)))
+    for topic in ("t", "log"):
+        node.put(topic, 5)
+    node.wait()
+    assert node.sampler.unattended == {("t", ""): 5}
+    node.work("t", 1)
+    node.wait()
+    assert not node.sampler.unattended
+
+
+async def test_a_busy_worker_and_a_temporary_subscription_leave_no_job_unattended(node: Watched) -> None:
+    node.put("t", 5)
+    node.command(LeasePull(0, "t", "c", 1, 1 << 20, HOUR_MS, 0, NONCE, 0))
+    node.command(SetConsumer(0, "t", "temporary", ConsumerSettings(expire_after_ms=600_000)))
+    node.wait(90)
+    assert not node.sampler.unattended
 
 
 async def test_the_history_is_bounded_in_time_and_series_and_its_totals_stay_whole(node: Watched) -> None:

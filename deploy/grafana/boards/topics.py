@@ -143,6 +143,12 @@ CONSUMERS = [
         alerts=("FalconQLagGrows",),
     ),
     Panel(
+        "Due jobs that no worker takes",
+        {"{{topic}} {{consumer}}": largest(highest("falconq_consumer_unattended_messages", "topic, consumer", CHOSEN))},
+        "A queue appears while jobs are due, and no worker has taken one for a minute.",
+        alerts=("FalconQNoWorkers",),
+    ),
+    Panel(
         "Not shown one by one",
         {
             "topics added up": of_all_shards("falconq_topic_summed_topics"),
