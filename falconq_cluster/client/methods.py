@@ -10,13 +10,13 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def described_as(build: Callable[..., Any], *, returns: object = None) -> Callable[[Method], Method]:
-    """Works like `functools.wraps`, but adds `self`, and returns `T` where `build` returns `Call[T]`."""
+    """Works like `functools.wraps`, but adds `self`, and returns `T` where `build` returns a `Call[T]` or the like."""
     signature = inspect.signature(build)
-    returns = returns or signature.return_annotation.removeprefix("Call[").removesuffix("]")
+    returns = returns or signature.return_annotation.partition("[")[2].removesuffix("]")
     this = inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY)
 
     def describe(method: Method) -> Method:
-        owner = "AsyncClient" if inspect.iscoroutinefunction(method) else "Client"
+        owner = method.__annotations__["self"]
         method.__name__, method.__qualname__ = build.__name__, f"{owner}.{build.__name__}"
         method.__doc__ = build.__doc__
         method.__annotations__ = {**build.__annotations__, "return": returns}

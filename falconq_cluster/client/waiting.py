@@ -14,7 +14,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from types import UnionType
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from msgspec.structs import force_setattr, replace
 
@@ -39,7 +40,9 @@ from falconq_cluster.client.job_info import (
     WaitTimeout,
     job_name,
 )
-from falconq_cluster.client.values import Key
+from falconq_cluster.client.values import Duration, Key, seconds
+
+T = TypeVar("T")
 
 log = logging.getLogger("falconq.client")
 
@@ -90,11 +93,11 @@ class Connections:
         yield None
 
 
-class Waiting:
-    """The state of one call of `Client.wait`.
+class Waiting(Generic[T]):
+    """The state of one call of `Client.wait`, whose result is a `T`.
 
-    The client sleeps for `pause_s`, sends the `next_poll` and passes the response to `take`, until that returns the
-    job.
+    After `begin`, the client sleeps for `pause_s`, sends the `next_poll` and passes the response to `take`, until that
+    returns the job.
     """
 
     _look_up: Callable[..., Call[Any]] = staticmethod(jobs.job)
@@ -106,18 +109,23 @@ class Waiting:
         *,
         consumer: str | None,
         result_type: Any,
-        timeout_s: float,
+        timeout_s: Duration | None,
         partition_key: Key | None = None,
     ) -> None:
-        if not timeout_s >= 0:
-            raise ValueError(f"timeout_s must be at least 0, or math.inf for no limit, not {timeout_s}")
         self._topic, self._id = topic, job_id
         self._options = {"consumer": consumer, "result_type": result_type, "partition_key": partition_key}
         self._name = f"job {job_id} of topic {topic}"
-        self._timeout_s, self._deadline = timeout_s, time.monotonic() + timeout_s
+        self._own_timeout_s = timeout_s
         self._poll_ms = POLL_MS
         self._next_at = 0.0
         self._last: JobInfo | None = None
+
+    def begin(self, client_timeout_s: float) -> None:
+        """Sets the deadline. Raises: ValueError."""
+        timeout_s = client_timeout_s if self._own_timeout_s is None else seconds(self._own_timeout_s)
+        if not timeout_s >= 0:
+            raise ValueError(f"timeout_s must be at least 0, or math.inf for no limit, not {timeout_s}")
+        self._timeout_s, self._deadline = timeout_s, time.monotonic() + timeout_s
 
     @property
     def pause_s(self) -> float:
@@ -182,7 +190,7 @@ class Waiting:
             log.warning("The lookup of %s failed, and will be retried: %s", self._name, error)
 
 
-class WaitingForSteps(Waiting):
+class WaitingForSteps(Waiting[T]):
     """The state of one call of `wait_for_steps`. If the succeeded steps don't fit one response, it reads all pages."""
 
     _look_up = staticmethod(jobs.steps)
@@ -221,6 +229,48 @@ class WaitingForSteps(Waiting):
             text = f"it is not known how {self._name} has ended, because it has more steps than job_steps_max"
             raise JobUnknown(text, first)
         return self._name if step is first else f"step {step.id} in topic {step.topic} of {self._name}", step
+
+
+def wait(
+    topic: str,
+    job_id: str,
+    *,
+    timeout_s: Duration | None = None,
+    consumer: str | None = None,
+    result_type: type[Result] | UnionType | None = None,
+    partition_key: Key | None = None,
+) -> Waiting[JobInfo[Result]]:
+    """Returns the job once it has succeeded. Its `result` is what the handler returned, as the `result_type`.
+
+    Publish the job with `keep_outcome_ms`. The wait goes on through retries of the job and outages of the cluster,
+    for `timeout_s`, which is the client's by default and may be `math.inf`. Without a `consumer`, it waits for all
+    consumers of the topic. To wait also for the steps that the job forwards, use `wait_for_steps`. If you pass a
+    `partition_key` that is not the job's, the job counts as unknown.
+
+    Raises: JobFailed, WaitTimeout, JobUnknown, and ProblemError for a refusal such as a missing role.
+    """
+    return Waiting(
+        topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s, partition_key=partition_key
+    )
+
+
+def wait_for_steps(
+    topic: str,
+    job_id: str,
+    *,
+    timeout_s: Duration | None = None,
+    consumer: str | None = None,
+    result_type: type[Result] | UnionType | None = None,
+    partition_key: Key | None = None,
+) -> Waiting[JobSteps[Result]]:
+    """Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps.
+
+    If a step's topic has a consumer named `consumer`, its other consumers are ignored. The call raises once all
+    steps have ended, if one has failed, and the exception's `job` is that step.
+    """
+    return WaitingForSteps(
+        topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s, partition_key=partition_key
+    )
 
 
 def results_of_awaited(page: JobSteps[Result]) -> list[Result]:

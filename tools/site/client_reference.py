@@ -156,8 +156,8 @@ def _class(kind: type, documented: set[type]) -> Iterator[str]:
         owners = [each for each in owners if each not in base.__mro__]
     is_raised_by_users = issubclass(kind, Exception) and not issubclass(kind, client.JobError)
     is_built_by_users = kind in (client.Client, client.Spread) or is_raised_by_users
-    if is_built_by_users and "__init__" in vars(kind):
-        yield from _function(kind.__name__, vars(kind)["__init__"], has_heading=False)
+    if is_built_by_users and any("__init__" in vars(owner) for owner in owners):
+        yield from _function(kind.__name__, kind.__init__, has_heading=False)
     rows = [row for owner in owners for row in _fields(owner)]
     if other := ALIKE.get(kind):
         explained = {row for owner in _owners(other) for row in _fields(owner)}
@@ -220,7 +220,7 @@ def _function(name: str, function: Any, *, has_heading: bool = True) -> Iterator
         elif each.name != "self":
             parameters.append(_parameter(each))
     short = name.rpartition(".")[2]
-    returns = " -> " + re.sub(r"\b(\w+\.)+", "", str(signature.return_annotation)) if has_heading else ""
+    returns = " -> " + re.sub(r"\b(\w+\.)+|~", "", str(signature.return_annotation)) if has_heading else ""
     text = f"{short}({', '.join(parameters)}){returns}"
     if len(text) > LINE_CHARS_MAX:
         text = "".join([f"{short}(\n", *(f"    {each},\n" for each in parameters), f"){returns}"])

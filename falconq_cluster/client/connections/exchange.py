@@ -46,6 +46,8 @@ from falconq_cluster.errors import ERROR_CODES, quoted
 
 T = TypeVar("T")
 
+TIMEOUT_S = 30.0
+"""The default time for a call with all its retries."""
 TRY_S = 7.0
 """How long a repeatable request waits without a byte, even from a live node. A node waits up to 5 s for a leader."""
 TRY_GROWTH = 3

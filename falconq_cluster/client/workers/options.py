@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from types import UnionType
+from typing import Any, Generic
 
 from falconq_cluster.client.calls.queues import LEASES_MAX
+from falconq_cluster.client.spread import Spread
+from falconq_cluster.client.values import Duration, milliseconds, seconds
+from falconq_cluster.client.workers.job import Body
 
 CONCURRENCY = 10
 LEASE_MS = 30_000
@@ -38,3 +43,64 @@ class WorkerOptions:
             raise ValueError(f"time_limit_s must be above 0, or None for no limit, not {self.time_limit_s}")
         if not self.warn_after_s > 0:
             raise ValueError(f"warn_after_s must be above 0, or math.inf for no warning, not {self.warn_after_s}")
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment(Generic[Body]):
+    """The checked arguments of `Client.worker`."""
+
+    topic: str | Spread
+    consumer: str | None
+    options: WorkerOptions
+    message_type: Any
+
+
+def worker(
+    topic: str | Spread,
+    consumer: str | None = None,
+    *,
+    concurrency: int = CONCURRENCY,
+    lease_ms: Duration | None = None,
+    wait_ms: Duration = WAIT_MS,
+    stop_s: Duration | None = None,
+    pull_max: int = LEASES_MAX,
+    message_type: type[Body] | UnionType | None = None,
+    time_limit_s: Duration | None = None,
+    warn_after_s: Duration = WARN_AFTER_S,
+    lease_ahead: bool = True,
+    name: str | None = None,
+) -> Assignment[Body]:
+    """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
+
+    Without a `consumer`, it uses the topic's only one, and creates one named `default` if there is none. If the
+    topic has several, it uses the one named `default`; if none has that name, `run` raises `BadRequest` with their
+    names.
+
+    If this process dies, other workers get its messages after `lease_ms`, which by default is that of the
+    consumer or its topic. A pull waits up to `wait_ms` for messages. One pull requests at most `pull_max` messages, so
+    a higher `concurrency` uses several pulls at a time.
+
+    After a stop, handlers may run for another `stop_s`. By default that is 25 seconds for `async` handlers and
+    under `falconq worker`. Otherwise the worker waits until plain handlers end.
+
+    With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
+    decoded into it. A message that does not fit becomes a dead letter with the reason.
+
+    A handler that runs for `time_limit_s` is cancelled, and its delivery fails. Only `falconq worker` can end a
+    handler that ignores the cancellation. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a
+    worker with quick jobs also leases those that it will start within about 20 ms.
+
+    Lists of workers and running jobs show the `name`, such as a version, beside the worker's host and process.
+    """
+    options = WorkerOptions(
+        concurrency=concurrency,
+        lease_ms=milliseconds(lease_ms),
+        wait_ms=milliseconds(wait_ms),
+        stop_s=None if stop_s is None else seconds(stop_s),
+        pull_max=pull_max,
+        time_limit_s=None if time_limit_s is None else seconds(time_limit_s),
+        warn_after_s=seconds(warn_after_s),
+        lease_ahead=lease_ahead,
+        name=name,
+    )
+    return Assignment(topic, consumer, options, message_type)

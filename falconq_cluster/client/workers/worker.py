@@ -9,9 +9,9 @@ import threading
 import time
 from collections.abc import Iterable, Sequence
 
-from falconq_cluster.client.async_client import TIMEOUT_S
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
+from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers

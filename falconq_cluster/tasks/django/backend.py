@@ -19,9 +19,9 @@ from django.utils.crypto import get_random_string
 
 from falconq_cluster import environment
 from falconq_cluster.client import Client, JobInfo, Published, Topic
-from falconq_cluster.client.async_client import TIMEOUT_S
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.connections.credentials import Token
+from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
 from falconq_cluster.client.values import Duration
 from falconq_cluster.client.workers.leases import Source

@@ -10,11 +10,13 @@ import pytest
 
 from falconq_cluster.client import JobInfo, JobUnknown, Unreachable, WaitTimeout
 from falconq_cluster.client.errors import FamilyMoving, Forbidden, NoLeader, Overloaded
-from falconq_cluster.client.waiting import Connections, Waiting
+from falconq_cluster.client.waiting import Connections, wait
 
 
 def waiting(timeout_s):
-    return Waiting("t", "1.0", consumer=None, result_type=None, timeout_s=timeout_s)
+    begun = wait("t", "1.0")
+    begun.begin(timeout_s)
+    return begun
 
 
 @pytest.mark.parametrize("kind", [Unreachable, NoLeader, FamilyMoving, Overloaded])
