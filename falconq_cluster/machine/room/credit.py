@@ -1,4 +1,4 @@
-"""Credit: what a write frees, because it settles or replaces messages. Nothing here changes the state.
+"""Credit: what a write frees, because it settles or replaces messages.
 
 The leader removes such messages only a moment later, so until then the counters of their topic still include them.
 """
@@ -6,28 +6,45 @@ The leader removes such messages only a moment later, so until then the counters
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import TypeVar
 
+from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import record_ends
 from falconq_cluster.machine.operations.retention import removes_settled
+from falconq_cluster.machine.room.admission import TOPIC_FULL
+from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED
 from falconq_cluster.machine.room.rule import Claim
 from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.storage.store import Reader
 
 READ_BYTES_MAX = 2 * 1024 * 1024
 """Beyond this many bytes of record batches, a message counts with the average size of its batch (P12)."""
+Settles = tuple[TopicState, str, Iterable[tuple[int, int, bytes]]]
+"""The topic, the consumer's name and the leases that a forward acknowledges."""
+_Result = TypeVar("_Result")
+
+
+def with_credit(tx: Transaction, settles: Settles, target: str, write: Callable[[], _Result]) -> _Result:
+    """Makes a forward's write. Finding the credit reads the store, so that is done only if it does not fit without."""
+    result, claim = write(), tx.claim
+    if is_full(result) and target == settles[0].name:
+        tx.claim = claim_of_forward(tx.state, tx.reader, tx.stored, settles, claim)
+        result, tx.claim = write(), claim
+    return result
+
+
+def is_full(result: object) -> bool:
+    return isinstance(result, Refused) and result.code in (TOPIC_FULL, QUOTA_EXCEEDED)
 
 
 def claim_of_forward(
-    state: State,
-    reader: Reader,
-    read: Callable[[bytes], bytes],
-    settles: tuple[TopicState, str, Iterable[tuple[int, int, bytes]]],
-    claim: Claim,
+    state: State, reader: Reader, read: Callable[[bytes], bytes], settles: Settles, claim: Claim
 ) -> Claim:
     """Returns the claim with the number and size of the messages that the forward frees by acknowledging them.
 
-    `settles` has the topic, the consumer's name and the leases. `read` returns the stored record batch of a key.
+    `read` returns the stored record batch of a key.
     """
     topic, name, leases = settles
     consumer, count, size, read_bytes = topic.consumers.get(name), 0, 0, 0

@@ -5,8 +5,7 @@ from __future__ import annotations
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.operations import schedules, topics
-from falconq_cluster.machine.operations.leases import ack_and_append
-from falconq_cluster.machine.room import quota_refusals, rule
+from falconq_cluster.machine.room import credit, quota_refusals, rule
 from falconq_cluster.machine.room.rule import Claim, Depth, Usage
 from falconq_cluster.machine.stored_settings import dead_letter_config
 from falconq_cluster.machine.transaction import Transaction
@@ -18,7 +17,7 @@ def gives_no_credit() -> Patches:
     def frees_nothing(_state, _reader, _read, settles, claim: Claim) -> Claim:
         return claim.freeing(settles[0].name, 0, 0)
 
-    return [(ack_and_append, "claim_of_forward", frees_nothing), (topic_views, "claim_of_forward", frees_nothing)]
+    return [(credit, "claim_of_forward", frees_nothing), (topic_views, "claim_of_forward", frees_nothing)]
 
 
 def has_no_reserve() -> Patches:

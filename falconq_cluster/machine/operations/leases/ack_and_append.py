@@ -36,9 +36,7 @@ from falconq_cluster.machine.operations.leases.job_actions import act_on_jobs
 from falconq_cluster.machine.operations.leases.kept_forward import KeptForward, kept_like
 from falconq_cluster.machine.operations.leases.pull_and_settle import settle
 from falconq_cluster.machine.operations.preamble import advance, refused_early
-from falconq_cluster.machine.room.admission import TOPIC_FULL
-from falconq_cluster.machine.room.credit import claim_of_forward
-from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED
+from falconq_cluster.machine.room.credit import is_full, with_credit
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -110,22 +108,14 @@ def _end_cancelled(tx: Transaction, topic: TopicState, operation: AckAndAppend, 
 def _append_steps(
     tx: Transaction, topic: TopicState, operation: AckAndAppend, steps: AppendMany
 ) -> Appended | AppendedMany | Duplicate | Refused:
-    """Appends the steps. If they don't fit, it tries again with credit for the room of the settled messages.
-
-    Most steps fit without the credit, and computing it takes a read of the store.
-    """
-    result, claim = append_many(tx, steps, is_new=True), tx.claim
-    if not isinstance(result, Refused) or result.code not in (TOPIC_FULL, QUOTA_EXCEEDED):
-        return result
-    if not claim.is_accepted:
-        # Before cluster version 12, a forward may not use the reserve. If its steps don't fit together with the
-        # outcomes that they inherit, try again without keeping those.
-        return result if steps is operation.append else append_many(tx, operation.append, is_new=True)
-    if steps.topic != topic.name:
-        return result
-    settles = topic, operation.consumer, operation.leases
-    tx.claim = claim_of_forward(tx.state, tx.reader, tx.stored, settles, claim)
-    result, tx.claim = append_many(tx, steps, is_new=True), claim
+    if tx.claim.is_accepted:
+        settles = topic, operation.consumer, operation.leases
+        return with_credit(tx, settles, steps.topic, lambda: append_many(tx, steps, is_new=True))
+    # Before cluster version 12, a forward may not use the reserve. If its steps don't fit together with the outcomes
+    # that they inherit, try again without keeping those.
+    result = append_many(tx, steps, is_new=True)
+    if is_full(result) and steps is not operation.append:
+        return append_many(tx, operation.append, is_new=True)
     return result
 
 
