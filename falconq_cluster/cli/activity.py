@@ -18,6 +18,8 @@ class RoomWait(Answer, frozen=True):
 
     limit: str
     topic: str | None = None
+    detail: str | None = None
+    """The last refusal, which names the limit's value, the usage and the remedy."""
 
 
 class ConsumerActivity(Answer, frozen=True):

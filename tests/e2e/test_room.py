@@ -59,9 +59,11 @@ async def test_a_waiting_forward_leads_to_the_limit_to_raise(page, cluster):
         await opened(page, cluster["n1"].url, f"#/topics/{SOURCE}/consumers/{CONSUMER}")
         notice = page.locator("main .notice")
         await expect(notice).to_contain_text(f"for room in {TARGET}.")
-        await expect(notice).to_contain_text(f"The last refusal was: topic '{TARGET}' holds 5 messages")
+        await expect(notice).to_contain_text(f"The last refusal was: topic '{TARGET}' is full: it holds 5 messages")
+        await expect(notice).to_contain_text("it has no workers, so start one")
         found += await findings(page)
-        await notice.get_by_role("link", name="that topic's retention").click()
+        await notice.get_by_role("link", name=TARGET).click()
+        await notice.get_by_role("link", name="raise its limit").click()
         await expect(page.locator(".title .badge")).to_have_text(["Work queue", "Full"])
         await expect(notice).to_contain_text("The topic is full")
         assert found + await findings(page) == []

@@ -101,6 +101,8 @@ def show_consumer(
     errors, first = found.pop("lastErrors", []), {"topic": topic, "consumer": consumer}
     if now is not None:
         first["status"] = now.status_text + (", needs attention" if now.needs_attention else "")
+        if now.waiting_for_room and now.waiting_for_room.detail:
+            first["refusal"] = now.waiting_for_room.detail
     if "failed" in found:
         recent = f", {rate_text(now.failure_rate)}/s over the last 30 s" if now and now.failure_rate else ""
         first["failed"] = f"{found.pop('failed')} in all{recent}"

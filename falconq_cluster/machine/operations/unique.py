@@ -176,7 +176,7 @@ def _refusal_of_row(tx: Transaction, topic: TopicState, part: Part) -> Refused |
     if not topic.quotas.stored_bytes:
         return None
     size, above = len(part.records) + UNIQUE_BYTES, above_mark(tx.state, topic)[1]
-    return refusal_of_stored(topic, size, tx.claim, above, [part], log_time_ms=tx.log_time_ms)
+    return refusal_of_stored(tx, topic, size, tx.claim, above, [part])
 
 
 def merge(

@@ -7,7 +7,8 @@ a wait loses nothing and is no fault, so the rule gets no further exceptions.
 
 - `rule` has the arithmetic: whether a write with a `Claim` fits under one limit. It knows no topic, and the broker uses
   it for tokens' quotas and for disks as well (broker/room/).
-- `admission` and `quota_refusals` say what counts toward a topic's retention and its quotas.
+- `admission` and `quota_refusals` say what counts toward a topic's retention and its quotas, and `remedies` what a
+  refusal advises.
 - `credit` lets a forward use the room of the jobs that it acknowledges.
 - `paused_backlog` keeps one key's backlog from holding back the other keys.
 - `later_stages` keeps the results of open flows from blocking those flows. Its `refusal_of_jobs` is the entry point.

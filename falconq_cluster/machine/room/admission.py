@@ -17,10 +17,11 @@ from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
-from falconq_cluster.machine.operations.retention import left_for, levels_of, settled_by_all, settled_count
+from falconq_cluster.machine.operations.retention import levels_of, settled_by_all, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.room.paused_backlog import PASSING_FACTOR_MAX, PAUSED_KEY, PausedBacklog
-from falconq_cluster.machine.room.quota_refusals import freeing_outcomes, refusal_of_stored, stored_usage
+from falconq_cluster.machine.room.quota_refusals import refusal_of_stored, stored_usage
+from falconq_cluster.machine.room.remedies import remedy
 from falconq_cluster.machine.room.rule import NEW_WORK, Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
@@ -93,18 +94,18 @@ def _set_marks(tx: Transaction, topic: TopicState, mark: tuple[int, ...], passin
         tx.topic_changed(topic)
 
 
-def refusal_of_awaiting(topic: TopicState | None) -> Refused | None:
+def refusal_of_awaiting(tx: Transaction, topic: TopicState | None) -> Refused | None:
     """Refuses the steps before a further final job, if results fill a topic that would otherwise never refuse them."""
     if topic is None or topic.config.overflow == REJECT or has_room_for_results(topic):
         return None
-    return _refusal_of_outcomes(topic)
+    return _refusal_of_outcomes(tx, topic)
 
 
 def refusal_of_remains(tx: Transaction, topic: TopicState) -> Refused | None:
     """Returns a refusal if the topic would exceed a limit even after its workers had finished all jobs that are due."""
     if any(each.remains + each.delayed > each.most for each in _refusing_limits(tx.state, topic)):
         return _refusal(tx, topic, (), 0, NEW_WORK)
-    return refusal_of_awaiting(topic) if topic.is_awaited(tx.elapsed_ms) else None
+    return refusal_of_awaiting(tx, topic) if topic.is_awaited(tx.elapsed_ms) else None
 
 
 def above_mark(state: State, topic: TopicState) -> tuple[int, int]:
@@ -138,7 +139,7 @@ def _refusal(
     count, size = sum(part.count for part in parts), sum(len(part.records) for part in parts)
     above = above_mark(tx.state, topic) if claim.is_circular else (None, None)
     added = size + kept_count * OUTCOME_BYTES
-    if (refusal := refusal_of_stored(topic, added, claim, above[1], parts, log_time_ms=tx.log_time_ms)) is not None:
+    if (refusal := refusal_of_stored(tx, topic, added, claim, above[1], parts)) is not None:
         return replace(refusal, details=dict(refusal.details) | _until_room(tx, topic))
     if not retention.bytes and not retention.messages:
         return None
@@ -146,20 +147,18 @@ def _refusal(
     if 0 < retention.bytes < size and not (claim.is_accepted and overflow == REJECT):
         text = f"the messages have {size} bytes together, topic {topic.name!r} keeps at most {retention.bytes}"
         return Refused("body_too_large", text)
-    messages, size_usage = _usages(tx.state, topic, count, above)
+    usages = _usages(tx.state, topic, count, above)
     if overflow == REJECT:
-        return _refusal_of_reject(tx, topic, (messages, size_usage), (count, size), claim)
+        # If the topic holds outcomes, a write that would fill the byte limit exactly is refused too.
+        has_outcomes = usages[1].remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
+        return _refusal_of_retention(tx, topic, usages, (count, size + has_outcomes), claim)
     if kept_count and not claim.is_accepted and not has_room_for_results(topic):
-        return _refusal_of_outcomes(topic)
+        return _refusal_of_outcomes(tx, topic)
     if overflow == DROP_OLDEST:
         return None
     # The topic would drop whatever went beyond its limits, so it has no reserve.
-    claim = replace(claim, reserve_percent=0)
-    if _both_fit((messages, size_usage), (count, size), claim):
-        return None
-    if overflow == DROP_LOWEST and _may_give_way(topic, parts, messages.used):
-        return None
-    return _refusal_of_messages(tx, topic, messages.used, "can't be dropped for less urgent ones")
+    refusal = _refusal_of_retention(tx, topic, usages, (count, size), replace(claim, reserve_percent=0))
+    return None if refusal and overflow == DROP_LOWEST and _may_give_way(topic, parts, usages[0].used) else refusal
 
 
 def fullest(state: State, topic: TopicState) -> Usage | None:
@@ -189,66 +188,26 @@ def _usages(
     )
 
 
-def _both_fit(usages: tuple[Usage, Usage], added: tuple[int, int], claim: Claim) -> bool:
-    messages, size = usages
-    return (not messages.most or fits(messages, added[0], claim, claim.freed_count, added[0])) and (
-        not size.most or fits(size, added[1], claim, claim.freed_bytes, added[0])
-    )
-
-
-def _refusal_of_reject(
+def _refusal_of_retention(
     tx: Transaction, topic: TopicState, usages: tuple[Usage, Usage], added: tuple[int, int], claim: Claim
 ) -> Refused | None:
-    messages, size = usages
-    # If the topic holds outcomes, a write that would fill the byte limit exactly is refused too.
-    has_outcomes = size.remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
-    if _both_fit(usages, (added[0], added[1] + has_outcomes), claim):
-        return None
-    has_mostly_outcomes = size.remains > 0 and 2 * topic.outcomes.size_bytes > size.used
-    if messages.remains and has_mostly_outcomes and _both_fit((messages, size._replace(most=0)), added, claim):
-        return _refusal_of_outcomes(topic)
-    if messages.remains:
-        return _refusal_of_letters(topic, messages, size.remains - topic.outcomes.size_bytes)
-    if size.remains > size.backlog and _both_fit((messages, size._replace(used=size.backlog, remains=0)), added, claim):
-        return _refusal_of_outcomes(topic)
-    return _refusal_of_messages(tx, topic, messages.backlog, "is its retention limit")
+    (messages, size), (count, added_bytes) = usages, added
+    if messages.most and not fits(messages, count, claim, claim.freed_count, count):
+        return _full(tx, topic, "messages", messages)
+    if size.most and not fits(size, added_bytes, claim, claim.freed_bytes, count):
+        return _full(tx, topic, "bytes", size, min(size.remains, topic.outcomes.size_bytes))
+    return None
 
 
-def _refusal_of_messages(tx: Transaction, topic: TopicState, count: int, why: str) -> Refused:
-    text = f"topic {topic.name!r} holds {count} messages of {topic.retained_bytes} bytes"
-    is_acked = topic.config.retention.acked
-    advice = "settle some" if is_acked else "settling frees no room unless its retention has 'acked'; add it"
-    return Refused(
-        TOPIC_FULL, f"{text}, which {why}; {advice}, or raise the limit{_of_idlest(topic)}", _until_room(tx, topic)
-    )
+def _refusal_of_outcomes(tx: Transaction, topic: TopicState) -> Refused:
+    size = topic.outcomes.size_bytes
+    return _full(tx, topic, "bytes", Usage(topic.config.retention.bytes, size, 0, size), size)
 
 
-def _of_idlest(topic: TopicState) -> str:
-    """Returns a suffix for a refusal that names the idlest consumer, if most of the messages stay for it."""
-    if not topic.config.retention.acked or len(topic.consumers) < 2:  # noqa: PLR2004
-        return ""
-    _, name = min((each.used_ms, each.name) for each in topic.consumers.values())
-    if 2 * left_for(topic, topic.consumers[name]) <= topic.retained_count:
-        return ""
-    return f"; a message stays until all its consumers have settled it, and {name!r} has yet to settle most of them"
-
-
-def _refusal_of_outcomes(topic: TopicState) -> Refused:
-    text = (
-        f"topic {topic.name!r} holds {topic.outcomes.size_bytes} bytes of outcomes and unique keys and "
-        f"{topic.retained_bytes} bytes of messages, and its retention allows {topic.config.retention.bytes}"
-    )
-    return Refused(TOPIC_FULL, f"{text}; raise the limit, {freeing_outcomes(topic)}")
-
-
-def _refusal_of_letters(topic: TopicState, messages: Usage, letter_bytes: int) -> Refused:
-    text = (
-        f"work queue {topic.name!r} holds {messages.backlog} jobs of {topic.retained_bytes} bytes, {messages.remains} "
-        f"dead letters of {letter_bytes} bytes and {topic.outcomes.size_bytes} bytes of outcomes, which "
-        "together reach its retention limit"
-    )
-    advice = f"let workers finish the jobs, retry the dead ones with 'falconq dlq redrive {topic.name} --to failed'"
-    return Refused(TOPIC_FULL, f"{text}; {advice}, or raise the limit{_of_idlest(topic)}")
+def _full(tx: Transaction, topic: TopicState, unit: str, usage: Usage, outcome_bytes: int = 0) -> Refused:
+    text = f"topic {topic.name!r} is full: it holds {usage.used} {unit}, and its limit retention.{unit} is {usage.most}"
+    retry = {} if 2 * usage.remains > usage.used else _until_room(tx, topic)
+    return Refused(TOPIC_FULL, f"{text}; {remedy(tx, topic, usage, outcome_bytes)}, or raise the limit", retry)
 
 
 def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:

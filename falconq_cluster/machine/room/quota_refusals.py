@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from falconq_cluster.machine.commands.append import Append, Part, has_delay
 from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.room.remedies import remedy
 from falconq_cluster.machine.room.rule import NEW_WORK, Claim, Usage, fits, leases_that_fit
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.transaction import Transaction
@@ -16,24 +17,14 @@ STORED_BYTES, REMEMBERED_KEYS, IN_FLIGHT = "storedBytes", "rememberedKeys", "inF
 """Names of quotas, as in HTTP."""
 
 
-def freeing_outcomes(topic: TopicState) -> str:
-    """Returns advice on freeing outcomes. It never suggests deleting a dead letter, which may be a job's only copy."""
-    advice = f"wait until the outcomes expire, or delete them with 'falconq topic delete-outcomes {topic.name}'"
-    if topic.history_count:
-        advice = f"{advice} (those of dead jobs stay until they are retried)"
-    return (
-        f"{advice}, which spares a flow while its final job is unfinished or dead" if topic.awaited_until_ms else advice
-    )
-
-
 def exceeded(whose: str, quota: str, most: int, advice: str) -> str:
     """Returns the text of a quota refusal. `whose` names the quota's owner, such as "topic 'orders'"."""
     return f"{whose} has used up its quota {quota}, which is {most}: {advice}, or ask an administrator to raise it"
 
 
-def no_room(stored_bytes: int, size: int) -> str:
-    """Advice for a refusal: `size` more bytes exceed the quota."""
-    return f"{stored_bytes} bytes are stored, and {size} more don't fit; remove messages or shorten retention"
+def no_room(stored_bytes: int, size: int, advice: str = "remove messages or shorten retention") -> str:
+    """Returns the usage and the advice for the refusal of `size` more bytes."""
+    return f"{stored_bytes} bytes are stored, and {size} more don't fit; {advice}"
 
 
 def stored_usage(topic: TopicState) -> Usage:
@@ -43,31 +34,28 @@ def stored_usage(topic: TopicState) -> Usage:
 
 
 def refusal_of_stored(
+    tx: Transaction,
     topic: TopicState,
     size: int,
     claim: Claim = NEW_WORK,
     above_mark: int | None = None,
     parts: Sequence[Append | Part] = (),
-    *,
-    log_time_ms: int = 0,
 ) -> Refused | None:
-    """Returns a refusal if `size` more bytes exceed the topic's quota. Accepted work gives `parts` and the time."""
+    """Returns a refusal if `size` more bytes exceed the topic's quota. Accepted work gives its `parts`."""
     if not topic.quotas.stored_bytes:
         return None
-    behind, count = 0 if has_delay(parts, log_time_ms) else topic.delayed_bytes, sum(part.count for part in parts)
+    behind, count = 0 if has_delay(parts, tx.log_time_ms) else topic.delayed_bytes, sum(part.count for part in parts)
     most, stored_bytes, *_ = usage = stored_usage(topic)._replace(above_mark=above_mark, behind=behind)
     claim = claim.under(covers_source=claim.source == topic.name)
     if fits(usage, size, claim, claim.freed_bytes, count):
         return None
-    advice = no_room(stored_bytes, size)
-    if kept_bytes := topic.outcomes.size_bytes:
-        advice = f"{advice}; outcomes and unique keys take {kept_bytes} bytes, so {freeing_outcomes(topic)}"
+    advice = no_room(stored_bytes, size, remedy(tx, topic, usage, usage.remains))
     return _refused(topic.name, STORED_BYTES, most, advice)
 
 
 def refusal_of_moved(tx: Transaction, topic: TopicState, size: int) -> Refused | None:
     """Like `refusal_of_stored`, for a message that a move or a change stores again."""
-    return refusal_of_stored(topic, size) if tx.state.cluster.version >= BOUNDED_MOVES_VERSION else None
+    return refusal_of_stored(tx, topic, size) if tx.state.cluster.version >= BOUNDED_MOVES_VERSION else None
 
 
 def refusal_of_redriven(tx: Transaction, topic: TopicState, size: int) -> Refused | None:

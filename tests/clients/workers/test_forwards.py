@@ -69,7 +69,7 @@ def test_a_forward_to_a_full_topic_outlasts_the_timeout_the_lease_and_the_time_l
     make_room(stage, target)
     stage.assert_each_ran_once(worker)
     assert sorted(forwarded_to(stage, target)) == ["m0", "m1", "m2"]
-    assert worker.logged() == worker.logged(WAIT, target, "topic_full", "retention limit")
+    assert worker.logged() == worker.logged(WAIT, target, "topic_full", "its limit retention.")
     assert len(worker.logged()) == 1
 
 

@@ -498,7 +498,9 @@ def test_a_consumer_whose_forward_waits_for_room_is_shown_with_the_limit(falconq
         try:
             status = "waiting for room (retention at crowded)"
             wait_for("the status", lambda: status in falconq("consumer list feeding").stdout)
-            assert status in falconq("consumer show feeding").stdout
+            consumer = falconq("consumer show feeding").stdout
+            assert status in consumer
+            assert "holds 10 messages" in consumer
             shown = falconq("top --once").stdout
         finally:
             worker.stop()

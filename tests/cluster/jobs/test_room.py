@@ -265,7 +265,7 @@ async def test_the_refusal_of_a_full_work_queue_names_a_consumer_that_nobody_use
     await mails.pull(consumer="forgotten")
     await mails.publish(1, 2)
     await mails.finish(2)
-    assert "'forgotten' has yet to" in (await mails.send("POST", "/messages", {"message": 3})).body["detail"]
+    assert "its consumer 'forgotten' has no workers" in await refusal_of(mails)
 
 
 async def test_jobs_go_round_two_topics_that_earlier_stages_have_filled(queue):
@@ -439,3 +439,46 @@ async def test_low_disks_refuse_new_work_and_store_what_accepted_work_needs(moun
     await jobs.call("POST", "/messages", {"message": "new", "uniqueKey": "k", "ifWaiting": "replace"})
     assert await jobs.finish(10) == ["new"]
     assert await is_low()
+
+
+async def refusal_of(topic, message="new"):
+    answer = await topic.send("POST", "/messages", {"message": message})
+    assert answer.status == 429, answer
+    return answer.body["detail"]
+
+
+async def test_a_refusal_names_the_limit_its_value_the_usage_and_the_remedy_that_fits(queue):
+    rows = queue("rows")
+    await rows.put(workQueue=True, retention={"messages": 100, "bytes": "256MiB"})
+    assert await rows.fill("row", headers=USE_RESERVE) == (125, "topic_full")
+    full = "topic 'rows' is full: it holds 125 messages, and its limit retention.messages is 100; "
+    assert await refusal_of(rows) == f"{full}it has no workers, so start one, or raise the limit"
+
+    # One dead letter is not what fills the queue.
+    await rows.reject(1)
+    await rows.pull()
+    assert await refusal_of(rows) == f"{full}it has a backlog, so wait for its workers, or raise the limit"
+    await rows.call("POST", "/consumers/c/pause", {})
+    assert "it is paused, so resume it" in await refusal_of(rows)
+    await rows.call("POST", "/consumers/c/resume", {})
+    await rows.reject(100)
+    assert "retry them with 'falconq job retry rows --status dead'" in await refusal_of(rows)
+
+
+async def test_a_refusal_names_the_consumer_for_which_the_messages_stay(queue):
+    events = queue("events")
+    await events.put(workQueue=True, quotas={"storedBytes": 20_000})
+    for name in ("c", "forgotten"):
+        await events.call("PUT", f"/consumers/{name}", {})
+    await events.finish((await events.fill(ORDER))[0])
+    refusal = await refusal_of(events, ORDER)
+    assert refusal.startswith("topic 'events' has used up its quota storedBytes, which is 20000: ")
+    assert "its consumer 'forgotten' has no workers, so start one or delete the consumer" in refusal
+
+
+async def test_a_refusal_says_if_acknowledgements_free_no_room(queue):
+    log = queue("log")
+    await log.put(retention={"bytes": "1MiB"}, overflow="reject")
+    await log.finish((await log.fill(50 * ORDER))[0])
+    refusal = await refusal_of(log, 50 * ORDER)
+    assert "its limit retention.bytes is 1048576; it keeps acknowledged messages, so make it a work queue" in refusal

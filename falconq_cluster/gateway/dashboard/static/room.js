@@ -28,20 +28,12 @@ export function fillMeter(row) {
 
 const settingsLink = (topic, text) => (store.may("manage", topic) ? link(href("topics", topic, "settings"), text) : text);
 
-function remedy({ topic, limit }) {
-  const name = make("code", {}, limit);
-  if (limit === "disk_low_bytes") return ["The disks have less room than ", name, " asks for, so enlarge them."];
-  if (limit.startsWith("token.")) return ["The limit to raise is the quota ", make("code", {}, limit.slice("token.".length)), " of the token that writes."];
-  if (limit !== "retention" && !limit.startsWith("quotas.")) return ["The limit to raise is the nodes' setting ", name, "."];
-  return ["The limit to raise is ", topic ? settingsLink(topic, ["that topic's ", name]) : ["that topic's ", name], "."];
-}
-
-// `subject` says what waits, such as "Its forwards have".
+// `subject` says what waits, such as "Its forwards have". The node's refusal names the limit and the remedy.
 export function waitText(subject, wait) {
   const target = wait.topic ? link(href("topics", wait.topic), wait.topic) : "a topic that this token can't see";
   const waited = duration(Math.max(Date.now() - Date.parse(wait.since), 1000));
-  const refusal = wait.detail && [make("br"), "The last refusal was: ", userText(wait.detail), "."];
-  return [`${subject} waited ${waited} for room in `, target, ". No job fails meanwhile. ", remedy(wait), refusal];
+  const why = wait.detail ? ["The last refusal was: ", userText(wait.detail)] : ["The limit is ", make("code", {}, wait.limit)];
+  return [`${subject} waited ${waited} for room in `, target, ". No job fails meanwhile. ", why, "."];
 }
 
 export function roomNotice(topic, row) {

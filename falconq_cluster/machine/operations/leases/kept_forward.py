@@ -120,7 +120,7 @@ class KeptForward:
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         if refusal is None and not claim.is_awaited:
-            refusal = refusal_of_awaiting(tx.state.topics.get(self.append.topic))
+            refusal = refusal_of_awaiting(tx, tx.state.topics.get(self.append.topic))
         if refusal is not None:
             return refusal
         # A final job that goes to the forwarding job's own topic is a circular write, and takes that job's place.

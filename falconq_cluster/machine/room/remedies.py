@@ -1,0 +1,50 @@
+"""Chooses the one remedy that a full topic's refusal names, by what takes most of the limit."""
+
+from __future__ import annotations
+
+from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS
+from falconq_cluster.machine.operations.retention import left_for
+from falconq_cluster.machine.room.rule import Usage
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.transaction import Transaction
+
+
+def remedy(tx: Transaction, topic: TopicState, usage: Usage, outcome_bytes: int) -> str:
+    """Returns advice for a refusal. `outcome_bytes` is the part of `usage.remains` that is not dead letters."""
+    letters, due = usage.remains - outcome_bytes, usage.backlog - usage.delayed
+    if outcome_bytes > max(letters, usage.delayed, due):
+        return f"outcomes and unique keys take {outcome_bytes} bytes, so {_freeing_outcomes(topic)}"
+    if letters > due:
+        return f"most of that is dead jobs, so retry them with 'falconq job retry {topic.name} --status dead'"
+    if usage.delayed > due:
+        return "most of that is delayed messages, so wait until they are due"
+    if not due:
+        return "send less at once"
+    if not topic.config.retention.acked:
+        return "it keeps acknowledged messages, so make it a work queue"
+    slowest = max(topic.consumers.values(), key=lambda each: (left_for(topic, each), each.name), default=None)
+    if slowest is None:
+        return "it has no workers, so start one"
+    who = "it" if len(topic.consumers) == 1 else f"its consumer {slowest.name!r}"
+    if slowest.is_paused or slowest.pause_at(tx.elapsed_ms) is not None:
+        return f"{who} is paused, so resume it"
+    if _has_no_workers(tx, slowest):
+        return f"{who} has no workers, so start one" + ("" if who == "it" else " or delete the consumer")
+    return f"{who} has a backlog, so wait for its workers"
+
+
+def _has_no_workers(tx: Transaction, consumer: ConsumerState) -> bool:
+    """A worker with a backlog holds a lease, unless a rate or the delay of a retry keeps the jobs from it."""
+    is_held_back = consumer.rates is not None or bool(consumer.retries)
+    is_unused = tx.elapsed_ms - consumer.used_ms >= 2 * USED_GRAIN_MS
+    return not consumer.in_flight.is_leased_at(tx.elapsed_ms) and (is_unused or not is_held_back)
+
+
+def _freeing_outcomes(topic: TopicState) -> str:
+    """Returns advice on freeing outcomes. It never suggests deleting a dead letter, which may be a job's only copy."""
+    advice = f"wait until they expire, or delete them with 'falconq topic delete-outcomes {topic.name}'"
+    if topic.history_count:
+        advice = f"{advice} (those of dead jobs stay until they are retried)"
+    return (
+        f"{advice}, which spares a flow while its final job is unfinished or dead" if topic.awaited_until_ms else advice
+    )
