@@ -37,7 +37,14 @@ from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
 from falconq_cluster.broker.api.topics import PartitionInfo, TopicBefore, TopicInfo, TopicPurge, TopicRequest
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.consumers import consumer_info, consumers_page, offsets_at, seek_operation, set_operation
+from falconq_cluster.broker.consumers import (
+    consumer_info,
+    consumers_page,
+    first_consumer,
+    offsets_at,
+    seek_operation,
+    set_operation,
+)
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
 from falconq_cluster.broker.delivery import retried_pulls
@@ -93,6 +100,7 @@ from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.stored_settings import Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
+from falconq_cluster.only_consumer import DEFAULT, choose
 
 T = TypeVar("T")
 Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
@@ -170,6 +178,10 @@ class Broker:
         ):
             await request.token_quota.in_flight.refresh(request.count)
         result: Deliveries | FalconQError = await self._delivered(partial(self._pulls.pull, request), request.wait)
+        if isinstance(result, FalconQError) and await self._create_first_consumers(
+            result, [(request.topic, request.consumer)], request.deadline_ms
+        ):
+            result = await self._delivered(partial(self._pulls.pull, request), request.wait)
         if request.follows_ack and isinstance(result, FalconQError) and IN_FLIGHT in result.details:
             # The acknowledgements were applied, and an error would hide their results.
             topic, consumer, index = request.topic, request.consumer, self._engine.raft.applied_index
@@ -232,9 +244,33 @@ class Broker:
             return again
         if request.options.token_quota is not None and request.options.token_quota.in_flight is not None:
             await request.options.token_quota.in_flight.refresh(request.options.count)
-        result: Sequence[Deliveries] | FalconQError
-        result = await self._delivered(partial(TopicsPull, self._pulls, self._engine, request), request.options.wait)
+        begin = partial(TopicsPull, self._pulls, self._engine, request)
+        result: Sequence[Deliveries] | FalconQError = await self._delivered(begin, request.options.wait)
+        if isinstance(result, FalconQError) and await self._create_first_consumers(
+            result, request.consumers, request.options.deadline_ms
+        ):
+            result = await self._delivered(begin, request.options.wait)
         return _unwrapped(result)
+
+    async def _create_first_consumers(
+        self, refusal: FalconQError, consumers: Sequence[tuple[str, str]], deadline_ms: int
+    ) -> bool:
+        """Creates the consumer `default` in work queues that have none. Returns whether to repeat the refused pull.
+
+        `autoCreateConsumers` guards against a mistyped name, and a worker that names no consumer can't mistype one.
+        """
+        names = [topic for topic, consumer in consumers if consumer == DEFAULT]
+        if refusal.code.code != "consumer_not_found" or not names:
+            return False
+        await self.confirm_read(deadline_ms)
+        is_worth_repeating = False
+        for name in names:
+            if (topic := self._engine.views().state.topics.get(name)) is None or not topic.later.is_work_queue:
+                continue
+            if not topic.consumers:
+                await self.set_consumer(first_consumer(topic, deadline_ms))
+            is_worth_repeating |= self._engine.views().consumer_exists(name, DEFAULT)
+        return is_worth_repeating
 
     async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
         """Opens or resumes an event stream; its parts come for as long as they are read.
@@ -245,7 +281,13 @@ class Broker:
         await self.confirm_absence(request.topic)
         known_topic(self._engine.views(), request.topic)
         stream = Stream(self._engine, self._waits, self.pull, request, is_ending=lambda: self._is_ending)
-        return stream.parts() if await stream.open() else None
+        try:
+            is_open = await stream.open()
+        except FalconQError as error:
+            if not await self._create_first_consumers(error, [(request.topic, request.consumer)], request.deadline_ms):
+                raise
+            is_open = await stream.open()
+        return stream.parts() if is_open else None
 
     def settle(self, request: SettleRequest) -> asyncio.Future[Settled]:
         """Settles or extends leases, each independently. The request is proposed before this returns."""
@@ -402,6 +444,7 @@ class Broker:
         letters = dead_letters_of(state, topic)
         info = replace(
             info,
+            consumer_count=len(topic.consumers),
             outcome_bytes=topic.outcomes.size_bytes,
             lost_dead_letter_count=lost_dead_letter_count(state, topic),
             may_drop_dead_letters=letters is not None and (drops_for_size(letters) or letters.config.retention.ms > 0),
@@ -469,6 +512,17 @@ class Broker:
         return consumer_info(
             views, topic, name, log_time_ms=raft.log_time_ms(), elapsed_ms=raft.elapsed_ms(), index=index, is_new=is_new
         )
+
+    async def only_consumer(self, topic: str, deadline_ms: int) -> str:
+        """Returns the consumer that a request means if it names none. Raises: bad_request if that is not clear."""
+
+        def names() -> Sequence[str]:
+            found = self._engine.views().state.topics.get(topic)
+            return () if found is None else found.consumers.sorted_names
+
+        if len(names()) != 1 and DEFAULT not in names():
+            await self.confirm_read(deadline_ms)  # A node that lags must not create a second consumer.
+        return choose(topic, names())
 
     async def consumer(self, topic: str, consumer: str) -> ConsumerInfo:
         """The consumer on this node, whose state is refreshed first if the consumer is missing there."""

@@ -17,11 +17,13 @@ from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.settings_operations import consumer_operation
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.consumers import Seek, SetConsumer, Start, StartKind
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Seek, SetConsumer, Start, StartKind
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.stored_settings import LATEST
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.machine.views.leases import EXAMINED_MAX
 from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.only_consumer import DEFAULT
 
 PARTITIONS_READ_MAX = 16
 ERROR_JOBS_MAX = 20
@@ -31,6 +33,12 @@ ERROR_JOBS_MAX = 20
 def set_operation(request: ConsumerRequest, offsets: tuple[int, ...], version: int) -> SetConsumer:
     operation = SetConsumer(NO_DEADLINE, request.topic, request.consumer, request.given, offsets, request.is_change)
     return consumer_operation(operation, request.later, version)
+
+
+def first_consumer(topic: TopicState, deadline_ms: int) -> ConsumerRequest:
+    """Returns the request that creates the consumer `default`, which starts where a pull would start it."""
+    given = ConsumerSettings(start=Start(StartKind.LATEST) if topic.config.consumer_start == LATEST else None)
+    return ConsumerRequest(topic=topic.name, consumer=DEFAULT, given=given, deadline_ms=deadline_ms)
 
 
 def seek_operation(request: SeekRequest, offsets: tuple[int, ...]) -> Seek:

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, echo, stop
+from falconq_cluster.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
 
-SHOWN_NAMES_MAX = 10
 _LIKE_ID = re.compile(r"[0-9]+\.[0-9]+(\..+)?")
 """The id of a job, or of a lease."""
 
@@ -41,12 +41,29 @@ def consumer_of(client: Client, topic: str, typed: str | None, *, prefers_defaul
 
     With `prefers_default`, the consumer named `default` is chosen even if the topic has several.
     """
-    from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
+    from falconq_cluster.client.calls.only_consumer import consumer_names
 
     if typed is not None:
         return typed
     names = client.ask(consumer_names(topic))
+    if names == [UNNAMED]:
+        return UNNAMED
     return DEFAULT if prefers_default and DEFAULT in names else only(names, "consumer", f"topic {topic}")
+
+
+def _consumers_if_any(client: Client, topic: str) -> list[str]:
+    from falconq_cluster.client.calls.only_consumer import consumer_names
+    from falconq_cluster.client.errors import TopicNotFound
+
+    try:
+        return client.ask(consumer_names(topic))
+    except TopicNotFound:
+        return []
+
+
+def consumer_to_set(client: Client, topic: str, typed: str | None) -> str:
+    """Like `consumer_of`, but a topic that has no consumer yet gets `default`."""
+    return consumer_of(client, topic, typed) if typed is not None or _consumers_if_any(client, topic) else DEFAULT
 
 
 def consumer_to_take_from(client: Client, topic: str, typed: str | None) -> str:
@@ -54,16 +71,10 @@ def consumer_to_take_from(client: Client, topic: str, typed: str | None) -> str:
 
     It never picks another consumer, because someone who only wants a look would take an application's jobs.
     """
-    from falconq_cluster.client.calls.only_consumer import DEFAULT, consumer_names
-    from falconq_cluster.client.errors import TopicNotFound
-
     if typed is not None:
         return typed
-    try:
-        names = client.ask(consumer_names(topic))
-    except TopicNotFound:
-        names = []
-    if names and DEFAULT not in names:
+    names = _consumers_if_any(client, topic)
+    if names and DEFAULT not in names and names != [UNNAMED]:
         text = f"name the CONSUMER, such as {names[0]}, because this takes its messages from its workers"
         raise stop(f"{text}; 'falconq peek' only shows them", EXIT_USAGE)
     echo(f"using consumer {DEFAULT}, since the command names none", err=True)

@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import msgspec
 
 from falconq_cluster.client.calls import cluster, consumers, schedules, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask, as_dictionary
-from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, ScheduleNotFound, TopicNotFound
+from falconq_cluster.client.calls.only_consumer import choose, consumer_names
+from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, ScheduleNotFound, TopicNotFound
 from falconq_cluster.client.schedule_sets import SET_HEADER, all_schedules, dropped_from
 from falconq_cluster.declarations.queue_declarations import TAGS, dead_letter_queue, differences, keeps_longer, shown
 from falconq_cluster.declarations.topic_file import Declaration, Wanted
@@ -27,6 +28,7 @@ from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.stored_settings import REJECT
 from falconq_cluster.machine.versions import WORK_QUEUES_VERSION
+from falconq_cluster.only_consumer import UNNAMED
 
 _HIDDEN_DEFAULTS = {each.name: each.default for each in TOPIC_DEFAULTS.declared().values() if not each.default}
 
@@ -69,7 +71,8 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
     queues = [each for each in wanted if each.queue is not None]
     yield from _queue_changes(ask, queues, warn)
     new_topics, queue_topics = set(), {each.topic for each in queues}
-    for each in wanted[len(queues) :]:
+    for declared in wanted[len(queues) :]:
+        each = _named(ask, declared, is_queue=declared.topic in queue_topics)
         if each.schedule is not None:
             yield from _schedule_changes(ask, each, each.schedule)
             continue
@@ -93,6 +96,19 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
         if other:
             yield Change(each, before, other)
     yield from _deletions(ask, declaration)
+
+
+def _named(ask: Ask, wanted: Wanted, *, is_queue: bool) -> Wanted:
+    """Gives a topic's only consumer the name that it has, or that it will get. Raises: ValueError."""
+    if wanted.consumer != UNNAMED:
+        return wanted
+    names = {SQS_CONSUMER} if is_queue else set()
+    with suppress(TopicNotFound):
+        names = {*names, *ask(consumer_names(wanted.topic))}
+    try:
+        return replace(wanted, consumer=choose(wanted.topic, names))
+    except BadRequest as error:
+        raise ValueError(f"{error.message} under 'consumers'") from error
 
 
 def _settings_of(ask: Ask, shown: dict[str, Any], wanted: Wanted) -> dict[str, Any]:

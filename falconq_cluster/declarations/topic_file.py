@@ -29,11 +29,13 @@ from falconq_cluster.gateway.parsing.schedule_settings import read_schedule
 from falconq_cluster.gateway.parsing.topic_settings import NAMES, WORK_QUEUE, read_settings
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
+from falconq_cluster.only_consumer import UNNAMED
 from falconq_cluster.sqs.queue_settings import RETENTION
 
 DEPTH_MAX = 64
 _SET = "scheduleSet"
 _SECTIONS = ("topics", "queues", _SET)
+_PARTS_OF_TOPICS = ("consumer", "consumers", "schedules")
 _CONVERTED_OF_SCHEDULES = ("everyMs", "ttlMs", "keepOutcomeMs", "skipIfUnsettled", "partitionID")
 _CONSUMER_EXAMPLE = "{start: latest, leaseMs: 1m}"
 
@@ -54,6 +56,8 @@ class Wanted:
             return f"queue {self.queue}"
         if self.schedule is not None:
             return f"schedule {self.topic}/{self.schedule}"
+        if self.consumer == UNNAMED:
+            return f"the consumer of topic {self.topic}"
         return f"topic {self.topic}" if self.consumer is None else f"consumer {self.topic}/{self.consumer}"
 
     def schedule_settings(self, levels: Sequence[str]) -> dict[str, Any]:
@@ -123,7 +127,10 @@ def merged(documents: Sequence[Document], warn: Warn) -> Declaration:
     others = [_with_work_queue(each) for each in found.values() if each.queue is None]
     others.sort(key=lambda each: each.topic.endswith(DEAD_SUFFIX))
     retained = {each.topic for each in queues.values() if RETENTION in each.settings}
+    with_one_consumer = {each.topic for each in others if each.consumer == UNNAMED}
     for each in others:
+        if each.topic in with_one_consumer and each.consumer not in (None, UNNAMED):
+            raise ValueError(f"topic {each.topic} has both 'consumer' and 'consumers'; keep one of them")
         if each.topic in retained and "retention" in each.settings:
             raise ValueError(f"topic {each.topic} has a retention, and its queue a {RETENTION}; keep one of them")
     order = in_order({name: each.settings for name, each in queues.items()})
@@ -181,11 +188,13 @@ def _document(document: object, source: str, warn: Warn) -> Document:
     for topic, given in as_mapping(document.get("topics"), "'topics'", "{orders: {partitions: 4}}").items():
         settings = as_mapping(given, f"topic {topic}", "{partitions: 4}")
         consumers = as_mapping(settings.pop("consumers", None), f"'consumers' of topic {topic}", "{billing: {}}")
+        if "consumer" in settings:
+            consumers[UNNAMED] = settings.pop("consumer")
         schedules = as_mapping(settings.pop("schedules", None), f"'schedules' of topic {topic}", "{nightly: {…}}")
         found.append(_validated(Wanted(topic, None, settings)))
         for consumer, values in consumers.items():
-            settings = as_mapping(values, f"consumer {topic}/{consumer}", _CONSUMER_EXAMPLE)
-            found.append(_validated(Wanted(topic, consumer, settings)))
+            wanted = Wanted(topic, consumer, {})
+            found.append(_validated(replace(wanted, settings=as_mapping(values, wanted.name, _CONSUMER_EXAMPLE))))
         found += [_schedule(topic, name, values, set_name) for name, values in schedules.items()]
     return Document(source, found, set_name)
 
@@ -218,7 +227,7 @@ def _queues(typed: dict[str, Any], warn: Warn) -> list[Wanted]:
 def _validated(typed: Wanted) -> Wanted:
     """Converts the values, and checks everything that does not depend on the state of the cluster."""
     try:
-        check_name(typed.topic if typed.consumer is None else typed.consumer)
+        check_name(typed.topic if typed.consumer in (None, UNNAMED) else typed.consumer)
         settings = converted(typed.settings)
         body = msgspec.json.encode(settings)
         if typed.consumer is None:
@@ -229,7 +238,7 @@ def _validated(typed: Wanted) -> Wanted:
         raise ValueError(f"{typed.name}: {error}") from error
     except FalconQError as error:
         reason, name = error.message, str(error.details.get("field"))
-        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*NAMES, "consumers", "schedules")
+        known = ConsumerBody.__struct_encode_fields__ if typed.consumer else (*NAMES, *_PARTS_OF_TOPICS)
         if name in typed.settings and name not in known and (hint := suggestion(name, known)):
             reason = f"{quoted(name)} is not a setting{hint}"
         elif typed.consumer and name == "ordering":

@@ -20,6 +20,7 @@ from falconq_cluster.broker.api.deliveries import REASONS
 from falconq_cluster.broker.api.response import JSON
 from falconq_cluster.config.addresses import NAME_PATTERN
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.only_consumer import UNNAMED
 
 COMPACT = "application/vnd.falconq.records"
 NDJSON = "application/x-ndjson"
@@ -283,7 +284,13 @@ NAME_SCHEMA: dict[str, object] = {"type": "string", "pattern": f"^{NAME_PATTERN.
 
 VARIABLES: Mapping[str, Parameter] = {
     "topic": Name(name="topic", text="The topic's name.", is_required=True, example="orders"),
-    "consumer": Name(name="consumer", text="The consumer's name.", is_required=True, example="billing"),
+    "consumer": Text(
+        name="consumer",
+        text=f"The consumer's name, or `{UNNAMED}` for the topic's only consumer, except in a DELETE.",
+        is_required=True,
+        pattern=f"^{NAME_PATTERN.pattern}$|^{UNNAMED}$",
+        example="billing",
+    ),
     "schedule": Name(name="schedule", text="The schedule's name.", is_required=True, example="nightly"),
     "token": Name(name="token", text="The token's name.", is_required=True, example="billing"),
     "member": Name(name="member", text="The node id of the member.", is_required=True, example="n3"),

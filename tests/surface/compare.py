@@ -143,7 +143,8 @@ class _OpenApi:
             yield from _value(at, old, new)
             yield from (f"{at} {name} is now required" for name in now - was)
             for name in ("pattern", "const"):
-                if name in new and old.get(name) != new[name]:
+                is_wider = name == "pattern" and new.get(name, "").startswith(f"{old.get(name)}|")
+                if name in new and old.get(name) != new[name] and not is_wider:
                     yield f"{at}: {name} has changed"
         else:
             yield from (f"{at} {name} may now be missing" for name in was - now)

@@ -28,6 +28,7 @@ LAYERS = (
     "environment",
     "installation",
     "units",
+    "only_consumer",
     "sockets",
     "client",
     "clock",

@@ -168,6 +168,8 @@ export interface components {
             failed: number;
             /** @description The last 5 different errors that workers gave, the newest first; empty without the role `consume`. */
             lastErrors: components["schemas"]["LastErrorAnswer"][];
+            /** @description What in this change is valid, but hardly means what was wanted. */
+            warnings?: string[];
             /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
             messagesPerKey: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
@@ -1427,6 +1429,8 @@ export interface components {
             outcomeBytes: number;
             /** @description Number of dead letters that retention has dropped from its dead-letter topic, or from itself. */
             lostDeadLetters: number;
+            /** @description Number of consumers. Each of them gets every message. */
+            consumers: number;
             /** @description The used share of its tightest limit that refuses publishes, where 1 is full. Accepted work can take it beyond 1. It is absent if the topic has no such limit. */
             fill?: number;
         };
@@ -1487,7 +1491,7 @@ export interface components {
             keepOutcomeMs?: number;
             /** @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes. */
             dedupeWindowMs: number;
-            /** @description Whether a pull creates a missing consumer. Otherwise the pull is refused. */
+            /** @description Whether a pull creates a missing consumer. Otherwise it is refused, unless it creates `default` as a work queue's first consumer. */
             autoCreateConsumers: boolean;
             /**
              * @description Where a consumer starts if a pull creates it.

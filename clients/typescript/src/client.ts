@@ -16,7 +16,7 @@ import {
   withAllPages,
 } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
-import { findConsumer } from "./only-consumer.js";
+import { DEFAULT_CONSUMER, findConsumer, hasCode } from "./only-consumer.js";
 import { isProblem } from "./responses.js";
 import { settleInParts } from "./settling.js";
 import { type Call, type ClientOptions, newPullId, type Reply, Transport } from "./transport.js";
@@ -221,7 +221,7 @@ export class Client {
   worker<T>(topic: string, ...given: OfConsumer<[Handler<T>, WithUnits<WorkerOptions>?]>): Worker<T> {
     const [consumer, handler, options = {}] = withConsumer(given);
     const headers = identityHeader(options.name);
-    consumerPath(topic, consumer ?? "default"); // This throws for a name that is not valid.
+    consumerPath(topic, consumer ?? DEFAULT_CONSUMER); // This throws for a name that is not valid.
     const source: Source<T> = {
       topic,
       consumer,
@@ -421,10 +421,8 @@ export class Client {
 
   /** Creates the topic, or changes the settings that are named. What the node warns of goes to the console. */
   async putTopic(topic: string, settings: TopicSettings = {}, options: WithUnits<CallOptions> = {}): Promise<Topic> {
-    const call = { ...options, path: topicPath(topic), json: toJson(settingsInMilliseconds(settings)) };
-    const found = await this.#read<Topic>(topic, { ...call, method: "PUT" });
-    for (const warning of found.warnings ?? []) console.warn(`Topic ${topic}: ${warning}`);
-    return found;
+    const json = toJson(settingsInMilliseconds(settings));
+    return await this.#put(topic, { ...options, path: topicPath(topic), json });
   }
 
   /** Returns one topic with its settings. */
@@ -437,15 +435,23 @@ export class Client {
     await this.#delete(topicPath(topic), "topic_not_found", options);
   }
 
-  /** Creates the consumer, or changes the settings that are named. */
-  async putConsumer(
+  /** Creates the named consumer or else the only one, or changes the settings that are named. */
+  putConsumer(topic: string, settings?: ConsumerSettings, options?: WithUnits<CallOptions>): Promise<Consumer>;
+  putConsumer(
     topic: string,
     consumer: string,
-    settings: ConsumerSettings = {},
-    options: WithUnits<CallOptions> = {},
+    settings?: ConsumerSettings,
+    options?: WithUnits<CallOptions>,
+  ): Promise<Consumer>;
+  async putConsumer(
+    topic: string,
+    ...given: OfConsumer<[ConsumerSettings?, WithUnits<CallOptions>?]>
   ): Promise<Consumer> {
-    const path = consumerPath(topic, consumer);
-    return await this.#read(topic, { ...options, method: "PUT", path, json: toJson(settingsInMilliseconds(settings)) });
+    const [named, settings = {}, options = {}] = withConsumer(given);
+    const json = toJson(settingsInMilliseconds(settings));
+    const orNone = (error: unknown) => (hasCode(error, "topic_not_found") ? undefined : Promise.reject(error));
+    const consumer = named ?? (await findConsumer(this.#transport, topic, options).catch(orNone)) ?? DEFAULT_CONSUMER;
+    return await this.#put(topic, { ...options, path: consumerPath(topic, consumer), json });
   }
 
   /** Returns one consumer with its settings and lag. */
@@ -543,6 +549,12 @@ export class Client {
     const [consumer, ids, options = {}] = withConsumer(given);
     if (!Array.isArray(ids)) throw new TypeError(IDS_ADVICE);
     return await this.#change(`${await this.#pathOf(topic, consumer, options)}/jobs/${action}`, ids, options);
+  }
+
+  async #put<T extends { warnings?: string[] }>(topic: string, call: Call): Promise<T> {
+    const found = await this.#read<T>(topic, { ...call, method: "PUT" });
+    for (const warning of found.warnings ?? []) console.warn(`Topic ${topic}: ${warning}`);
+    return found;
   }
 
   async #delete(path: string, notFound: string, options: WithUnits<CallOptions>): Promise<void> {

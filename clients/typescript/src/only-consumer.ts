@@ -10,6 +10,8 @@ import { FalconQError } from "./errors.js";
 import type { Call, Transport } from "./transport.js";
 
 export const DEFAULT_CONSUMER = "default";
+/** Stands for the only consumer in a path. */
+const UNNAMED = "-";
 const SHOWN_NAMES_MAX = 10;
 
 /**
@@ -28,8 +30,8 @@ export async function findConsumer(
   };
   const page = await read("", SHOWN_NAMES_MAX + 1).catch((cause) => {
     if (!hasCode(cause, "forbidden")) throw cause;
-    const message = `name the consumer, which can't be looked up: ${cause.message}`;
-    throw new FalconQError(cause.code, message, { status: cause.status, details: cause.details, cause });
+    // A token with only the role `manage` may not list consumers, so the node must choose.
+    return { consumers: [{ consumer: UNNAMED }] };
   });
   const names = (page as { consumers: { consumer: string }[] }).consumers.map(({ consumer }) => consumer);
   if (names.length < 2) return names[0];

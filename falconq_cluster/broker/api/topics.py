@@ -41,6 +41,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     retained_bytes: int = 0
     """`retained_count` and `retained_bytes` are totals over all priorities and partitions."""
     delayed_count: int = 0
+    consumer_count: int = 0
     outcome_bytes: int = 0
     lost_dead_letter_count: int = 0
     may_drop_dead_letters: bool = False

@@ -15,6 +15,8 @@ from collections import deque
 from collections.abc import Callable
 from itertools import islice
 
+import structlog
+
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
@@ -28,6 +30,7 @@ from falconq_cluster.machine.operations.cleanup import EXPIRED_MAX, check_cost, 
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_wait_ms
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.only_consumer import SHOWN_NAMES_MAX
 from falconq_cluster.raft.ports import RaftView
 
 LOOKED_AT_MAX = 2_000
@@ -51,6 +54,17 @@ class ExpirySweep:
         self._redrives: dict[str, None] = {}
         self._to_scan: deque[tuple[str, str]] = deque()
         """The topics that the current scan has yet to visit, each with the last consumer that it has scanned there."""
+        self._warned: dict[str, int] = {}
+        """The number of consumers that each work queue with several had at its last scan."""
+
+    def _warn_of_consumers(self, topic: TopicState) -> None:
+        """Logs that a work queue has gained a further consumer, which is usually a mistyped or forgotten name."""
+        count = len(topic.consumers) if topic.later.is_work_queue else 0
+        if count > self._warned.pop(topic.name, 1):
+            names = topic.consumers.after("", SHOWN_NAMES_MAX)
+            structlog.get_logger().warning("work_queue_has_several_consumers", topic=topic.name, consumers=names)
+        if count > 1:
+            self._warned[topic.name] = count
 
     def _state(self) -> State:
         return self._machine().state
@@ -149,12 +163,14 @@ class ExpirySweep:
         topics, fronts, count = self._state().topics, self._fronts(), 0
         if not self._to_scan:
             self._to_scan.extend((name, "") for name in topics)
+            self._warned = {name: number for name, number in self._warned.items() if name in topics}
         while self._to_scan and count + fronts.cost < LOOKED_AT_MAX:
             name, after = self._to_scan.popleft()
             topic = topics.get(name)
             if topic is None:
                 continue
             count += 1
+            self._warn_of_consumers(topic)
             if topic.redrive_left:
                 self._redrives[name] = None
             for found in topic.consumers.after(after, LOOKED_AT_MAX):

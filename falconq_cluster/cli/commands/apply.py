@@ -42,15 +42,16 @@ def apply(
 ) -> None:
     """Create and update topics, consumers, schedules and SQS queues from a YAML file.
 
-    The file maps each name under 'topics' to its settings, and likewise each name under a topic's 'consumers' and
-    'schedules'. It maps each name under 'queues' to its SQS attributes and 'tags'. Settings that the file leaves out
-    stay as they are, except in a schedule. Nothing is deleted, except the schedules that a file with a 'scheduleSet' no
-    longer has. A consumer in the file never expires, unless the file gives it an expireAfterMs.
+    The file maps each name under 'topics' to its settings, and likewise each name under a topic's 'schedules'. A
+    topic's 'consumer' has the settings of its only consumer, and 'consumers' maps several by name. The file maps each
+    name under 'queues' to its SQS attributes and 'tags'. Settings that it leaves out stay as they are, except in a
+    schedule. Nothing is deleted, except the schedules that a file with a 'scheduleSet' no longer has. A consumer in the
+    file never expires, unless the file gives it an expireAfterMs.
 
     Examples:
         falconq apply -f topics.yaml
         falconq apply -f topics.yaml -f schedules.yaml --dry-run
-        echo 'topics: {jobs: {retention: 7d, consumers: {builder: {leaseMs: 2m}}}}' | falconq apply -f - --yes
+        echo 'topics: {jobs: {workQueue: true, consumer: {rate: 5/s}}}' | falconq apply -f - --yes
         echo 'queues: {uploads: {VisibilityTimeout: 2m}}' | falconq apply -f - --yes
     """
     if STANDARD_STREAM in files and not (yes or dry_run):

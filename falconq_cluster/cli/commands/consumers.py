@@ -11,7 +11,7 @@ from falconq_cluster.cli.commands.topics import PAGE, Settings, of_topics
 from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, OptionalTopic, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text
-from falconq_cluster.cli.only_names import consumer_of, require_name
+from falconq_cluster.cli.only_names import consumer_of, consumer_to_set, require_name
 from falconq_cluster.cli.options import AsJson, Yes
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, confirm, counted, echo, print_json, show, stop, warn
 from falconq_cluster.cli.responses import with_verb
@@ -183,12 +183,12 @@ def set_consumer(
 ) -> None:
     """Create a consumer, or change some of its settings.
 
-    'falconq consumer show' lists all settings. Durations take units, such as 30s or 7d. A consumer that it creates
-    never expires, and expireAfterMs=0 makes an existing one permanent.
+    A queue with one consumer needs no name for it. 'falconq consumer show' lists all settings. Durations take units,
+    such as 30s or 7d. A consumer that it creates never expires, and expireAfterMs=0 makes an existing one permanent.
 
     Examples:
-        falconq consumer set orders billing leaseMs=2m ordering=key
         falconq consumer set orders rate=100/min ratePerKey=5/s,burst=10
+        falconq consumer set orders billing leaseMs=2m ordering=key
     """
     if consumer is not None and "=" in consumer:
         settings = [consumer, *(settings or [])]
@@ -205,10 +205,9 @@ def _put_consumer(
         raise stop("name the CONSUMER before its settings, because this command may create it", EXIT_USAGE)
     with connection.client() as client:
         settings = defaults | settings_of_arguments(words)
-        consumer = consumer_of(client, topic, consumer)
-        call = consumers.put_consumer(topic, consumer, settings)
+        call = consumers.put_consumer(topic, consumer_to_set(client, topic, consumer), settings)
         found, verb = client.ask(with_verb(call))
-    show(found, as_json=as_json, text=f"{verb} consumer {topic}/{consumer}")
+    show(found, as_json=as_json, text=f"{verb} consumer {topic}/{found.consumer}")
 
 
 @app.command("delete")

@@ -11,6 +11,7 @@ import msgspec
 from falconq_cluster.client.answers import Answer, Consumer, Keys
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
+from falconq_cluster.client.calls.topics import log_warnings
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, Key, key_text, milliseconds, setting
 
@@ -19,7 +20,7 @@ class _Consumers(Answer, frozen=True):
     consumers: list[Consumer]
 
 
-_read_consumers = reads(_Consumers)
+_read_consumer, _read_consumers = reads(Consumer), reads(_Consumers)
 
 
 def consumers(topic: str, *, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Consumer]]:
@@ -47,10 +48,28 @@ def keys(topic: str, name: str | None = None, *, count: int = 20, fresh: bool = 
     return Call("GET", target, reads(Keys))
 
 
-def put_consumer(topic: str, name: str, settings: Mapping[str, Any] | None = None) -> Call[Consumer]:
-    """Creates the consumer, or changes the settings that are named."""
-    target = path("v1", "topics", topic, "consumers", name)
-    return Call("PUT", target, reads(Consumer), msgspec.json.encode(setting(settings or {})), JSON)
+def put_consumer(
+    topic: str, name: str | Mapping[str, Any] | None = None, settings: Mapping[str, Any] | None = None
+) -> Call[Consumer]:
+    """Creates the consumer, or changes the settings that are named. What the node warns of is logged.
+
+    `put_consumer(topic, {...})` means the topic's only consumer, as for `worker`.
+    """
+    if isinstance(name, Mapping) and settings is None:
+        name, settings = None, name
+    data = msgspec.json.encode(setting(settings or {}))
+
+    def put(found: str) -> Call[Consumer]:
+        return Call("PUT", path("v1", "topics", topic, "consumers", found), _read_and_warn, data, JSON)
+
+    if isinstance(name, Mapping):
+        raise TypeError("the settings are given twice")
+    return for_only_consumer(topic, put, may_create=True) if name is None else put(name)
+
+
+def _read_and_warn(reply: Reply) -> Consumer:
+    log_warnings(msgspec.json.decode(reply.body))
+    return _read_consumer(reply)
 
 
 def delete_consumer(topic: str, name: str) -> Call[None]:
@@ -59,8 +78,12 @@ def delete_consumer(topic: str, name: str) -> Call[None]:
     return Call("DELETE", target, nothing, done_codes=frozenset({"consumer_not_found"}))
 
 
-def seek(topic: str, name: str, to: str | datetime | Mapping[str, Any]) -> Call[Consumer]:
-    """Moves the consumer to `earliest`, `latest`, `{"offset": 5}` or a `datetime`, and ends its leases."""
+def seek(topic: str, name: str | None = None, to: str | datetime | Mapping[str, Any] | None = None) -> Call[Consumer]:
+    """Moves the consumer `to` `earliest`, `latest`, `{"offset": 5}` or a `datetime`, and ends its leases."""
+    if to is None:
+        raise TypeError('the position is missing; pass it as to="earliest", or after the consumer\'s name')
+    if name is None:
+        return for_only_consumer(topic, lambda found: seek(topic, found, to))
     target = path("v1", "topics", topic, "consumers", name, "seek")
     return Call(
         "POST", target, reads(Consumer), body(to=setting({"time": to} if isinstance(to, datetime) else to)), JSON

@@ -187,11 +187,15 @@ def job_page(
 
 
 def retry_jobs(
-    topic: str, consumer: str | None = None, ids: Iterable[str] | None = None, *, status: str | None = None
+    topic: str,
+    consumer: str | Iterable[str] | None = None,
+    ids: Iterable[str] | None = None,
+    *,
+    status: str | None = None,
 ) -> list[Call[Changed]]:
     """Has retrying, delayed and dead jobs delivered now. A dead job returns to this consumer alone.
 
-    `retry_jobs(topic, ids=[...])` means the topic's only consumer, as for `worker`. If you pass a `status`, such as the
+    `retry_jobs(topic, [...])` means the topic's only consumer, as for `worker`. If you pass a `status`, such as the
     one by which you listed the jobs, those that no longer have it are left as they are.
     """
     return _actions(topic, consumer, "retry", ids, status=status)
@@ -199,7 +203,7 @@ def retry_jobs(
 
 def give_up_jobs(
     topic: str,
-    consumer: str | None = None,
+    consumer: str | Iterable[str] | None = None,
     ids: Iterable[str] | None = None,
     *,
     reason: str | None = None,
@@ -213,7 +217,11 @@ def give_up_jobs(
 
 
 def cancel_jobs(
-    topic: str, consumer: str | None = None, ids: Iterable[str] | None = None, *, status: str | None = None
+    topic: str,
+    consumer: str | Iterable[str] | None = None,
+    ids: Iterable[str] | None = None,
+    *,
+    status: str | None = None,
 ) -> list[Call[Changed]]:
     """Ends jobs as `cancelled` for this consumer, without a retry or a dead letter. A delayed message ends for all.
 
@@ -224,10 +232,12 @@ def cancel_jobs(
 
 
 def _actions(
-    topic: str, consumer: str | None, action: str, ids: Iterable[str] | None, **fields: object
+    topic: str, consumer: str | Iterable[str] | None, action: str, ids: Iterable[str] | None, **fields: object
 ) -> list[Call[Changed]]:
-    if ids is None:
-        raise TypeError("the jobs' ids are missing; pass them as ids=[...], or after the consumer's name")
+    if ids is None and not isinstance(consumer, str):
+        consumer, ids = None, consumer
+    if ids is None or not isinstance(consumer, str | None):
+        raise TypeError('pass the ids of the jobs as one list, such as ["52.0"]')
 
     def build(part: Sequence[str], name: str) -> Call[Changed]:
         [call] = changes(path("v1", "topics", topic, "consumers", name, "jobs", action), part, **fields)

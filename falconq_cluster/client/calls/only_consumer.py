@@ -1,7 +1,6 @@
-"""Finds the consumer that a worker or a call means if it names none.
+"""Looks up the consumer that a worker or a call means if it names none.
 
-That is the topic's only consumer. Among several it is the one named `default`, and without that the caller must choose.
-If the topic has none yet, a worker or a pull creates `default`, so workers that start together share one consumer.
+A node can choose it too, but only since release 0.7.0, and a worker needs the name.
 """
 
 from __future__ import annotations
@@ -12,15 +11,15 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from falconq_cluster import only_consumer as rule
 from falconq_cluster.client.answers import Answer
 from falconq_cluster.client.calls.building import path, reads
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, TopicNotFound, problem_of
+from falconq_cluster.errors import FalconQError
+from falconq_cluster.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
 
 T = TypeVar("T")
-
-DEFAULT = "default"
-SHOWN_NAMES_MAX = 10
 
 
 class _Name(Answer, frozen=True):
@@ -41,13 +40,10 @@ def consumer_names(topic: str) -> Call[list[str]]:
 
 def choose(topic: str, names: Collection[str]) -> str:
     """Returns the consumer that is meant, which may not exist yet. Raises: BadRequest if that is not clear."""
-    if not names or DEFAULT in names:
-        return DEFAULT
-    first, *others = in_order = sorted(names)
-    if others:
-        shown = ", ".join(in_order[:SHOWN_NAMES_MAX]) + (", …" if len(names) > SHOWN_NAMES_MAX else "")
-        raise BadRequest(f"topic {topic} has several consumers; name one of {shown}", details={"consumers": in_order})
-    return first
+    try:
+        return rule.choose(topic, names)
+    except FalconQError as error:
+        raise BadRequest(error.message, details=error.details) from None
 
 
 def for_only_consumer(topic: str, build: Callable[[str], Call[T] | T], *, may_create: bool = False) -> Call[T]:
@@ -75,9 +71,8 @@ def _with_names(topic: str, follow: Callable[[list[str]], Call[T] | T], *, may_b
     def read(reply: Reply) -> Any:
         if not reply.is_success:
             error = problem_of(msgspec.json.decode(reply.body), status=reply.status)
-            if isinstance(error, Forbidden):
-                raise Forbidden(f"name the consumer, which can't be looked up: {error.message}", details=error.details)
-            return follow([])
+            # A token with only the role `manage` may not list consumers, so the node must choose.
+            return follow([UNNAMED] if isinstance(error, Forbidden) else [])
         names = [each.consumer for each in _read_names(reply).consumers]
         if len(names) <= SHOWN_NAMES_MAX or DEFAULT in names:
             return follow(names)

@@ -76,9 +76,14 @@ def _read(reply: Reply) -> Topic:
 
 def _read_and_warn(reply: Reply) -> Topic:
     shown = msgspec.json.decode(reply.body)
+    log_warnings(shown)
+    return _topic(shown)
+
+
+def log_warnings(shown: Mapping[str, Any]) -> None:
+    """Logs the warnings in the response to a change of a topic or its consumer."""
     for warning in shown.get("warnings", ()):
         log.warning("topic %s: %s", shown["topic"], warning)
-    return _topic(shown)
 
 
 def _topic(shown: dict[str, Any]) -> Topic:

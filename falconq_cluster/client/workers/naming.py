@@ -66,4 +66,4 @@ async def find_consumer(
 def no_consumer(topic: str) -> ConsumerNotFound:
     """Returns the error of a worker that names no consumer, and whose pull may not create one."""
     text = f"topic {topic} has no consumer for this worker, and its autoCreateConsumers is false"
-    return ConsumerNotFound(f"{text}; create one, as with `falconq consumer set {topic} default`")
+    return ConsumerNotFound(f"{text}; create one, as with `falconq consumer set {topic}`")

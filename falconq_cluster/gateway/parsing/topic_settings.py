@@ -313,7 +313,8 @@ _DECLARED = (
     Setting(
         "autoCreateConsumers",
         values.FLAG,
-        "Whether a pull creates a missing consumer. Otherwise the pull is refused.",
+        "Whether a pull creates a missing consumer. Otherwise it is refused, unless it creates `default` as a work "
+        "queue's first consumer.",
         attribute="auto_create_consumers",
     ),
     Setting(

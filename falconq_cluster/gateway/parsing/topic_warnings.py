@@ -15,12 +15,26 @@ def warnings_of(request: TopicRequest, before: TopicBefore, after: TopicInfo) ->
         warnings = _of_dead_letters(request.given, before.retention, config)
     else:
         warnings = _of_work_queue(request, before, after) + _of_retention(request.given, before.retention, config)
+    if not before.is_work_queue:
+        warnings += warnings_of_consumers(after)
     if before.has_ordered_consumer and config.levels.index(default_priority or config.levels[0]) > before.default_level:
         warnings.append(
             "Messages without a priority now overtake those that were published before, even with the same key of an "
             "ordered consumer. To keep their order, raise 'defaultPriority' only while none of them waits."
         )
     return warnings
+
+
+def warnings_of_consumers(topic: TopicInfo) -> list[str]:
+    """Returns the warnings about a topic that has just gained a consumer, or has just been declared a work queue."""
+    if not topic.later.is_work_queue or topic.consumer_count < 2:  # noqa: PLR2004
+        return []
+    return [
+        (
+            f"The work queue has {topic.consumer_count} consumers. Each of them runs every job, and a job stays until "
+            "all have finished it. If you want one queue, delete the others with 'falconq consumer delete'."
+        )
+    ]
 
 
 def _of_work_queue(request: TopicRequest, before: TopicBefore, after: TopicInfo) -> list[str]:

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+from dataclasses import replace
+
+from falconq_cluster.broker.api.response import Response
+from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.dashboard.routes import DashboardRoutes
 from falconq_cluster.gateway.http.access import Access
-from falconq_cluster.gateway.http.routing import Route
+from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.ports import TokenService
 from falconq_cluster.gateway.routes.base import Backend
 from falconq_cluster.gateway.routes.basic import BasicRoutes
@@ -34,6 +40,7 @@ from falconq_cluster.gateway.routes.publish_batch import BatchRoutes
 from falconq_cluster.gateway.routes.schedules import ScheduleRoutes
 from falconq_cluster.gateway.routes.sqs_queues import QueueRoutes
 from falconq_cluster.gateway.routes.topics import TopicRoutes
+from falconq_cluster.only_consumer import UNNAMED
 from falconq_cluster.shards.service import Shards
 from falconq_cluster.telemetry import Metrics
 
@@ -74,5 +81,23 @@ def all_routes(
         DashboardRoutes(backend),
         DocsRoutes(backend, lambda: routes),
     )
-    routes += [route for group in groups for route in group.routes()]
+    routes += [_with_consumer(route, backend.service) for group in groups for route in group.routes()]
     return routes
+
+
+def _with_consumer(route: Route, service: Broker) -> Route:
+    """Returns the route with a handler that first validates the path's consumer, or finds the one that `-` means."""
+
+    async def handle_unnamed(request: Request) -> Response:
+        name = await service.only_consumer(request.topic, request.deadline_ms)
+        request.variables = {**request.variables, "consumer": name}
+        return await route.handler(request)
+
+    def handle(request: Request) -> Awaitable[Response]:
+        # A DELETE needs the name, because its retry would delete the next consumer.
+        if (name := request.variables["consumer"]) == UNNAMED and request.method != "DELETE":
+            return handle_unnamed(request)
+        read_name(name, "consumer")
+        return route.handler(request)
+
+    return replace(route, handler=handle) if "{consumer}" in route.pattern else route

@@ -70,6 +70,7 @@ class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
     lost_dead_letters: Annotated[
         int, describe("Number of dead letters that retention has dropped from its dead-letter topic, or from itself.")
     ]
+    consumers: Annotated[int, describe("Number of consumers. Each of them gets every message.")]
     fill: Annotated[
         float | msgspec.UnsetType,
         describe(
@@ -386,6 +387,7 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
             topic.delayed_count,
             topic.outcome_bytes,
             topic.lost_dead_letter_count,
+            topic.consumer_count,
             msgspec.UNSET if topic.fill is None else topic.fill,
         ),
         dead_letter_count=topic.dead_letter_count,

@@ -36,7 +36,7 @@ def test_calls_about_jobs_use_the_only_consumer(client):
     assert [each.consumer for each in client.pull("t")] == ["c"]
     assert [each.id for each in client.jobs("t", status="running")] == [first]
     assert client.give_up_jobs("t", ids=[first], reason="why").count == 1
-    assert client.cancel_jobs("t", ids=[second]).count == 1
+    assert client.cancel_jobs("t", [second]).count == 1
     assert [each.message for each in client.consume("t").messages] == [3]
     with closing(client.events("t")) as events:
         assert next(events).message == 4
@@ -84,8 +84,8 @@ def test_among_several_consumers_a_call_uses_the_default_one_or_asks_for_a_name(
 
 
 def test_arguments_in_the_place_of_the_consumer_are_explained(client):
-    with pytest.raises(TypeError, match="ids="):
-        client.cancel_jobs("t", ["1.0"])
+    with pytest.raises(TypeError, match="one list"):
+        client.cancel_jobs("t", "1.0")
     with pytest.raises(TypeError, match="status="):
         next(client.jobs("t", "dead"))
 
@@ -109,10 +109,78 @@ def test_a_worker_takes_the_messages_of_an_sqs_queue_from_its_receivers(client, 
 
 
 @pytest.mark.slow
-def test_a_token_that_cannot_list_consumers_is_told_to_name_one(tmp_path):
+def test_a_token_that_cannot_list_consumers_lets_the_node_choose(tmp_path):
     with single_node(tmp_path, token=ADMIN, admin_token=ADMIN) as node, Client(node.url, token=ADMIN) as admin:
         admin.put_consumer("t", "c")
         with Client(node.url, token=admin.create_token("operator", ["manage"]).token) as operator:
-            with pytest.raises(Forbidden, match="name the consumer"):
-                operator.pause("t")
-            assert operator.pause("t", "c").paused
+            assert operator.pause("t").paused
+            assert operator.put_consumer("t", {"rate": "5/s"}).consumer == "c"
+        with (
+            Client(node.url, token=admin.create_token("app", ["publish"]).token) as publisher,
+            pytest.raises(Forbidden, match="consume"),
+        ):
+            drained(publisher, "t")
+
+
+def test_settings_without_a_name_reach_the_consumer_that_workers_use(client):
+    client.put_topic("t", {"workQueue": True})
+    client.publish("t", 1)
+    assert drained(client, "t") == [1]
+    assert client.put_consumer("t", {"rate": "100/s"}).rate["messages"] == 100
+    assert client.put_consumer("new", settings={"leaseMs": "1m"}).lease_ms == 60_000
+    assert names(client, "t") == names(client, "new") == ["default"]
+
+
+def test_a_declaration_sets_the_only_consumer_whatever_its_name(client):
+    client.put_consumer("old", "c")
+    declaration = {"topics": {name: {"consumer": {"rate": "5/s"}} for name in ("old", "new")}}
+    client.apply(declaration)
+    assert (names(client, "old"), names(client, "new")) == (["c"], ["default"])
+    assert client.consumer("old").rate == client.consumer("new").rate == {"messages": 5, "perMs": 1000}
+    assert client.apply(declaration) == []
+    with pytest.raises(ValueError, match="both 'consumer' and 'consumers'"):
+        client.apply([declaration, {"topics": {"old": {"consumers": {"d": {}}}}}])
+    client.put_consumer("old", "d")
+    with pytest.raises(ValueError, match="name one of c, d"):
+        client.apply(declaration)
+
+
+def test_the_first_worker_of_a_closed_work_queue_creates_its_consumer_and_no_other_name_does(client):
+    for topic in ("t", "s-0", "s-1", "streamed", "named"):
+        client.put_topic(topic, {"workQueue": True, "autoCreateConsumers": False})
+        client.publish(topic, 1)
+    with pytest.raises(ConsumerNotFound):
+        client.pull("t", "mistyped")
+    assert (drained(client, "t"), names(client, "t")) == ([1], ["default"])
+    assert drained(client, Spread("s", 2)) == [1, 1]
+    with closing(client.events("streamed")) as events:
+        assert next(events).message == 1
+    client.put_consumer("named", "c")
+    with pytest.raises(ConsumerNotFound):
+        client.pull("named", "default")
+
+
+def test_over_http_a_hyphen_stands_for_the_only_consumer(client):
+    client.put_consumer("t", "c")
+    client.publish("t", 1)
+    assert client.put_consumer("t", "-", {"leaseMs": "1m"}).consumer == "c"
+    [message] = client.pull("t", "-")
+    assert [each.id for each in client.jobs("t", "-", "running")] == [message.id]
+    message.ack()
+    assert (client.consumer("t", "-").in_flight, names(client, "t")) == (0, ["c"])
+    with pytest.raises(BadRequest):
+        client.delete_consumer("t", "-")
+    client.put_consumer("t", "d")
+    with pytest.raises(BadRequest, match="name one of c, d"):
+        client.consumer("t", "-")
+
+
+def test_a_work_queue_warns_when_it_gains_a_second_consumer(client, caplog):
+    client.put_topic("t", {"workQueue": True})
+    client.put_consumer("t")
+    for name in ("a", "b"):
+        client.put_consumer("news", name)
+    assert not caplog.records
+    client.put_consumer("t", "caller")
+    client.put_topic("news", {"workQueue": True})
+    assert ["has 2 consumers" in each.getMessage() for each in caplog.records] == [True, True]

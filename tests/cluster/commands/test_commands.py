@@ -455,11 +455,15 @@ def test_taking_messages_without_a_name_creates_the_default_consumer_and_keeps_t
     assert {each.consumer: each.lag_count for each in client.consumers("nameless")} == {"audit": 3, "default": 1}
 
 
-def test_a_command_without_a_name_neither_takes_an_applications_jobs_nor_adds_a_consumer_for_its_settings(
-    falconq, client
-):
+def test_a_command_sets_the_only_consumer_without_its_name_and_warns_of_a_second_one(falconq, caplog):
+    falconq("topic set paced workQueue=true")
+    assert "created consumer paced/default" in falconq("consumer set paced rate=1/min").stdout
+    falconq("consumer set paced caller rate=1/min")
+    assert "has 2 consumers" in caplog.text
+
+
+def test_a_command_without_a_name_does_not_take_an_applications_jobs(falconq, client):
     client.publish("billed", 1)
-    assert "has no consumer" in falconq("consumer set billed rate=1/min", code=65).stderr
     client.put_consumer("billed", "billing")
     assert "name the CONSUMER, such as billing" in falconq("consume billed", code=2).stderr
     assert [(each.consumer, each.lag_count) for each in client.consumers("billed")] == [("billing", 1)]

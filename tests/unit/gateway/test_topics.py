@@ -33,7 +33,7 @@ SHOWN = {
     "quotas": {},
     "createdAt": TIME,
     "version": ANY,
-    "stored": {"messages": 0, "bytes": 0, "delayed": 0, "outcomeBytes": 0, "lostDeadLetters": 0},
+    "stored": {"messages": 0, "bytes": 0, "delayed": 0, "outcomeBytes": 0, "lostDeadLetters": 0, "consumers": 0},
     "deadLetters": 0,
     "holdsDeadLetters": False,
 }

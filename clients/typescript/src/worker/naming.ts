@@ -52,6 +52,6 @@ export async function consumerOf(
 /** Returns the error of a worker that names no consumer, and whose pull may not create one. */
 export function noConsumer(topic: string, cause: FalconQError): FalconQError {
   const text = `topic ${topic} has no consumer for this worker, and its autoCreateConsumers is false`;
-  const advice = `create one, as with \`falconq consumer set ${topic} default\``;
+  const advice = `create one, as with \`falconq consumer set ${topic}\``;
   return new FalconQError(cause.code, `${text}; ${advice}`, { status: cause.status, cause });
 }

@@ -5,6 +5,7 @@ PUT and PATCH keep the settings that they do not name. PUT creates a missing con
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Literal, assert_never
 
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.errors import bad_field
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MIN_INDEX,
@@ -41,6 +42,7 @@ from falconq_cluster.gateway.parsing.consumer_settings import (
     shown_later_settings,
 )
 from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
+from falconq_cluster.gateway.parsing.topic_warnings import warnings_of_consumers
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
@@ -152,6 +154,9 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
             "empty without the role `consume`."
         ),
     ] = msgspec.field(name="lastErrors")
+    warnings: Annotated[
+        list[str] | msgspec.UnsetType, describe("What in this change is valid, but hardly means what was wanted.")
+    ] = msgspec.UNSET
 
 
 class ConsumerPageAnswer(msgspec.Struct, frozen=True):
@@ -328,7 +333,11 @@ class ConsumerRoutes(Routes):
             is_change=is_change,
             deadline_ms=request.deadline_ms,
         )
-        return _response(request, await self._service.set_consumer(asked))
+        info, warnings = await self._service.set_consumer(asked), []
+        if info.is_new:
+            with suppress(FalconQError):  # The topic may have been deleted just now.
+                warnings = warnings_of_consumers(await self._service.topic(topic))
+        return _response(request, info, warnings)
 
     async def seek(self, request: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
@@ -361,8 +370,8 @@ class ConsumerRoutes(Routes):
         return _response(request, info)
 
 
-def _response(request: Request, info: ConsumerInfo) -> Response:
-    shown = shown_consumer(info)
+def _response(request: Request, info: ConsumerInfo, warnings: list[str] | None = None) -> Response:
+    shown = replace(shown_consumer(info), warnings=warnings or msgspec.UNSET)
     if not request.caller.may(Role.CONSUME, request.topic):  # Hide errors and reasons, which often quote messages.
         shown = replace(shown, errors=[], pause=shown.pause and replace(shown.pause, reason=None))
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
