@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol
 
@@ -46,6 +47,58 @@ def until_tick_ms(clock: Clock, period_ms: int) -> int:
     """
     early_ms = 2  # A timer of the loop may fire a little before its tick.
     return period_ms + early_ms - (clock.monotonic_ms() + early_ms) % period_ms
+
+
+class Alarm:
+    """A timer that its owner sets again and again. At most one call of the callback is pending."""
+
+    def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
+        self._clock, self._callback = clock, callback
+        self._timer: Timer | None = None
+        self.is_set = False
+        self.due_ms = 0
+        """The monotonic time for which the alarm was last set."""
+
+    def set(self, delay_ms: int) -> None:
+        """Has the callback run after this delay, in place of any pending call."""
+        self.cancel()
+        self.is_set, self.due_ms = True, self._clock.monotonic_ms() + delay_ms
+        self._timer = self._clock.call_later(delay_ms, self._ring)
+
+    def set_within(self, delay_ms: int) -> None:
+        """Has the callback run after this delay, unless it is already due by then."""
+        if not self.is_set or self._clock.monotonic_ms() + delay_ms < self.due_ms:
+            self.set(delay_ms)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer, self.is_set = None, False
+
+    def _ring(self) -> None:
+        self._timer, self.is_set = None, False
+        self._callback()
+
+
+class Periodic(ABC):
+    """A background task that runs at `start`, and then at each multiple of its period until `stop`."""
+
+    def __init__(self, clock: Clock, period_ms: int) -> None:
+        self._clock, self._period_ms = clock, period_ms
+        self._alarm = Alarm(clock, self._tick)
+
+    def start(self) -> None:
+        self._tick()
+
+    def stop(self) -> None:
+        self._alarm.cancel()
+
+    def _tick(self) -> None:
+        self._alarm.set(until_tick_ms(self._clock, self._period_ms))  # A run that fails does not end the task.
+        self._run_once()
+
+    @abstractmethod
+    def _run_once(self) -> None: ...
 
 
 class LoopClock:

@@ -33,7 +33,7 @@ from falconq_cluster.broker.room.claims import disk_depth_allowed
 from falconq_cluster.broker.room.fill import is_within_limits
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.capacity import UseReserve
@@ -135,7 +135,7 @@ class BrokerEngine:
         """The members with low disks, cached until the next command is made. None means that it must be read again."""
         self._rewound_to = self._stuck_at = 0
         self._resend_ms = limits.resend_ms
-        self._resend_timer: Timer | None = None
+        self._resend_alarm = Alarm(clock, self._check_progress)
         self._leaderless = Leaderless(self.outbox, clock, limits)
         self._gathering = Gathering(clock, self._gathered)
         self._viewed: tuple[Machine, Reader] | None = None
@@ -207,12 +207,10 @@ class BrokerEngine:
     def stop(self) -> None:
         """Ends every wait; nothing is proposed from now on."""
         self._is_running, self._disks_low = False, None
-        if self._resend_timer is not None:
-            self._resend_timer.cancel()
-        self._resend_timer = None
         waits = (
             self._leaderless.stop,
-            self._gathering.stop,
+            self._resend_alarm.cancel,
+            self._gathering.pause.cancel,
             self.freshness.stop,
             self.linearizable.stop,
             self.index_waits.stop,
@@ -328,18 +326,17 @@ class BrokerEngine:
             submit_held()
         # Make commands only once this node's session is open, because each command carries the session's number (its
         # epoch). The log time must be known too, because the operations' deadlines are computed from it.
-        if self._opening.is_open and self._raft.log_time_ms() > 0 and not self._gathering.is_waiting:
+        if self._opening.is_open and self._raft.log_time_ms() > 0 and not self._gathering.pause.is_set:
             self.outbox.batch_waiting()
             self._watch_progress()
 
     def _watch_progress(self) -> None:
         """Starts a timer that resends commands if none is applied in time, because a message may be lost silently."""
-        if self._resend_timer is None and self.outbox.outstanding_count:
+        if not self._resend_alarm.is_set and self.outbox.outstanding_count:
             self._stuck_at = self.outbox.lowest_outstanding
-            self._resend_timer = self.clock.call_later(self._resend_ms, self._check_progress)
+            self._resend_alarm.set(self._resend_ms)
 
     def _check_progress(self) -> None:
-        self._resend_timer = None
         if self.outbox.outstanding_count and self.outbox.lowest_outstanding == self._stuck_at:
             # Resending at a constant rate would add to a slow leader's load.
             self._resend_ms = min(2 * self._resend_ms, _RESEND_FACTOR_MAX * self._limits.resend_ms)
@@ -391,7 +388,7 @@ class BrokerEngine:
             self.upkeep.consider()
         elif header.origin == self._raft.node_id and header.epoch == self.outbox.epoch and not applied.is_repeat:
             self._report(header.sequence, applied)
-            if self.outbox.waiting_count and not self._gathering.is_waiting:
+            if self.outbox.waiting_count and not self._gathering.pause.is_set:
                 self._turn_soon()
         self.index_waits.applied(applied.index)
         heard = {type(event) for event in applied.events}

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from operator import attrgetter
 
 from falconq_cluster.broker.api.activity import (
@@ -44,7 +45,7 @@ from falconq_cluster.broker.api.schedules import keeps_skipping
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, is_dead_letter_queue, undeleted_count
 from falconq_cluster.broker.room.fill import fill_of, is_full, lost_dead_letter_count
 from falconq_cluster.broker.room.waits import RoomWait
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.clock import Alarm, Clock, until_tick_ms
 from falconq_cluster.machine.commands.consumers import StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.delivery.rates import is_at_rate
@@ -232,10 +233,11 @@ class Sampler:
         """
         self._has_caught_up = False
         """Whether the node had replayed its log at the start of any complete sample."""
-        self._is_sampling = False
         self._read_index = 0
         self._cost_ns = self._ended_ms = self._watched_until_ms = 0
-        self._timer: Timer | None = None
+        self._steps: Iterator[int] | None = None
+        """The remaining steps of the sample that is under way."""
+        self._alarm = Alarm(clock, self.start)
 
     def latest(self) -> Activity:
         """Returns the last complete sample."""
@@ -269,39 +271,27 @@ class Sampler:
         After an outage, retention may drop messages before that tick, and only losses after the first sample are
         reported.
         """
-        if self._timer is not None and not (self._has_caught_up or self._is_sampling) and self._is_caught_up():
-            self._timer.cancel()
+        if self._alarm.is_set and not self._has_caught_up and self._steps is None and self._is_caught_up():
             self._ended_ms = self._cost_ns = 0
-            self._timer = self._clock.call_later(0, self.start)
+            self._alarm.set(0)
 
     def start(self) -> None:
-        """Begins a sample if one is due, and otherwise checks again later."""
+        """Begins a sample if one is due, or continues the one that is under way."""
         now_ms = self._clock.monotonic_ms()
         factor = WATCHED_PAUSE_FACTOR if now_ms < self._watched_until_ms else PAUSE_FACTOR
-        if now_ms >= self._ended_ms + factor * self._cost_ns // 1_000_000:
-            self._cost_ns, self._is_sampling = 0, True
-            self._step(self._sample())
-        else:
-            self._wait()
+        if self._steps is None and now_ms >= self._ended_ms + factor * self._cost_ns // 1_000_000:
+            self._cost_ns, self._steps = 0, self._sample()
+        if self._steps is not None:
+            self._step(self._steps)
+        self._alarm.set(until_tick_ms(self._clock, PERIOD_MS) if self._steps is None else 0)
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._alarm.cancel()
 
-    def _wait(self) -> None:
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self.start)
-
-    def _step(self, sample: Iterator[int]) -> None:
-        started_ns, work = self._clock.monotonic_ns(), 0
-        for more in sample:
-            work += more
-            if work >= STEP_WORK:
-                self._timer = self._clock.call_later(0, lambda: self._step(sample))
-                break
-        else:
-            self._ended_ms, self._is_sampling = self._clock.monotonic_ms(), False
-            self._wait()
+    def _step(self, steps: Iterator[int]) -> None:
+        started_ns = self._clock.monotonic_ns()
+        if all(work < STEP_WORK for work in accumulate(steps)):
+            self._ended_ms, self._steps = self._clock.monotonic_ms(), None
         self._cost_ns += min(self._clock.monotonic_ns() - started_ns, STEP_NS_MAX)
 
     def _sample(self) -> Iterator[int]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.ports import DiskWorker, EventLog
@@ -84,7 +84,7 @@ class DataCheck:
         self._is_running = self._is_wanted_again = self._is_stopped = False
         self._is_rereading = False
         self._began_ms = self._read_bytes = self._total_bytes = 0
-        self._timer: Timer | None = None
+        self._next_pass, self._next_step = Alarm(clock, self._begin), Alarm(clock, self._step)
 
     @property
     def percent(self) -> int | None:
@@ -104,23 +104,20 @@ class DataCheck:
             settle_ms = min(SETTLE_MS, interval_ms)
             left_ms = self.checked_ms + interval_ms - self._clock.wall_ms() if self.checked_ms else settle_ms
             self._due_ms = self._clock.monotonic_ms() + min(left_ms, interval_ms)
-            self._timer = self._clock.call_later(min(max(left_ms, settle_ms), interval_ms), self._begin)
+            self._next_pass.set(min(max(left_ms, settle_ms), interval_ms))
 
     def stop(self) -> None:
         self._is_stopped = True
-        self._cancel_timer()
+        self._next_pass.cancel()
+        self._next_step.cancel()
 
     def request(self) -> None:
         """Starts a pass now, or after the running one, which may already have read the part that is now damaged."""
         if self._is_running:
             self._is_wanted_again = True
         elif not self._is_stopped:
-            self._cancel_timer()
+            self._next_pass.cancel()
             self._begin()
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
 
     def _begin(self) -> None:
         replica, journal, store = self._replica, self._journal, self._replica.store
@@ -155,7 +152,7 @@ class DataCheck:
         elif (size := sizes[0]) is not None:
             self._read_bytes += size
             cost = size * JOURNAL_COST if part.is_journal else size
-            self._timer = self._clock.call_later(1000 * cost // self._limits.store_check_bytes_per_s, self._step)
+            self._next_step.set(1000 * cost // self._limits.store_check_bytes_per_s)
         elif part.is_journal:
             self._parts.popleft()
             self._step()
@@ -169,7 +166,7 @@ class DataCheck:
             # a snapshot.
             self._is_rereading = True
             self._log("store_check_failed", reason=repr(error))
-            self._timer = self._clock.call_later(REREAD_MS, self._begin)
+            self._next_pass.set(REREAD_MS)
         elif part.is_journal and (is_unreadable or isinstance(error, CorruptionError | ConfigurationError)):
             self._journal_damaged(error, self._skip_journal)
         elif isinstance(error, CorruptionError):
@@ -201,4 +198,4 @@ class DataCheck:
         if self._is_wanted_again:
             self._begin()
         elif next_in_ms:
-            self._timer = self._clock.call_later(next_in_ms, self._begin)
+            self._next_pass.set(next_in_ms)

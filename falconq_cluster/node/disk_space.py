@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable
 from typing import NamedTuple
 
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.clock import Clock, Periodic
 from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.ports import EventLog
 
@@ -65,7 +65,7 @@ def space_of(path: str) -> Space:
     return Space(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
 
 
-class DiskWatch:
+class DiskWatch(Periodic):
     """Measures the disk's free space again and again, and tells when it falls below the mark or rises again."""
 
     def __init__(
@@ -78,18 +78,15 @@ class DiskWatch:
         changed: Callable[[Depth], None],
     ) -> None:
         """`changed` is called whenever the free space enters another `Depth`, which grades how low the disk is."""
+        super().__init__(clock, CHECK_MS)
         self._measure = measure
         self._low_bytes = low_bytes
-        self._clock = clock
         self._log = log
         self._changed = changed
         self._depth = Depth.WITHIN
         self.mark_bytes = 0
-        self._timer: Timer | None = None
 
-    def start(self) -> None:
-        """Measures now, and then periodically. A failed measurement does not end the watch."""
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, CHECK_MS), self.start)
+    def _run_once(self) -> None:
         space = self._measure()
         before, self.mark_bytes = self._depth, space.mark(self._low_bytes)
         self._depth = space.depth(self._low_bytes, was_low=bool(before))
@@ -97,7 +94,3 @@ class DiskWatch:
             self._log("disk_has_room" if before else "disk_low", free_bytes=space.free, mark_bytes=self.mark_bytes)
         if self._depth != before:
             self._changed(self._depth)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()

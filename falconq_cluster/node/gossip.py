@@ -17,7 +17,7 @@ import msgspec
 
 from falconq_cluster.broker.api.workers import WorkerSighting
 from falconq_cluster.broker.room.waits import RoomWait
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.clock import Alarm, Clock, Periodic
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.node.history import History
@@ -47,7 +47,7 @@ class _Content(msgspec.Struct, frozen=True):
     """
 
 
-class Bulletins:
+class Bulletins(Periodic):
     """Sends and reads the bulletins of one member, from `start` to `stop`."""
 
     def __init__(
@@ -60,20 +60,19 @@ class Bulletins:
         workers: Workers,
         clock: Clock,
     ) -> None:
+        super().__init__(clock, REPORT_MS)
         self._history = history
         self._mailbox = mailbox
         self._send = send
         self._workers = workers
         self.own_report = report
-        self._clock = clock
         self._reports: dict[str, tuple[ReportAnswer, int]] = {}
         """Maps each member to its last report, and the monotonic time at which that arrived."""
         self._commit_indexes: deque[int] = deque(maxlen=LAG_REPORTS + 1)
         """This node's commit index at each of its last periodic reports."""
         self._differing: set[str] = set()
         self.on_check_wanted: Callable[[], None] = lambda: None
-        self._is_due = False
-        self._timer: Timer | None = None
+        self._exchange_alarm = Alarm(clock, self._exchange)
 
     def report_of(self, member: str) -> ReportAnswer | None:
         """The last report of another member, with its age; None if it has sent none."""
@@ -98,13 +97,12 @@ class Bulletins:
 
     def start(self) -> None:
         self._history.on_event = self._mailbox.on_arrival = self._exchange_soon
-        self._report()
+        super().start()
 
     def stop(self) -> None:
         """Stops the periodic reports, and sends one last bulletin with the events that have not been sent yet."""
         self._history.on_event = self._mailbox.on_arrival = lambda: None
-        if self._timer is not None:
-            self._timer.cancel()
+        super().stop()
         self._write(self.own_report(), all_events_to=set())
 
     def request_checks(self) -> None:
@@ -112,8 +110,7 @@ class Bulletins:
         self.on_check_wanted()
         self._write(self.own_report(), all_events_to=set(), wants_check=True)
 
-    def _report(self) -> None:
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, REPORT_MS), self._report)
+    def _run_once(self) -> None:
         differing, self._differing = self._differing, set()
         report = self.own_report()
         self._commit_indexes.append(report.commit_index)
@@ -131,12 +128,9 @@ class Bulletins:
 
         The Raft driver may be the caller, and an exception within one of its steps would end the process.
         """
-        if not self._is_due:
-            self._is_due = True
-            self._clock.call_later(0, self._exchange)
+        self._exchange_alarm.set_within(0)
 
     def _exchange(self) -> None:
-        self._is_due = False
         while self._mailbox.unread:
             self._read(*self._mailbox.unread.popleft())
         if self._history.unsent or self._history.has_new_peer:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol, assert_never
 
 from falconq_cluster.broker.upkeep.upkeep import Notable
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.clock import Alarm, Clock, until_tick_ms
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.machine.events import ClockSetBack, ConsumerExpired, DeadLettered, TopicDeleted, TopicPurged
 from falconq_cluster.node.events import EVENTS_MAX, EventSet, new_event
@@ -100,14 +100,14 @@ class History:
         """The last known leader and its term."""
         self._cause = ""
         self._cause_ms = 0
-        self._has_leader = self._was_ready = False
+        self._has_leader = self._was_ready = self._is_settling = False
         self._members: tuple[str, ...] = ()
         self._connected: dict[str, bool] = {}
         """Whether each member was connected at the last poll. Members that have never connected are not listed."""
         self._recurred_ms: dict[tuple[str, str], int] = {}
         """Maps (event, subject) to the time at which it last happened, the oldest first."""
         self._cluster: Cluster | None = None
-        self._timer: Timer | None = None
+        self._alarm = Alarm(clock, self._poll)
 
     def log(self, event: str, **fields: object) -> None:
         """Logs an event, and also records it in the cluster's history if it matters to operators."""
@@ -171,22 +171,25 @@ class History:
 
     def watch(self, cluster: Cluster) -> None:
         """Polls the cluster now, and then periodically until `stop`."""
-        self._see_members(cluster)
-        self._see_leader(cluster)
         self._cluster = cluster
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), lambda: self.watch(cluster))
+        self._poll()
+
+    def _poll(self) -> None:
+        if (cluster := self._cluster) is not None:
+            self._see_members(cluster)
+            self._see_leader(cluster)
+            self._alarm.set(until_tick_ms(self._clock, PERIOD_MS))
+            self._is_settling = False
 
     def look_soon(self) -> None:
         """Polls shortly, because leadership or a connection has changed."""
-        cluster, self._cluster = self._cluster, None
-        if cluster is not None:
-            self.stop()
-            self._timer = self._clock.call_later(SETTLE_MS, lambda: self.watch(cluster))
+        if self._cluster is not None and not self._is_settling:
+            self._is_settling = True
+            self._alarm.set(SETTLE_MS)
 
     def stop(self) -> None:
         self._cluster = None
-        if self._timer is not None:
-            self._timer.cancel()
+        self._alarm.cancel()
 
     def _see_leader(self, cluster: Cluster) -> None:
         leader, before = cluster.leader, self._leader

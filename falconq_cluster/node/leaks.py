@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.clock import Clock, Periodic
 from falconq_cluster.raft.ports import EventLog
 
 PERIOD_MS = 1000
@@ -102,7 +102,7 @@ class Member(Protocol):
     def transfer_leadership(self, done: Callable[[bool], None]) -> None: ...
 
 
-class LeakCollector:
+class LeakCollector(Periodic):
     """Watches the memory from `start` to `stop`."""
 
     def __init__(
@@ -116,8 +116,9 @@ class LeakCollector:
         interval_ms: int,
     ) -> None:
         """`is_needed` says whether the other members could not commit without this one."""
+        super().__init__(clock, PERIOD_MS)
         self._process, self._member, self._is_needed = process, member, is_needed
-        self._clock, self._log, self._interval_ms = clock, log, interval_ms
+        self._log, self._interval_ms = log, interval_ms
         self._mark = process.usage()
         """The memory in use after the last full collection, or at the start if there was none."""
         self._due_ms = clock.monotonic_ms() + interval_ms
@@ -127,16 +128,8 @@ class LeakCollector:
         """
         self._handover_due_ms = 0
         """A handover that fails has stopped the writes for a while, so it is not tried again before this time."""
-        self._timer: Timer | None = None
 
-    def start(self) -> None:
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self._look)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _look(self) -> None:
+    def _run_once(self) -> None:
         member, now_ms = self._member, self._clock.monotonic_ms()
         if not self._process.usage().has_outgrown(self._mark):
             self._due_ms = max(self._due_ms, now_ms + PERIOD_MS + self._interval_ms // LASTING_SHARE)
@@ -147,7 +140,6 @@ class LeakCollector:
                 self._due_ms = now_ms  # This restarts the leader's wait, so that the followers still collect first.
             elif self._is_own_slot():
                 self._use_slot(now_ms)
-        self.start()
 
     def _is_own_slot(self) -> bool:
         members = self._member.members

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 
 PAUSE_MS = 2
 """The wait ends when no request has arrived for this long."""
@@ -26,42 +26,35 @@ class Gathering:
 
     def __init__(self, clock: Clock, resume: Callable[[], None]) -> None:
         """`resume` is called when a wait has ended."""
-        self._clock, self._resume = clock, resume
+        self._resume = resume
         self._missing_count = 0
         self._has_grown = False
         self._pauses_left = 0
-        self._timer: Timer | None = None
-
-    @property
-    def is_waiting(self) -> bool:
-        return self._timer is not None
+        self.pause = Alarm(clock, self._paused)
+        """The next command waits for as long as this alarm is set."""
 
     def served(self, count: int) -> None:
         """Starts or extends a wait for `count` requests, because an entry has just served that many workers."""
-        if self._timer is not None:
+        if self.pause.is_set:
             self._missing_count += count
         elif count >= SERVED_MIN:
             self._missing_count, self._has_grown, self._pauses_left = count, False, PAUSES_MAX
-            self._timer = self._clock.call_later(PAUSE_MS, self._paused)
+            self.pause.set(PAUSE_MS)
 
     def submitted(self, *, is_of_worker: bool) -> None:
-        if self._timer is not None:
+        if self.pause.is_set:
             self._missing_count -= 1
             self._has_grown = True
             if not is_of_worker or self._missing_count <= 0:
-                self.stop()
+                self.pause.cancel()
                 self._resume()
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     def _paused(self) -> None:
         # Keep waiting if requests have arrived. Also do so after the first pause, which this node may have spent on
         # writing the responses.
         goes_on = (self._has_grown or self._pauses_left == PAUSES_MAX) and self._pauses_left > 1
         self._has_grown, self._pauses_left = False, self._pauses_left - 1
-        self._timer = self._clock.call_later(PAUSE_MS, self._paused) if goes_on else None
-        if not goes_on:
+        if goes_on:
+            self.pause.set(PAUSE_MS)
+        else:
             self._resume()

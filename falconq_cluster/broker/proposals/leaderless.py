@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.outbox import Outbox
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 
 
 class Leaderless:
@@ -12,22 +12,20 @@ class Leaderless:
 
     def __init__(self, outbox: Outbox, clock: Clock, limits: BrokerLimits) -> None:
         self._outbox = outbox
-        self._clock = clock
         self._limits = limits
-        self._timer: Timer | None = None
+        self._alarm = Alarm(clock, self._refuse)
         self.is_too_long = False
 
     def observe(self, leader: str | None) -> None:
         """Called whenever leadership may have changed."""
         if leader is not None:
             self.stop()
-        elif self._timer is None:
-            self._timer = self._clock.call_later(self._limits.no_leader_wait_ms, self._refuse)
+        elif not self.is_too_long:
+            self._alarm.set_within(self._limits.no_leader_wait_ms)
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer, self.is_too_long = None, False
+        self._alarm.cancel()
+        self.is_too_long = False
 
     def _refuse(self) -> None:
         self.is_too_long = True

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.queue import ProposalQueue
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.machine.commands.cluster import OpenOrigin
 from falconq_cluster.machine.commands.codec import Command, CommandError, decode_command, encode_command
 from falconq_cluster.machine.events import OriginOpened
@@ -38,12 +38,11 @@ class SessionOpening:
     ) -> None:
         self._raft = raft
         self._queue = intake
-        self._clock = clock
         self._limits = limits
         self._random_bytes = random_bytes
         self._nonce = b""
         self._command = b""
-        self._timer: Timer | None = None
+        self._retry = Alarm(clock, self._propose_and_repeat)
 
     @property
     def is_open(self) -> bool:
@@ -82,14 +81,11 @@ class SessionOpening:
 
     def stop(self) -> None:
         """Stops proposing."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._retry.cancel()
 
     def _propose_and_repeat(self) -> None:
-        self.stop()
         self.propose()
-        self._timer = self._clock.call_later(self._limits.open_retry_ms, self._propose_and_repeat)
+        self._retry.set(self._limits.open_retry_ms)
 
 
 def is_opening_of(node: str, data: bytes) -> bool:

@@ -16,7 +16,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 import structlog
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError, copied
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
@@ -166,8 +166,7 @@ class Deadlines(Generic[Item]):
         self._expire = expire
         self._buckets: dict[int, dict[Item, None]] = {}
         self._order: list[int] = []
-        self._timer: Timer | None = None
-        self._timer_bucket = 0
+        self._alarm = Alarm(clock, self._fire)
 
     def add(self, item: Item, deadline_ms: int) -> None:
         """Watches the item, which must not be watched already."""
@@ -190,21 +189,13 @@ class Deadlines(Generic[Item]):
         """Forgets all items without expiring them."""
         self._buckets.clear()
         self._order.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._alarm.cancel()
 
     def _arm(self) -> None:
-        if not self._order or (self._timer is not None and self._timer_bucket <= self._order[0]):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_bucket = self._order[0]
-        delay_ms = max(1, self._timer_bucket * GRAIN_MS - self._clock.monotonic_ms())
-        self._timer = self._clock.call_later(delay_ms, self._fire)
+        if self._order:
+            self._alarm.set_within(max(1, self._order[0] * GRAIN_MS - self._clock.monotonic_ms()))
 
     def _fire(self) -> None:
-        self._timer = None
         now_ms = self._clock.monotonic_ms()
         left_count = EXPIRED_MAX
         while self._order and self._order[0] * GRAIN_MS <= now_ms and left_count > 0:

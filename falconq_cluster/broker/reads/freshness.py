@@ -13,7 +13,7 @@ from functools import partial
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.waiters import Deadlines, Pending
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.raft.frames import FreshIndex, FreshIndexQuery
 from falconq_cluster.raft.ports import RaftView
@@ -116,7 +116,7 @@ class Freshness:
         self._round = 0
         self._asking: list[tuple[int, Confirmed]] = []
         self._next: list[tuple[int, Confirmed]] = []
-        self._timer: Timer | None = None
+        self._resend = Alarm(clock, self._ask_again)
 
     def confirm(self, done: Confirmed) -> None:
         """Calls `done` once this node has applied all that is committed now.
@@ -148,7 +148,7 @@ class Freshness:
         if result.round != self._round or not self._asking or peer != self._raft.leader:
             return
         asking, self._asking = self._asking, []
-        self._cancel_timer()
+        self._resend.cancel()
         for give_up_ms, done in asking:
             self._wait(result.index, give_up_ms, done)
         self._ask()
@@ -158,12 +158,12 @@ class Freshness:
         if self._asking:
             self._next = self._asking + self._next
             self._asking = []
-            self._cancel_timer()
+            self._resend.cancel()
         self._ask()
 
     def stop(self) -> None:
         """Stops asking, and refuses the waiting requests."""
-        self._cancel_timer()
+        self._resend.cancel()
         waiting = self._asking + self._next
         self._asking, self._next = [], []
         for _, done in waiting:
@@ -183,7 +183,7 @@ class Freshness:
         self._send_query()
 
     def _send_query(self) -> None:
-        self._timer = self._clock.call_later(min(max(self._limits.fresh_wait_ms, 1), RESEND_MS), self._ask_again)
+        self._resend.set(min(max(self._limits.fresh_wait_ms, 1), RESEND_MS))
         leader = self._raft.leader
         if leader is not None and leader != self._raft.node_id:
             self._raft.send(leader, FreshIndexQuery(self._round))
@@ -193,7 +193,6 @@ class Freshness:
 
         The query keeps its number (`_round`), so a slow reply to the earlier copy still counts.
         """
-        self._timer = None
         now_ms = self._clock.monotonic_ms()
         over = [done for give_up_ms, done in (*self._asking, *self._next) if give_up_ms <= now_ms]
         self._asking = [entry for entry in self._asking if entry[0] > now_ms]
@@ -218,8 +217,3 @@ class Freshness:
         if (unfit := self._raft.unfit) is not None:
             return self._limits.turned_away(unfit)
         return FalconQError("not_ready", "no leader has confirmed that this node is up to date; try another node")
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

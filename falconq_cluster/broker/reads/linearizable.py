@@ -12,7 +12,7 @@ from collections.abc import Callable
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
 from falconq_cluster.broker.proposals.waiters import Deadlines, Pending
 from falconq_cluster.broker.reads.freshness import IndexWait, IndexWaits
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.raft.frames import ReadIndex, ReadIndexQuery
 from falconq_cluster.raft.ports import RaftView
@@ -60,7 +60,7 @@ class LinearizableReads:
         self._asking: dict[Read, None] = {}
         self._next: dict[Read, None] = {}
         self._deadlines: Deadlines[Read] = Deadlines(clock, self._expired)
-        self._timer: Timer | None = None
+        self._resend = Alarm(clock, self._retry)
 
     def confirm(self, deadline_ms: int, done: Callable[[FalconQError | None], None]) -> Read:
         """Calls `done(None)` once this node has applied all that was acknowledged before, or else `done(error)`.
@@ -111,7 +111,7 @@ class LinearizableReads:
 
     def refuse_all(self, refusal: Callable[[], FalconQError]) -> None:
         """Refuses the reads that wait for the leader."""
-        self._cancel_timer()
+        self._resend.cancel()
         self._deadlines.clear()
         reads = [*self._asking, *self._next]
         self._asking, self._next = {}, {}
@@ -126,8 +126,7 @@ class LinearizableReads:
     def _ask(self) -> None:
         if self._asking or not self._next:
             return
-        self._cancel_timer()
-        self._timer = self._clock.call_later(self._limits.resend_ms, self._resend)
+        self._resend.set(self._limits.resend_ms)
         leader = self._raft.leader
         if leader is None or (leader == self._raft.node_id and not self._raft.is_leader):
             return
@@ -140,10 +139,6 @@ class LinearizableReads:
         else:
             self._raft.send(leader, ReadIndexQuery(asked))
 
-    def _resend(self) -> None:
-        self._timer = None
-        self._retry()
-
     def _confirmed(self, asked: int, index: int | None) -> None:
         if asked != self._round or not self._asking:
             return
@@ -151,7 +146,7 @@ class LinearizableReads:
             # This node is no longer the leader: `leadership_changed` follows, and asks the new one.
             return
         reads, self._asking = self._asking, {}
-        self._cancel_timer()
+        self._resend.cancel()
         for read in reads:
             self._wait(read, index)
         self._ask()
@@ -177,7 +172,7 @@ class LinearizableReads:
         self._next.pop(read, None)
         self._deadlines.remove(read, read.deadline_ms)
         if not self._asking and not self._next:
-            self._cancel_timer()
+            self._resend.cancel()
         elif was_asking:
             # If no read awaits the outstanding query any more, its reply is ignored, so send the next query now.
             self._ask()
@@ -186,8 +181,3 @@ class LinearizableReads:
         self._leave(read)
         text = "no leader could confirm with a quorum that this read would be current; nothing was read"
         read.finish(self._limits.no_leader(text))
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

@@ -1,12 +1,10 @@
 """The leader proposes `Expire` for consumers that have something to expire, and for unfinished redrives.
 
 Rules:
-- At most one Expire is outstanding in a term (P12, P15).
 - Work that did not fit into an entry goes into the next Expire, `trim_interval_ms` later. A redrive with a rate limit
   waits until that limit allows more.
 - No event reports that time has run out, so the leader scans all consumers again and again, a bounded number every
   `expire_interval_ms`.
-- This module keeps no state that matters: the next leader finds what is due in the machine's state.
 """
 
 from __future__ import annotations
@@ -18,9 +16,10 @@ from itertools import islice
 import structlog
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.broker.upkeep.duty import Duty
+from falconq_cluster.clock import Clock
 from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
-from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command
+from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.events import LeftUndone
@@ -37,18 +36,13 @@ LOOKED_AT_MAX = 2_000
 """One loop iteration scans at most this many topics, consumers and priority levels, which takes about 2 ms."""
 
 
-class ExpirySweep:
-    """Proposes Expire on the leader; idle elsewhere."""
+class ExpirySweep(Duty):
+    """Proposes `Expire`."""
 
     def __init__(self, *, raft: RaftView, machine: Callable[[], Machine], clock: Clock, limits: BrokerLimits) -> None:
-        self._raft = raft
-        self._machine = machine
-        self._clock = clock
-        self._limits = limits
-        self._term = 0
-        """Term in which an Expire is outstanding; 0 when none is."""
-        self._timer: Timer | None = None
-        self._sweep_timer: Timer | None = None
+        super().__init__(raft, clock)
+        self._machine, self._limits = machine, limits
+        self._pause, self._sweep_alarm = self._new_alarm(self._wake), self._new_alarm(self._sweep)
         self._due: dict[tuple[str, str], None] = {}
         """Each (topic, consumer) that seemed to have something to expire. It is checked again before it is proposed."""
         self._redrives: dict[str, None] = {}
@@ -82,9 +76,8 @@ class ExpirySweep:
                 return True
         return is_due(state, topic, consumer, elapsed_ms) or fronts.need_skipping(topic, consumer)
 
-    def take(self) -> list[bytes]:
-        """On the leader: the Expire to append now, if one is due."""
-        if self._timer is not None or self._term == self._raft.term or not (self._due or self._redrives):
+    def _next_operations(self) -> list[AnyOperation]:
+        if self._pause.is_set or not (self._due or self._redrives):
             return []
         topics, elapsed_ms = self._state().topics, self._raft.elapsed_ms()
         consumers: list[tuple[str, str]] = []
@@ -104,13 +97,12 @@ class ExpirySweep:
         for topic_name in redrives:
             del self._redrives[topic_name]
         if not consumers and not redrives:
-            self._propose_soon()
+            self.consider()
             return []
-        self._term = self._raft.term
         operations: list[AnyOperation] = [Expire(consumers, redrives)]
         if most := self._limits.capacity.consumers_per_topic_max:
             operations.insert(0, WithinCapacity(Capacity(consumers_per_topic_max=most)))
-        return [encode_command(Command("", 0, 0, operations))]
+        return operations
 
     def left_undone(self, event: LeftUndone) -> None:
         """Queues the consumers and redrives that an entry could not finish, for the next `Expire`."""
@@ -118,43 +110,25 @@ class ExpirySweep:
             return
         self._due |= dict.fromkeys(event.consumers)
         self._redrives |= dict.fromkeys(event.redrives)
-        self._propose_soon()
+        self.consider()
 
-    def applied(self) -> None:
-        """Notes that the outstanding `Expire` was applied, so that the next one may follow after a short pause."""
-        self._term = 0
-        self._propose_soon()
+    def resume(self) -> None:
+        """Starts scanning, if this node is the leader now."""
+        if self._raft.is_leader and not self._sweep_alarm.is_set:
+            self._sweep_alarm.set(self._limits.expire_interval_ms)
 
     def consider(self) -> None:
-        """Starts scanning, if this node is the leader now."""
-        if self._raft.is_leader and self._sweep_timer is None:
-            self._sweep_timer = self._clock.call_later(self._limits.expire_interval_ms, self._sweep)
-
-    def stop(self) -> None:
-        """Stops proposing."""
-        for timer in (self._timer, self._sweep_timer):
-            if timer is not None:
-                timer.cancel()
-        self._timer = self._sweep_timer = None
-
-    def _propose_soon(self) -> None:
-        if self._timer is None and self._raft.is_leader and (self._due or self._redrives):
+        if not self._pause.is_set and self._raft.is_leader and (self._due or self._redrives):
             wait_ms = 0 if self._due else self._redrive_wait_ms()
-            self._timer = self._clock.call_later(max(wait_ms, self._limits.trim_interval_ms), self._request_step)
+            self._pause.set(max(wait_ms, self._limits.trim_interval_ms))
 
     def _redrive_wait_ms(self) -> int:
         topics, elapsed_ms = self._state().topics, self._raft.elapsed_ms()
         known = (topics[name] for name in self._redrives if name in topics)
         return min((redrive_wait_ms(topic, elapsed_ms) for topic in known), default=0)
 
-    def _request_step(self) -> None:
-        self._timer = None
-        if self._raft.is_leader:
-            self._raft.request_step()
-
     def _sweep(self) -> None:
         """Scans the next consumers of the round."""
-        self._sweep_timer = None
         if not self._raft.is_leader:
             self._due.clear()
             self._redrives.clear()
@@ -183,4 +157,4 @@ class ExpirySweep:
                     break
         if self._due or self._redrives:
             self._raft.request_step()
-        self.consider()
+        self.resume()

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.broker.upkeep.duty import Duty
+from falconq_cluster.clock import Clock
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.commands.deliver import CancelJobs
 from falconq_cluster.machine.commands.edit import CancelMessage
 from falconq_cluster.machine.commands.flows import ADVANCES_MAX, AdvanceFlows, JobRef
@@ -59,17 +59,19 @@ class _Task:
     """The job for which the task last proposed a log entry, and how many times in a row it has done so for that job."""
 
 
-class FlowRunner:
-    """Proposes `AdvanceFlows` on the leader, and is idle elsewhere."""
+class FlowRunner(Duty):
+    """Proposes `AdvanceFlows`."""
+
+    is_due = False
 
     def __init__(self, *, raft: RaftView, views: Callable[[], Views], clock: Clock) -> None:
-        self._raft, self._views, self._clock = raft, views, clock
-        self._term = 0
+        super().__init__(raft, clock)
+        self._views = views
         self._tasks: dict[bytes, _Task] = {}
         self._due: dict[bytes, None] = {}
         self.watched: dict[str, dict[Page, dict[bytes, None]]] = {}
         """The store keys of the waiting tasks, by the topic and the block of ids of the step that each waits for."""
-        self._must_check = self._is_proposed = self._is_catching_up = False
+        self._is_catching_up = False
         self._needs_time = False
         """Whether an entry is needed only to advance the stored time, because a step has expired since the last one.
 
@@ -77,14 +79,10 @@ class FlowRunner:
         """
         self._round_key, self._round_ms = keys.FLOW_TASK, 0
         """The store key at which the periodic scan of all tasks resumes, and the monotonic time at which it does."""
-        self._timer: Timer | None = None
-        self._timer_ms = 0
+        self._alarm = self._new_alarm(self._wake)
 
-    def take(self) -> list[bytes]:
-        """Returns the command that the leader should append now, if there is one."""
-        if not self._must_check or self._is_proposed:
-            return []
-        self._must_check, raft, views = False, self._raft, self._views()
+    def _next_operations(self) -> list[AdvanceFlows]:
+        self.is_due, raft, views = False, self._raft, self._views()
         if views.version < AdvanceFlows.since or not (self._go_round(views) or self._due):
             return []
         steps = StepViews(views.jobs(raft.elapsed_ms()))
@@ -95,27 +93,24 @@ class FlowRunner:
             del self._due[key]
             self._check(views, steps, key, advance)
         if advance.cancellations or advance.marks or advance.finished or self._needs_time:
-            self._is_proposed = True
-            return [encode_command(Command("", 0, 0, [advance]))]
+            return [advance]
         self._check_in(1 if self._due else self._round_ms - self._clock.monotonic_ms())
         return []
 
-    def applied(self) -> None:
-        """Notes that the proposed `AdvanceFlows` was applied, so that the next one may be proposed."""
-        self._is_proposed = False
-        self._check_in(0)
+    def consider(self) -> None:
+        self._wake()
 
     def added(self, key: bytes) -> None:
         if self._raft.is_leader:
-            self._wake((key,))
+            self._recheck((key,))
 
     def changed(self, event: JobsChanged) -> None:
-        self._wake(self.watched.get(event.topic, {}).get((event.log_index, event.page), ()))
+        self._recheck(self.watched.get(event.topic, {}).get((event.log_index, event.page), ()))
 
     def topic_changed(self, topic: str) -> None:
         """Rechecks all tasks that wait for steps in this topic, since a purge or a deletion may have ended those."""
         for waiting in self.watched.get(topic, {}).values():
-            self._wake(waiting)
+            self._recheck(waiting)
 
     def consumer_unlinked(self, event: ConsumerUnlinked) -> None:
         """Notes a deletion or a seek. A seek may revive steps that a walk has passed, and those may forward again."""
@@ -128,34 +123,25 @@ class FlowRunner:
     def resume(self) -> None:
         """Starts a fast scan of all tasks, because this node may now lead, or topics may have moved here."""
         if self._term != self._raft.term or not self._raft.is_leader:
-            self.stop()
-            self._term, self._is_proposed = self._raft.term, False
-            self._tasks, self._due, self.watched = {}, {}, {}
+            self._begin_term()
         self._round_key, self._round_ms, self._is_catching_up = keys.FLOW_TASK, 0, True
-        self._check_in(0)
+        self._wake()
 
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    def _begin_term(self) -> None:
+        super()._begin_term()
+        self._alarm.cancel()
+        self._tasks, self._due, self.watched = {}, {}, {}
 
-    def _wake(self, tasks: Iterable[bytes]) -> None:
+    def _recheck(self, tasks: Iterable[bytes]) -> None:
         if woken := dict.fromkeys(tasks):
             self._due |= woken
             self._check_in(GATHER_MS)
 
     def _check_in(self, wait_ms: int) -> None:
-        at_ms = self._clock.monotonic_ms() + wait_ms
-        if self._raft.is_leader and wait_ms <= 0:
-            self._must_check = True
-            self._raft.request_step()
-        elif self._raft.is_leader and (self._timer is None or at_ms < self._timer_ms):
-            self.stop()
-            self._timer, self._timer_ms = self._clock.call_later(wait_ms, self._timer_fired), at_ms
-
-    def _timer_fired(self) -> None:
-        self._timer = None
-        self._check_in(0)
+        if wait_ms <= 0:
+            self._wake()
+        elif self._raft.is_leader:
+            self._alarm.set_within(wait_ms)
 
     def _go_round(self, views: Views) -> bool:
         """Queues the next tasks of the periodic scan for a check, if it is time. Returns False if no tasks exist."""

@@ -5,7 +5,6 @@ Rules:
   millions of messages leaves the log to clients (P12).
 - A busy work queue always has newly settled messages. While the commands remove them fast enough and the topic has
   room, its next scan waits `REST_MS`, because each command costs all members a sync.
-- This module keeps no state that matters: the next leader finds what is left in the machine's state.
 - A topic that grows too large is trimmed at once. If removing settled messages may be enough, it is first scanned for
   them. For age and settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one
   loop iteration.
@@ -19,8 +18,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.clock import Clock, Timer
-from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command
+from falconq_cluster.broker.upkeep.duty import Duty
+from falconq_cluster.clock import Clock
+from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.topics import ApplyRetention, DropOverflow, EraseDeleted, LevelGaps, RemoveSettled
 from falconq_cluster.machine.commands.topics import RetentionScan as Found
 from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged
@@ -39,32 +39,17 @@ ITEMS_MAX = 500
 """A command takes no further topics once it names this many positions to trim, since one entry can't remove more."""
 
 
-class RetentionSweep:
-    """Proposes retention commands on the leader; idle elsewhere.
+class RetentionSweep(Duty):
+    """Proposes retention commands.
 
     A topic with very many consumers is scanned in steps, `trim_interval_ms` apart (machine/views/retention_scan.py).
     """
 
-    def __init__(
-        self,
-        *,
-        raft: RaftView,
-        machine: Callable[[], Machine],
-        clock: Clock,
-        limits: BrokerLimits,
-    ) -> None:
-        self._raft = raft
-        self._machine = machine
-        self._clock = clock
-        self._limits = limits
-        self._term = 0
-        """Term in which a retention command is outstanding; 0 when none is."""
-        self._scanned_term = 0
-        """The Raft term in which the scan results in the following fields were found."""
-        self._timer: Timer | None = None
-        self._scan_timer: Timer | None = None
-        self._sweep_timer: Timer | None = None
-        self._rest_timer: Timer | None = None
+    def __init__(self, *, raft: RaftView, machine: Callable[[], Machine], clock: Clock, limits: BrokerLimits) -> None:
+        super().__init__(raft, clock)
+        self._machine, self._limits = machine, limits
+        self._pause, self._rest_alarm = self._new_alarm(self.consider), self._new_alarm(self._rested)
+        self._scan_alarm, self._sweep_alarm = self._new_alarm(self._continue_scan), self._new_alarm(self._sweep)
         self._over: dict[str, None] = {}
         """Topics that may exceed their age or size; each is checked again before it is proposed."""
         self._first_over = ""
@@ -83,7 +68,7 @@ class RetentionSweep:
         self._changed: dict[str, None] = {}
         """Recently changed topics. They are scanned ahead of those in `_round`."""
         self._resting: dict[str, None] = {}
-        """Topics that move to `_changed` when `_rest_timer` fires."""
+        """Topics that move to `_changed` when `_rest_alarm` rings."""
         self._round: deque[str] = deque()
         """The topics that the current periodic pass over all trimmable topics has yet to scan."""
         self._is_round_busy = False
@@ -98,36 +83,26 @@ class RetentionSweep:
         )
         """The functions that each build one kind of command. They take turns, so that no kind starves."""
 
-    def take(self) -> list[bytes]:
-        """On the leader: the command to append now, if one is due."""
+    def _next_operations(self) -> list[AnyOperation]:
         self._await_sweep()
-        if self._timer is not None or self._term == self._raft.term or not self._has_caught_up():
-            return []
-        operation = self._next()
-        if operation is None:
-            return []
-        self._term = self._raft.term
-        return [encode_command(Command("", 0, 0, [operation]))]
+        if not self._pause.is_set and self._has_caught_up():
+            for _ in range(len(self._kinds)):
+                self._kinds.rotate(-1)
+                if (operation := self._kinds[-1]()) is not None:
+                    return [operation]
+        return []
+
+    def _begin_term(self) -> None:
+        """Also discards the scans that a command of an earlier term could make outdated."""
+        super()._begin_term()
+        self._changed |= self._proposed | dict.fromkeys(self._full)
+        self._proposed.clear()
+        self._full.clear()
+        self._scan = None
 
     def _has_caught_up(self) -> bool:
-        """Whether this node has applied an entry of the current term, so that no older command can still take effect.
-
-        When the term has changed, this also discards the scans that such a command could have made outdated.
-        """
-        if self._scanned_term != self._raft.term:
-            self._scanned_term = self._raft.term
-            self._changed |= self._proposed | dict.fromkeys(self._full)
-            self._proposed.clear()
-            self._full.clear()
-            self._scan = None
-        return self._machine().applied_term == self._raft.term
-
-    def _next(self) -> AnyOperation | None:
-        for _ in range(len(self._kinds)):
-            self._kinds.rotate(-1)
-            if (operation := self._kinds[-1]()) is not None:
-                return operation
-        return None
+        """Whether this node has applied an entry of the current term, so no older command can still take effect."""
+        return self._machine().applied_term == self._term
 
     def _erase_deleted(self) -> EraseDeleted | None:
         return EraseDeleted() if self._machine().state.deletions else None
@@ -189,21 +164,21 @@ class RetentionSweep:
         topic = state.topics.get(name)
         return topic is not None and is_over(state, topic, self._raft.log_time_ms(), self._raft.elapsed_ms())
 
-    def applied(self, *, keeps_up: bool) -> None:
+    def erased(self, *, keeps_up: bool) -> None:
         """Notes that the outstanding command was applied, and schedules new scans of its topics.
 
         The next command follows after `trim_interval_ms`.
         """
-        self._term, state = 0, self._machine().state
+        state = self._machine().state
         for name in self._proposed:
             may_rest = keeps_up and name in state.topics and not needs_room(state, state.topics[name])
             (self._resting if may_rest else self._changed)[name] = None
         self._proposed.clear()
-        if self._resting and self._rest_timer is None:
-            self._rest_timer = self._clock.call_later(REST_MS, self._rested)
-        if self._raft.is_leader and self._timer is None:
-            self._timer = self._clock.call_later(self._limits.trim_interval_ms, self._resume)
-            self.consider()
+        if self._resting:
+            self._rest_alarm.set_within(REST_MS)
+        if self._raft.is_leader:
+            self._pause.set_within(self._limits.trim_interval_ms)
+        self.applied()
 
     def consider(self) -> None:
         """Proposes and scans, if this node is the leader and there may be something to remove."""
@@ -211,13 +186,13 @@ class RetentionSweep:
             return
         if self._machine().state.deletions or self._over or self._found or self._settled or self._full:
             self._raft.request_step()
-        if self._scan_timer is None and (self._changed or self._scan or self._is_round_busy):
-            self._scan_timer = self._clock.call_later(self._limits.trim_interval_ms, self._continue_scan)
+        if not self._scan_alarm.is_set and (self._changed or self._scan or self._is_round_busy):
+            self._scan_alarm.set(self._limits.trim_interval_ms)
         self._await_sweep()
 
     def _await_sweep(self) -> None:
-        if self._sweep_timer is None and self._machine().state.trimmable:
-            self._sweep_timer = self._clock.call_later(self._limits.retention_interval_ms, self._sweep)
+        if not self._sweep_alarm.is_set and self._machine().state.trimmable:
+            self._sweep_alarm.set(self._limits.retention_interval_ms)
 
     def changed(self, events: Sequence[Event]) -> None:
         """Schedules scans of the topics that an entry changed."""
@@ -235,23 +210,17 @@ class RetentionSweep:
                 self._changed[event.topic] = None
         self.consider()
 
-    def _resume(self) -> None:
-        self._timer = None
-        self.consider()
-
     def _rested(self) -> None:
         self._changed |= self._resting
-        self._resting, self._rest_timer = {}, None
+        self._resting = {}
         self.consider()
 
     def _continue_scan(self) -> None:
-        self._scan_timer = None
         self._scan_topics(is_round=self._is_round_busy)
         self.consider()
 
     def _sweep(self) -> None:
         """Continues the periodic pass over all trimmable topics, unless a topic's scan is still unfinished."""
-        self._sweep_timer = None
         if self._scan is None:
             self._scan_topics(is_round=True)
         self.consider()
@@ -261,6 +230,7 @@ class RetentionSweep:
         if not self._raft.is_leader:
             self._forget()
             return
+        self._follow_term()
         if not self._has_caught_up():
             return
         if self._scan is not None and self._scan.machine is not self._machine():
@@ -322,10 +292,3 @@ class RetentionSweep:
         for name in state.trimmable:
             state.topics[name].forget_settlements()
         self._scan = None
-
-    def stop(self) -> None:
-        """Stops proposing."""
-        for timer in (self._timer, self._scan_timer, self._sweep_timer, self._rest_timer):
-            if timer is not None:
-                timer.cancel()
-        self._timer = self._scan_timer = self._sweep_timer = self._rest_timer = None

@@ -20,8 +20,9 @@ from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.schedules.rewinds import rewind_of
 from falconq_cluster.broker.schedules.runs import due_runs, stored_message
 from falconq_cluster.broker.schedules.shares import Shares
-from falconq_cluster.clock import Clock, Timer
-from falconq_cluster.machine.commands.codec import Command, encode_command
+from falconq_cluster.broker.upkeep.duty import Duty
+from falconq_cluster.clock import Clock
+from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.schedules import DueRun, Rewind, RewindSchedules, RunDueSchedules, ScheduleOwner
 from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.operations.homes import misplaced
@@ -50,51 +51,45 @@ CATCH_UP_CHECK_COUNT, CATCH_UP_CHECK_EVERY_MS = 100, 20
 """After an election, or after log time has gone back, all schedules are checked once at this faster pace."""
 
 
-class ScheduleRunner:
-    """Proposes `RunDueSchedules` and `RewindSchedules` on the leader, and is idle elsewhere."""
+class ScheduleRunner(Duty):
+    """Proposes `RunDueSchedules` and `RewindSchedules`."""
+
+    is_due = False
 
     def __init__(
         self, *, raft: RaftView, views: Callable[[], Views], clock: Clock, limits: BrokerLimits, waits: RoomWaits
     ) -> None:
-        self._raft, self._views, self._clock, self._limits, self._waits = raft, views, clock, limits, waits
+        super().__init__(raft, clock)
+        self._views, self._limits, self._waits = views, limits, waits
         self._resting: dict[tuple[ScheduleOwner | None, str], int] = {}
         """By owner and topic, the monotonic time until which runs that have found no room are not tried again."""
         self.shares = Shares(views, clock, limits)
-        self._proposed_term = 0
-        """The Raft term in which the outstanding command was proposed, or 0 if none is outstanding."""
-        self._must_check = False
-        self._timer: Timer | None = None
-        self._wait_ms = 0
-        """The time until the next check, which is used if the current call of `take` finds nothing to propose."""
+        self._alarm = self._new_alarm(self.consider)
         self._round: Iterator[ScheduleName] = iter(())
         self._round_ms = 0
         """The monotonic time at which the next schedules are checked for a run that is too far ahead."""
         self._is_catching_up = False
 
-    def take(self) -> list[bytes]:
-        """Returns the command that the leader should append now, if there is one."""
-        if not self._must_check or self._proposed_term == self._raft.term:
-            return []
-        self._must_check, self._wait_ms = False, WAIT_MS_MAX
-        operation: RewindSchedules | RunDueSchedules
+    def _next_operations(self) -> list[AnyOperation]:
+        self.is_due = False
+        self._alarm.set(WAIT_MS_MAX)
+        operation: AnyOperation
         if rewinds := self._rewinds():
             operation = RewindSchedules(rewinds)
         elif runs := self._due_runs():
             operation = RunDueSchedules(runs)
         else:
-            self._timer = self._clock.call_later(self._wait_ms, self.consider)
             return []
-        self._proposed_term = self._raft.term
-        return [encode_command(Command("", 0, 0, [operation]))]
+        self._alarm.cancel()
+        return [operation]
 
-    def applied(self, event: SchedulesRan) -> None:
+    def ran(self, event: SchedulesRan) -> None:
         """Notes that the proposed command was applied, and pauses the runs that it refused for lack of room."""
-        self._proposed_term = 0
         for topic, owner, refusal in event.waiting if self._raft.is_leader else ():
             self._rest(owner, topic)
             if refusal.detail:
                 self._waits.note(topic, error_of(refusal))
-        self.consider()
+        self.applied()
 
     def resume(self) -> None:
         """Starts a fast check of all schedules, because this node may now lead, or log time may have gone back."""
@@ -103,18 +98,9 @@ class ScheduleRunner:
 
     def consider(self) -> None:
         """Has the leader look for due runs, because the next one may have changed."""
-        self.stop()
-        if self._raft.is_leader and self._views().state.schedules.count:
-            self._must_check = True
-            self._raft.request_step()
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _wake_in(self, wait_ms: int) -> None:
-        self._wait_ms = min(self._wait_ms, wait_ms)
+        self._alarm.cancel()
+        if self._views().state.schedules.count:
+            self._wake()
 
     def _due_runs(self) -> list[DueRun]:
         """Returns runs that are due, one of each owner in turn."""
@@ -131,7 +117,7 @@ class ScheduleRunner:
             topic, name = views.state.topics[found[0]], found[1]
             message, row = stored_message(views, *found), topic.schedules[name]
             if not shares.admits(owner, message.quotas):
-                self._wake_in(shares.rest_ms(owner))
+                self._alarm.set_within(shares.rest_ms(owner))
                 continue
             *missed, run = due_runs(topic, name, message, now_ms=now_ms, late_ms_max=limits.schedule_late_ms_max)
             refusal = disk_low(low_disks) if low_disks and run.part is not None else None
@@ -154,7 +140,7 @@ class ScheduleRunner:
                 break
             turns.append((owner, names))
         if turns:
-            self._wake_in(1)
+            self._alarm.set_within(1)
         return runs
 
     def _rest(self, owner: ScheduleOwner | None, topic: str) -> None:
@@ -165,10 +151,10 @@ class ScheduleRunner:
         turns: deque[tuple[ScheduleOwner | None, Iterator[ScheduleName]]] = deque()
         for (due_ms, _), owner in self._views().state.schedules.next_owners.in_order():
             if due_ms > now_ms or len(turns) == WORK_MAX:
-                self._wake_in(max(due_ms - now_ms, 1))
+                self._alarm.set_within(max(due_ms - now_ms, 1))
                 break
             if rest_ms := self.shares.rest_ms(owner):
-                self._wake_in(rest_ms)
+                self._alarm.set_within(rest_ms)
             elif next(self._due_of(owner, now_ms), None) is not None:
                 turns.append((owner, self._due_of(owner, now_ms)))
         return turns
@@ -178,7 +164,7 @@ class ScheduleRunner:
         state = self._views().state
         for (first_ms, _), topic in state.schedules.of_owners[owner].next_runs.in_order():
             if first_ms > now_ms:
-                self._wake_in(first_ms - now_ms)
+                self._alarm.set_within(first_ms - now_ms)
                 return
             if (owner, topic) not in self._resting and misplaced(state, topic) is None:
                 for (due_ms, _), name in state.schedules.of_topics[topic][owner].next_runs.in_order():
@@ -206,7 +192,7 @@ class ScheduleRunner:
             self._round_ms = self._clock.monotonic_ms() + (
                 CATCH_UP_CHECK_EVERY_MS if self._is_catching_up else CHECK_EVERY_MS
             )
-        self._wake_in(self._round_ms - started_ms)
+        self._alarm.set_within(self._round_ms - started_ms)
         return rewinds
 
     def _all_schedules(self) -> Iterator[ScheduleName]:

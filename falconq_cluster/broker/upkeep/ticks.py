@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.broker.upkeep.duty import Duty
+from falconq_cluster.clock import Clock, until_tick_ms
 from falconq_cluster.machine.commands.cluster import Tick
-from falconq_cluster.machine.commands.codec import Command, encode_command
 from falconq_cluster.machine.delivery.rates import is_at_rate
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.machine import Machine
@@ -34,13 +34,15 @@ LOOKED_AT_MAX = 2000
 """Topics and consumers that are examined in one loop iteration."""
 
 
-class Ticks:
-    """Proposes `Tick` on the leader, and is idle elsewhere."""
+class Ticks(Duty):
+    """Proposes `Tick`."""
+
+    is_due = False
 
     def __init__(self, *, raft: RaftView, machine: Callable[[], Machine], clock: Clock) -> None:
-        self._raft, self._machine, self._clock = raft, machine, clock
-        self._timer: Timer | None = None
-        self._is_due = False
+        super().__init__(raft, clock)
+        self._machine = machine
+        self._alarm = self._new_alarm(self._check)
         self._index = 0
         """The applied index at the last check. The following fields describe the state at that index."""
         self._has_ticked = False
@@ -50,10 +52,9 @@ class Ticks:
         self._interval_ms = NEVER_MS
         """The shortest time between ticks that any topic or consumer scanned so far needs."""
 
-    def take(self) -> list[bytes]:
-        """Returns the command that the leader should append now, if there is one."""
-        is_due, self._is_due = self._is_due, False
-        return [encode_command(Command("", 0, 0, [Tick()]))] if is_due else []
+    def _next_operations(self) -> list[Tick]:
+        self.is_due = False
+        return [Tick()]
 
     def before_stop(self) -> bool:
         """Proposes a last tick if this node leads and the cluster has been quiet. Returns whether it did."""
@@ -65,26 +66,20 @@ class Ticks:
         return is_wanted
 
     def consider(self) -> None:
-        """Starts the checks, if this node is the leader now."""
-        if self._timer is None and self._raft.is_leader:
-            self._timer = self._clock.call_later(until_tick_ms(self._clock, CHECK_MS), self._check)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if not self._alarm.is_set and self._raft.is_leader:
+            self._alarm.set(until_tick_ms(self._clock, CHECK_MS))
 
     def _unstored_ms(self) -> int:
         return self._raft.elapsed_ms() - self._machine().elapsed_ms
 
     def _tick(self) -> None:
-        self._is_due = self._has_ticked = True
-        self._raft.request_step()
+        self._has_ticked, self._outstanding_count = True, 0  # No event reports that the last tick was applied.
+        self._wake()
 
     def _check(self) -> None:
-        self._timer, machine = None, self._machine()
+        machine = self._machine()
         if not self._raft.is_leader:
-            self._is_due = False
+            self.is_due = False
             return
         if machine.applied_index != self._index:
             if not self._has_ticked or machine.applied_index != self._index + 1:
@@ -95,7 +90,7 @@ class Ticks:
             found = list(islice(self._scan, LOOKED_AT_MAX))
             self._interval_ms = min([self._interval_ms, *found])
             if len(found) == LOOKED_AT_MAX:
-                self._timer = self._clock.call_later(1, self._check)
+                self._alarm.set(1)
                 return
             self._scan = None
         if not self._has_ticked and self._unstored_ms() >= self._interval_ms:

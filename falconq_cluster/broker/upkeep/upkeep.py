@@ -82,19 +82,13 @@ class Upkeep:
         self._flows = FlowRunner(raft=raft, views=views, clock=clock)
         self.schedule_shares = self._schedules.shares
         self.ticks = Ticks(raft=raft, machine=machine, clock=clock)
+        self._duties = (self._retention, self._expiry, self._delayed, self._schedules, self._flows, self.ticks)
 
     def take(self) -> list[bytes]:
         """On the leader: the upkeep commands to append now."""
         if self._freeze.is_frozen:
             return []
-        return [
-            *self._retention.take(),
-            *self._expiry.take(),
-            *self._delayed.take(),
-            *self._schedules.take(),
-            *self._flows.take(),
-            *self.ticks.take(),
-        ]
+        return [command for duty in self._duties if duty.is_due for command in duty.take()]
 
     def applied(self, events: Sequence[Event]) -> None:
         """Passes an entry's events on, and counts removed messages and consumers."""
@@ -106,7 +100,7 @@ class Upkeep:
                     if self._flows.watched:
                         self._flows.changed(event)
                 case Erased():
-                    self._retention.applied(keeps_up=event.keeps_up)
+                    self._retention.erased(keeps_up=event.keeps_up)
                     self._count_trimmed(event)
                 case TopicPurged():
                     self._flows.topic_changed(event.topic)
@@ -141,7 +135,7 @@ class Upkeep:
                 case ScheduleChanged():
                     self._schedules.consider()
                 case SchedulesRan():
-                    self._schedules.applied(event)
+                    self._schedules.ran(event)
                     self._count_runs(event)
                 case ExpireApplied():
                     self._expiry.applied()
@@ -185,20 +179,11 @@ class Upkeep:
 
     def consider(self) -> None:
         """Resumes upkeep if this node is the leader now, unless it is frozen to show a backup unchanged."""
-        if self._freeze.is_frozen:
-            return
-        self._retention.consider()
-        self._expiry.consider()
-        self._schedules.resume()
-        self._flows.resume()
-        self._delayed.consider()
-        self.ticks.consider()
+        if not self._freeze.is_frozen:
+            for duty in self._duties:
+                duty.resume()
 
     def stop(self) -> None:
         """Stops proposing."""
-        self._retention.stop()
-        self._expiry.stop()
-        self._schedules.stop()
-        self._flows.stop()
-        self._delayed.stop()
-        self.ticks.stop()
+        for duty in self._duties:
+            duty.stop()

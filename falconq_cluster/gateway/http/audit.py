@@ -14,7 +14,7 @@ from contextvars import ContextVar
 import structlog
 
 from falconq_cluster.broker.api.response import Response
-from falconq_cluster.clock import Clock, Timer
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.routing import Request
 
@@ -34,22 +34,20 @@ class RefusalLog:
     """Logs refused requests, with an optional limit on the lines per second."""
 
     def __init__(self) -> None:
-        self._clock: Clock | None = None
-        """The clock is None if there is no limit."""
         self._lines_max = 0
         self._count = 0
         """The number of refusals in the current second."""
-        self._second: Timer | None = None
+        self._second: Alarm | None = None
+        """The alarm that ends the current second. It is None if there is no limit."""
 
     def limit(self, lines_max: int, clock: Clock) -> None:
         """Limits the lines per second, so that nobody can fill the disk with them. 0 means no limit."""
-        self._lines_max, self._clock = lines_max, clock if lines_max else None
+        self._lines_max, self._second = lines_max, Alarm(clock, self.end_second) if lines_max else None
 
     def add(self, request: Request, error: FalconQError, caller: str) -> None:
         """Logs or counts a refusal. `caller` is "" if the request had no valid token."""
-        if self._clock is not None:
-            if self._second is None:
-                self._second = self._clock.call_later(SECOND_MS, self.end_second)
+        if self._second is not None:
+            self._second.set_within(SECOND_MS)
             self._count += 1
             if self._count > self._lines_max:
                 return
@@ -68,7 +66,7 @@ class RefusalLog:
             self._second.cancel()
         if self._count > self._lines_max:
             log.warning("access_refusals_unlogged", count=self._count - self._lines_max)
-        self._second, self._count = None, 0
+        self._count = 0
 
 
 def acts_on(**fields: str | Sequence[str] | None) -> None:

@@ -221,6 +221,10 @@ def bounded_upkeep() -> Iterator[None]:
         return checked
 
     with ExitStack() as stack:
-        for sweep, name in ((RetentionSweep, "_scan_topics"), (ExpirySweep, "_sweep"), (ExpirySweep, "take")):
+        for sweep, name in (
+            (RetentionSweep, "_scan_topics"),
+            (ExpirySweep, "_sweep"),
+            (ExpirySweep, "_next_operations"),
+        ):
             stack.enter_context(patch.object(sweep, name, bounded(getattr(sweep, name))))
         yield

@@ -20,7 +20,7 @@ WAIT_MS = 120_000
 class Leader:
     """A machine with two messages, and the part of consensus that `Ticks` uses."""
 
-    is_leader = True
+    is_leader, term = True, 1
 
     def __init__(self):
         self.node, self.clock = keyed_node(), ManualClock()
