@@ -456,6 +456,11 @@ class TopicChannel(virtual.Channel):
     def is_consuming(self, queue: str) -> bool:
         return queue in self._active_queues and not self.is_stopping and self.connection is not None
 
+    def shared_sources(self) -> list[Source]:
+        """Returns the sources of the queues that it consumes, if there are several."""
+        queues = self._active_queues if len(self._active_queues) > 1 else ()
+        return [source for queue in queues for source in self.sources_of(queue)]
+
     def open_queues(self) -> Iterator[str]:
         """Returns the available queues with a consumer, unless the channel has reached its prefetch limit."""
         queues = self._active_queues if self.qos.can_consume() and not self.is_stopping else ()

@@ -36,7 +36,7 @@ The task itself would not do, because a sender may start a new one for each publ
 
 reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_headers", default={})  # noqa: B039
 """The headers that publishes carry in this context. Nobody changes the default."""
-_topic: ContextVar[str] = ContextVar("falconq_published_topic", default="")
+published_topic: ContextVar[str] = ContextVar("falconq_published_topic", default="")
 """The topic of this context's latest publish, to which its errors belong."""
 
 
@@ -68,12 +68,13 @@ def current_sender() -> Sender | None:
         task = asyncio.current_task()
     except RuntimeError:  # This thread runs no event loop.
         task = None
-    return _topic.get(), threading.get_ident(), "" if task is None else getattr(task.get_coro(), "__qualname__", "")
+    function = "" if task is None else getattr(task.get_coro(), "__qualname__", "")
+    return published_topic.get(), threading.get_ident(), function
 
 
 def headers_of_publish(topic: str) -> Mapping[str, str]:
     """Returns the header of a publish that is built now. New work has none."""
-    _topic.set(topic)
+    published_topic.set(topic)
     if _loans and (sender := current_sender()) and (loan := _loans.get(sender)) and loan.has_running_jobs():
         return loan.headers
     return reserve_headers.get()

@@ -8,6 +8,8 @@ Rules:
 - A *step* is a function that makes requests. It is repeated as a whole, so its publishes need one idempotency key.
 - A wait does not count toward the task's time limit. Each library has a subclass of `AcceptedTask` for that.
 - The threads and greenlets that a task starts belong to it until it ends.
+- A publish into a full queue that the same worker consumes would wait for itself, because the worker is busy with the
+  task that waits. It is repeated in the name of that queue, for whose own writes the nodes keep further room.
 - Outside a task, a step runs once, with the client's own timeout and errors.
 """
 
@@ -19,7 +21,7 @@ import math
 import random
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from dataclasses import replace
@@ -27,7 +29,7 @@ from typing import TypeVar
 
 from falconq_cluster.client import AsyncClient, Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.reserve import headers_for, pass_reserve_on, reserve_headers, use_reserve
+from falconq_cluster.client.reserve import headers_for, pass_reserve_on, published_topic, reserve_headers, use_reserve
 from falconq_cluster.client.workers.leases import is_transient
 
 T = TypeVar("T")
@@ -54,9 +56,11 @@ class AcceptedTask:
     gives_up_at = math.inf
     """The monotonic time at which a wait calls `raise_if_abandoned` at the latest."""
 
-    def __init__(self, name: str, source: tuple[str, str] | None = None) -> None:
-        """`source` is the topic and the consumer that it came from, if those are known."""
-        self.name, self.source = name, source
+    def __init__(
+        self, name: str, source: tuple[str, str] | None = None, shared: Iterable[tuple[str, str]] = ()
+    ) -> None:
+        """`source` is its topic and consumer, if they are known. `shared` has all those that share its worker."""
+        self.name, self.source, self.shared = name, source, shared
         self.has_ended = False
         self.waited_s = 0.0
         self._waited_until = -math.inf
@@ -75,6 +79,9 @@ class AcceptedTask:
 
     def adjust_time_limit(self) -> None:
         """This is called whenever a step begins or ends."""
+
+    def note_overflow(self, source: tuple[str, str]) -> None:
+        """This is called when a publish has found no room in another queue of this worker."""
 
     def raise_if_abandoned(self) -> None:
         """Raises an exception that is no failure of the task, if the worker can't wait any longer."""
@@ -162,6 +169,8 @@ class _Wait:
 
     def __init__(self, task: AcceptedTask) -> None:
         self._task, self._began = task, time.monotonic()
+        self._in_name_of: tuple[str, str] | None = None
+        """The full queue of this worker in whose name the next attempt publishes."""
 
     @contextmanager
     def lasting(self) -> Iterator[_Wait]:
@@ -178,17 +187,31 @@ class _Wait:
     def attempt(self) -> Iterator[None]:
         """Suppresses a transient error."""
         token = attempt_s.set(max(self._task.gives_up_at - time.monotonic(), PAUSE_S_MIN))
+        in_name_of, self._in_name_of = self._in_name_of, None
         try:
-            yield
+            with use_reserve(in_name_of):
+                yield
         except ProblemError as error:
             if not is_transient(error) or self._task.has_ended:
                 raise
             self._task.raise_if_abandoned()
-            self._log(error)
+            if in_name_of is None and (full := self._full_queue(error)) is not None:
+                self._in_name_of = full
+                self._task.note_overflow(full)
+            else:
+                self._log(error)
         finally:
             attempt_s.reset(token)
 
+    def _full_queue(self, error: ProblemError) -> tuple[str, str] | None:
+        """Returns the other queue of this worker whose size has caused the refusal, or None."""
+        is_for_size = error.code.code == "topic_full" or "storedBytes" in error.details
+        others = (each for each in self._task.shared if each != self._task.source)
+        return next((each for each in others if each[0] == published_topic.get()), None) if is_for_size else None
+
     def pause_s(self) -> float:
+        if self._in_name_of is not None:
+            return 0
         now = time.monotonic()
         share_s = min(max(PAUSE_SHARE * (now - self._began), PAUSE_S_MIN), PAUSE_S_MAX)
         return min(share_s * random.SystemRandom().uniform(0.75, 1.25), max(self._task.gives_up_at - now, 0))

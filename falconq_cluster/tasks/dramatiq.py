@@ -100,6 +100,7 @@ class DramatiqBroker(dramatiq.Broker):
         self._client = TaskClient(urls, token=token, ca_file=ca_file)
         self._retries = PostponedRetries()
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
+        self._turns = _Turns()
         self._levels: dict[str, Levels] = {}
         """The levels of each queue's topic, as of the last time that it was looked up."""
 
@@ -135,7 +136,7 @@ class DramatiqBroker(dramatiq.Broker):
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
         if signal == "process_message" and isinstance(args[0], _LeasedMessage):
-            current_task.set(actor := _RunningActor(self, args[0]))
+            current_task.set(actor := _RunningActor(self, args[0], self._turns))
             share_with_threads(actor)
         super().emit_before(signal, *args, **kwargs)
         if signal == "worker_shutdown":
@@ -165,7 +166,14 @@ class DramatiqBroker(dramatiq.Broker):
             keep_consumer(self._client, source)
         wait_s = min(timeout, WAIT_MS) / 1000
         return _QueueConsumer(
-            self._client, self._leases, self._retries, queue_name, source, prefetch=prefetch, wait_s=wait_s
+            self._client,
+            self._leases,
+            self._retries,
+            queue_name,
+            source,
+            turns=self._turns,
+            prefetch=prefetch,
+            wait_s=wait_s,
         )
 
     def flush(self, queue_name: str) -> None:
@@ -233,17 +241,61 @@ class DramatiqBroker(dramatiq.Broker):
         )
 
 
+class _Turns:
+    """Keeps a worker from filling one of its own queues faster than it empties it.
+
+    Dramatiq pulls from each queue separately. So for each message that has found no room in one of them, the other
+    queues wait until that one has delivered a message, or is empty. The queue that overflowed last goes first.
+    """
+
+    def __init__(self) -> None:
+        self.sources: tuple[Source, ...] = ()
+        """The queues that the worker consumes."""
+        self._owed: dict[tuple[str, str], int] = {}
+        self._changed = threading.Condition()
+
+    def add(self, source: Source) -> None:
+        with self._changed:
+            self.sources += (source,)
+
+    def remove(self, source: Source) -> None:
+        with self._changed:
+            self.sources = tuple(each for each in self.sources if each != source)
+            self.note_pull(source, is_empty=True)
+
+    def note_overflow(self, source: tuple[str, str]) -> None:
+        with self._changed:
+            if source in self.sources:
+                self._owed[source] = self._owed.pop(source, 0) + 1
+                self._changed.notify_all()
+
+    def note_pull(self, source: Source, *, is_empty: bool) -> None:
+        with self._changed:
+            if self._owed.get(source, 0) > 1 and not is_empty:
+                self._owed[source] -= 1
+            elif self._owed.pop(source, 0):
+                self._changed.notify_all()
+
+    def wait_for_turn(self, source: Source, timeout_s: float) -> bool:
+        with self._changed:
+            return self._changed.wait_for(lambda: next(reversed(self._owed), source) == source, timeout_s)
+
+
 class _RunningActor(AcceptedTask):
     """The message that a worker's thread is processing. It moves the deadline of the middleware `TimeLimit`."""
 
-    def __init__(self, broker: dramatiq.Broker, message: _LeasedMessage) -> None:
-        super().__init__(message.message_id, source_of_lease(message.lease_id))
+    def __init__(self, broker: dramatiq.Broker, message: _LeasedMessage, turns: _Turns) -> None:
+        super().__init__(message.message_id, source_of_lease(message.lease_id), turns.sources)
+        self._turns = turns
         self._thread_id, self._is_suspended = threading.get_ident(), False
         self._limiter: Any = next((each for each in broker.middleware if isinstance(each, TimeLimit)), None)
         self._deadline = math.inf
         if self._limiter is not None and (actor := broker.actors.get(message.actor_name)) is not None:
             limit_ms = message.options.get("time_limit") or actor.options.get("time_limit", self._limiter.time_limit)
             self._deadline = time.monotonic() + (math.inf if limit_ms is None else limit_ms) / 1000
+
+    def note_overflow(self, source: tuple[str, str]) -> None:
+        self._turns.note_overflow(source)
 
     def end(self) -> None:
         """Cancels the time limit as soon as the actor has ended.
@@ -320,18 +372,21 @@ class _QueueConsumer(dramatiq.Consumer):
         queue_name: str,
         source: Source,
         *,
+        turns: _Turns,
         prefetch: int,
         wait_s: float,
     ) -> None:
         self._client, self._leases, self._retries, self._source = client, leases, retries, source
         self._room = threading.Semaphore(prefetch)
-        self._queue_name, self._wait_s = queue_name, wait_s
+        self._queue_name, self._wait_s, self._turns = queue_name, wait_s, turns
+        turns.add(source)
 
     def __next__(self) -> dramatiq.MessageProxy | None:
-        if not self._room.acquire(timeout=self._wait_s):
+        if not self._turns.wait_for_turn(self._source, self._wait_s) or not self._room.acquire(timeout=self._wait_s):
             return None
         with _as_connection_errors():
             pulled = self._leases.pull(self._client, [self._source], wait_s=self._wait_s)
+        self._turns.note_pull(self._source, is_empty=not pulled)
         for _, each in pulled:
             try:
                 return _LeasedMessage(self._decode(each), each, self._room)
@@ -352,6 +407,7 @@ class _QueueConsumer(dramatiq.Consumer):
             self._settle(message, Released())
 
     def close(self) -> None:
+        self._turns.remove(self._source)
         self._leases.wait_until_settled(self._source)
 
     def _decode(self, pulled: Message) -> dramatiq.Message[Any]:

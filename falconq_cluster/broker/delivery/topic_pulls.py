@@ -20,6 +20,7 @@ from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ConsumerName, Poll, Watch
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Pending
+from falconq_cluster.broker.room.fill import fill_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN
 
@@ -177,6 +178,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         elif self._found:
             self._end_watches()
             if len(self._found) > 1:
+                self._found.sort(key=self._excess, reverse=True)
                 # Wake other polls of the later topics. They may have been left asleep because this pull was expected to
                 # take the messages, but it may reach its limit before it gets there.
                 self._dispatcher.wake_soon(dict.fromkeys(self._found[1:]))
@@ -186,6 +188,12 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
             self.finish(error)
         elif len(self._results) == len(self._consumers):
             self._end_empty()
+
+    def _excess(self, consumer: ConsumerName) -> float:
+        """Returns how far the topic is beyond its limit. A worker that went on filling it would wait for itself."""
+        state = self._engine.views().state
+        topic = state.topics.get(consumer[0])
+        return max(((topic and fill_of(state, topic)) or 0) - 1, 0)
 
     def _take(self) -> None:
         """Leases from the next topic, as long as there is room in the response."""

@@ -51,8 +51,8 @@ def is_terminating() -> bool:
 class PoolTask(AcceptedTask):
     """A task in a pool. `clock_path` is the file of the prefork pool's clocks."""
 
-    def __init__(self, name: str, source: Source | None, clock_path: str | None) -> None:
-        super().__init__(name, source)
+    def __init__(self, name: str, source: Source | None, shared: list[Source], clock_path: str | None) -> None:
+        super().__init__(name, source, shared)
         self.started_at, self._clock_path = time.monotonic(), clock_path
 
     def adjust_time_limit(self) -> None:
@@ -77,6 +77,7 @@ class PoolTask(AcceptedTask):
 def run_task(
     name: str,
     source: Source | None,
+    shared: list[Source],
     clock_path: str | None,
     green_limit_s: float | None,
     target: Callable[..., Any],
@@ -84,7 +85,7 @@ def run_task(
     *args: Any,
 ) -> Any:
     """The function that the pool runs, in any of its processes, threads or greenlets."""
-    task = PoolTask(name, source, clock_path)
+    task = PoolTask(name, source, shared, clock_path)
     task.write_clock(math.inf)
     with processing(task), _green_time_limit(task, green_limit_s) if green_limit_s else nullcontext():
         result = target(*args)
@@ -110,7 +111,8 @@ def adapt_pool(pool: Any) -> None:
             options |= {"timeout": NEVER_S, "timeout_callback": lambda soft, _: on_timeout(soft, limit_s)}
             _leave_out_waits_for_producers(request.app.producer_pool)
         source = source_of_lease(request.message.delivery_tag)
-        run = partial(run_task, request.id, source, clocks.path_for(options), limit_s, target)
+        shared = [] if source is None else request.message.channel.shared_sources()
+        run = partial(run_task, request.id, source, shared, clocks.path_for(options), limit_s, target)
         return apply_async(run, args, kwargs, **options)
 
     pool.apply_async = apply

@@ -159,6 +159,19 @@ def test_a_full_queue_drains_although_its_tasks_retry_and_chain_into_it(applicat
     assert (application.noted("ran"), application.states(*task_ids)) == (sorted(task_ids), {states.SUCCESS})
 
 
+@pytest.mark.parametrize(("options", "limit"), [("-c 2", 40), ("-P threads -c 4 --prefetch-multiplier 2", 64)])
+def test_a_worker_of_both_stages_does_not_wait_for_itself(application, options, limit):
+    second = f"{application.host}.second"
+    application.task("plain", queue="second").delay()
+    application.client.put_topic(second, {"retention": {"messages": limit}})
+    for number in range(60):
+        application.task("fans out", f"first{number}", ignore_result=True).delay()
+    application.go()
+    with application.worker(f"-Q celery,second {options}", TIMEOUT_S="30"):
+        application.until("both stages have ended", lambda: len(set(application.noted("ran"))) == 1 + 4 * 60)
+    assert len(application.noted("ran")) == 1 + 4 * 60
+
+
 def fault(application, kind):
     """Returns the token for the worker, and the functions that begin and end a fault which no reserve can help."""
     node, client, token = application.node, application.client, ADMIN

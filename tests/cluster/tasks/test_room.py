@@ -157,6 +157,23 @@ async def test_what_dramatiq_sends_for_an_actor_waits_without_a_failure(node, qu
     assert dead_letters(node, queue) == []
 
 
+async def test_a_dramatiq_worker_of_both_stages_does_not_wait_for_itself(node, queue, actors):
+    rows, runs = f"{queue}-rows", []
+    node.client.put_topic(rows, {**QUEUE_SETTINGS, "retention": {"messages": 100}})
+    row = dramatiq.actor(lambda *name: runs.append(name), broker=actors, queue_name=rows, actor_name="row")
+
+    @dramatiq.actor(broker=actors, queue_name=queue)
+    def fans_out(number):
+        for each in range(4):
+            row.send(number, each)
+
+    for number in range(100):
+        fans_out.send(number)
+    with dramatiq_worker(actors, threads=2):
+        await becomes("both stages have ended", lambda: len(set(runs)) == 400)
+    assert len(runs) == 400
+
+
 def test_the_time_limit_still_ends_an_actor_that_loops_over_sends(node, queue, actors):
     idle = dramatiq.actor(lambda: None, broker=actors, queue_name=queue, actor_name="idle")
 

@@ -178,7 +178,10 @@ class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, re
     consumer: Annotated[str, describe("The consumer's name in each topic for which `topics` names no consumer.")]
     order: Annotated[
         Literal["listed", "fair"],
-        describe("`listed`: messages of the first topics go first. `fair`: the topics take turns. Default `listed`."),
+        describe(
+            "`listed`: messages of the first topics go first. `fair`: the topics take turns. Default `listed`. "
+            "Either way, a topic that is beyond its size limit goes before the others."
+        ),
     ] = "listed"
     count: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=LEASES_MAX)],

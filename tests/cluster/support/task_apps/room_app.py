@@ -110,6 +110,12 @@ def sends(self):
     return 1
 
 
+@app.task(name="fans out", bind=True)
+def fans_out(self):
+    for number in range(4):
+        plain.apply_async(task_id=f"{self.request.id}-{number}", queue="second", ignore_result=True)
+
+
 @app.task(name="spawns")
 def spawns(pool):
     if pool == "gevent":
