@@ -16,7 +16,7 @@ from contextlib import AsyncExitStack, aclosing, closing
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client
-from falconq_cluster.client.connections import async_transport, exchange, transport
+from falconq_cluster.client.connections import async_transport, retries, transport
 from tests.clients.balancer import balancer
 from tests.clients.typescript import install
 from tests.clients.ways import running
@@ -48,7 +48,7 @@ console.log((await pulled).message);
 
 @pytest.fixture(autouse=True)
 def _only_probes_end_requests(monkeypatch):
-    monkeypatch.setattr(exchange, "TRY_S", ENDLESS_S)
+    monkeypatch.setattr(retries, "TRY_S", ENDLESS_S)
     for module in (transport, async_transport):
         monkeypatch.setattr(module, "SILENT_S", ENDLESS_S)
     monkeypatch.setattr(random.SystemRandom, "random", lambda _: 0.0)  # Each client begins at its first address.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar
@@ -338,8 +339,7 @@ def settle_groups(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
         _encode_groups(groups),
         JSON,
         result_codes=LEASE_LOST,
-        brief_body=_without_tracebacks(groups),
-        older_body=_older_body(groups),
+        older_bodies=partial(_older_bodies, groups),
         divide=divide,
     )
 
@@ -392,8 +392,7 @@ def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[No
         JSON,
         result_codes=LEASE_LOST,
         ambiguous_codes=LEASE_LOST,  # A retry finds the lease gone if the first request has settled it.
-        brief_body=_without_tracebacks({action: [entry]}),
-        older_body=_older_body({action: [entry]}),
+        older_bodies=partial(_older_bodies, {action: [entry]}),
         divide=divide,
     )
 
@@ -413,41 +412,29 @@ def _encode_groups(groups: Groups) -> bytes:
     return msgspec.json.encode({name: group for name, group in groups.items() if group})
 
 
-def _without_tracebacks(groups: Groups) -> bytes | None:
-    """Returns the body for nodes before 0.4.0, which refuse tracebacks, or None if no entry has a traceback."""
-    failures = {name: groups.get(name, ()) for name in ("nack", "reject")}
-    if not any(getattr(each, "traceback", None) for group in failures.values() for each in group):
-        return None
-    return _encode_groups({**groups, **{name: _without(group, "traceback") for name, group in failures.items()}})
-
-
 def _without(entries: Sequence[Any], *names: str) -> list[Any]:
     """Clears these fields of the entries that are not plain lease ids."""
     cleared = dict.fromkeys(names)
     return [replace(each, **cleared) if isinstance(each, Nack | Reject) else each for each in entries]
 
 
-def _older_body(groups: Groups) -> bytes | None:
-    """Returns the body for a node that does not know some field of these entries, or None if there is no such body.
-
-    Nodes before 0.3.0 know neither error texts nor postponements, so a postponement becomes a nack with a delay.
-    """
-    postponements = groups.get("postpone", ())
-    if any(each.pause or each.reason for each in postponements):  # Before 0.6.0 neither field exists.
-        groups = {**groups, "postpone": [Postponement(each.id, each.delay_ms) for each in postponements]}
-        if not groups.get("crash"):
-            return _encode_groups(groups)
-    if crashes := groups.get("crash"):  # A cluster before 0.6.0 fails a job that ran alone, and releases the others.
-        failed = [each for each in crashes if each.id in groups["alone"]]
-        released = [each.id for each in crashes if each.id not in groups["alone"]]
-        older = {"nack": [*groups["nack"], *failed], "release": [*groups["release"], *released]}
-        return _encode_groups({**groups, **older, "alone": (), "crash": ()})
-    nacks = groups.get("nack", ())
-    if not postponements and not any(getattr(each, "error", None) for each in nacks):
-        return None
-    plain, rejects = _without(nacks, "error", "traceback"), _without(groups.get("reject", ()), "traceback")
-    delayed = [Nack(each.id, each.delay_ms) for each in postponements]
-    return _encode_groups({**groups, "nack": plain + delayed, "reject": rejects, "postpone": ()})
+def _older_bodies(whole: Groups) -> list[bytes]:
+    """Returns the different bodies of this settlement for clusters before 0.6.0, before 0.4.0 and before 0.3.0."""
+    bodies, groups = [_encode_groups(whole)], defaultdict[str, Sequence[Any]](list, whole)
+    # Before 0.6.0, a job that ran alone fails after a crash, and the others are released. Nothing is paused.
+    crashes, alone = groups.pop("crash", ()), groups["alone"]
+    if crashes:
+        groups["nack"] = [*groups["nack"], *(each for each in crashes if each.id in alone)]
+        groups["release"] = [*groups["release"], *(each.id for each in crashes if each.id not in alone)]
+        del groups["alone"]
+    groups["postpone"] = [Postponement(each.id, each.delay_ms) for each in groups["postpone"]]
+    bodies.append(_encode_groups(groups))
+    groups |= {name: _without(groups[name], "traceback") for name in ("nack", "reject")}
+    bodies.append(_encode_groups(groups))
+    # Before 0.3.0 there are no error texts, and a nack with a delay must stand for a postponement.
+    delayed = [Nack(each.id, each.delay_ms) for each in groups.pop("postpone")]
+    groups["nack"] = _without(groups["nack"], "error") + delayed
+    return list(dict.fromkeys([*bodies, _encode_groups(groups)]))[1:]
 
 
 def events(topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False) -> Call[None]:

@@ -25,9 +25,10 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, Steps, exchange
+from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Pause, Probe, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.client.connections.silence import quiet_s
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
@@ -49,12 +50,12 @@ UPLOAD_LOOK_S = 0.5
 
 
 class _Timer:
-    """Ends a request after a silence of `Send.timeout_s`, at its deadline, or when its `Watch` says so."""
+    """Ends a request after a silence of `Send.timeout_s`, at its deadline, or when its `RequestWatch` says so."""
 
     def __init__(
         self, send: Send, timeout: asyncio.Timeout, deadline: float, first_s: float, connection: AsyncConnection | None
     ) -> None:
-        """`first_s` is how long a connected request may be silent before its `Watch` begins to probe the node."""
+        """`first_s` is how long a connected request may be silent before its node is probed."""
         self._send, self._timeout, self._deadline, self._first_s = send, timeout, deadline, first_s
         self._connection = connection
         self._loop = asyncio.get_running_loop()
@@ -116,7 +117,7 @@ class AsyncConnection(BaseConnection):
     def __init__(
         self,
         node: Node,
-        start: Callable[[Steps[None]], None],
+        start: Callable[[Actions[None]], None],
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
     ) -> None:
@@ -234,8 +235,8 @@ class AsyncTransport:
         """Opens a stream at whichever node responds, and yields its connection. Raises: ProblemError."""
         streams: list[AsyncConnection] = []
         try:
-            steps = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
-            await _run(steps, lambda send: self._send(send, streams))
+            actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
+            await _run(actions, lambda send: self._send(send, streams))
             yield streams[-1]
         finally:
             for connection in streams:
@@ -258,9 +259,9 @@ class AsyncTransport:
             await anext(pool.lifetime)
         return pool
 
-    def _start(self, pool: _Pool, steps: Steps[None]) -> None:
+    def _start(self, pool: _Pool, actions: Actions[None]) -> None:
         if not pool.is_closed:
-            task = asyncio.create_task(_run(steps, self._send), name="falconq-probe")
+            task = asyncio.create_task(_run(actions, self._send), name="falconq-probe")
             pool.checks.add(task)
             task.add_done_callback(pool.checks.discard)
 
@@ -338,15 +339,15 @@ class AsyncTransport:
         return reply
 
 
-async def _run(steps: Steps[T], send: Callable[[Send], Awaitable[Reply | Broken]]) -> T:
-    step = next(steps)
+async def _run(actions: Actions[T], send: Callable[[Send], Awaitable[Reply | Broken]]) -> T:
+    action = next(actions)
     while True:
         outcome = None
-        if isinstance(step, Pause):
-            await asyncio.sleep(step.seconds)
+        if isinstance(action, Pause):
+            await asyncio.sleep(action.seconds)
         else:
-            outcome = await send(step)
+            outcome = await send(action)
         try:
-            step = steps.send(outcome)
+            action = actions.send(outcome)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]  # The generator returns a T.

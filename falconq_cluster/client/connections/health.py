@@ -17,6 +17,8 @@ A new TLS connection takes up to three round trips, and the first of them has a 
 """
 REST_S = 1.0
 """The time until an address is probed again, after it was found silent or a probe's result was inconclusive."""
+KNOWN_S = 30.0
+"""An address counts as unheard if it has not responded for this long."""
 MEMBERS_MAX = 64
 
 
@@ -43,6 +45,8 @@ class Health:
         """The least time between probes during a long poll or a stream. A node with many clients sets it."""
         self.probe_at = -math.inf
         """No request begins to probe before this time, because another is doing so or just has."""
+        self.probed_until = -math.inf
+        """Calls that are about to send a request wait for another call's probe until this time at most."""
 
     @property
     def patience_s(self) -> float:
@@ -79,6 +83,19 @@ class Health:
         if member is not None:
             return self.members.get(member, -math.inf)
         return min(self.members.copy().values(), default=self.heard_at)
+
+    def is_unheard(self, now: float) -> bool:
+        return self.heard_at + KNOWN_S < now
+
+    def is_resting(self, now: float) -> bool:
+        """Returns whether the address is silent, and not yet due for another probe."""
+        return self.is_silent and now < self.probe_at
+
+    def begin_probe(self, now: float, patience_s: float) -> None:
+        self.probed_until = self.probe_at = now + patience_s
+
+    def end_probe(self, now: float, *, has_responded: bool) -> None:
+        self.probed_until, self.probe_at = now, now if has_responded else now + REST_S
 
     def fell_silent(self, now: float) -> None:
         self.is_silent, self.probe_at = True, now + REST_S

@@ -45,7 +45,7 @@ class Home:
     def next_to_prove(self) -> Node | None:
         """Returns an address that is due for a probe. The pause between its probes doubles."""
         now = self._configured.now()
-        if self._proven is not None and self._proven.are_exhausted(()):  # All are silent, and must respond again.
+        if self._proven is not None and all(node.health.is_silent for node in self._proven.all):
             for node in self._proven.all:
                 node.failure_count, node.avoided_until = 0, now + BACKOFF_S_MAX
             self._unproven, self._proven = [*self._unproven, *self._proven.all], None

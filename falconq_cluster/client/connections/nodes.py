@@ -7,7 +7,7 @@ Rules:
   hang.
 - A failure moves the client to another node at once. The failed one is avoided for a time that doubles with each
   failure. If all have failed, the one whose backoff ends first is used: a call never waits for a backoff.
-- A node that has fallen silent gets no request until it has responded to a probe, unless all are silent.
+- A node that has fallen silent is chosen last, and `probes.py` then tests it first.
 """
 
 from __future__ import annotations
@@ -62,8 +62,6 @@ class Node:
         self.ignores_pull_id = False
         """Whether its release is before 0.6.0, so that the retry of a pull from several topics gets other leases."""
         self.release_known_until = -math.inf
-        self.brief_until = -math.inf
-        """Until this time, calls to this node leave out the details that it is too old to know (`Call.brief_body`)."""
 
 
 class Nodes:
@@ -87,10 +85,6 @@ class Nodes:
         # Clients that start together spread over the nodes.
         self._used = self.all[int(chance() * len(self.all)) % len(self.all)]
         self._leader_id: str | None = None
-        self.greeted_at = -math.inf
-        """When a call has last begun to look for a node that responds."""
-        self.greeting_until = -math.inf
-        """While one call looks for a node that responds, other calls wait for it until this time at most."""
 
     def choose(self, tried: Collection[Node] = ()) -> Node:
         """Returns the node for the next request, if possible one that this call has not `tried`."""
@@ -102,20 +96,18 @@ class Nodes:
     def _move(self, tried: Collection[Node]) -> None:
         now = self.now()
         self._used = min(
-            self.all, key=lambda node: (node.health.is_silent, node in tried, max(node.avoided_until, now))
+            self.all,
+            key=lambda node: (
+                node.health.is_resting(now),
+                node in tried,
+                node.health.is_silent,
+                max(node.avoided_until, now),
+            ),
         )
 
     def are_exhausted(self, tried: Collection[Node]) -> bool:
-        """Returns whether a call has `tried` every node that is not silent."""
-        return all(node in tried or node.health.is_silent for node in self.all)
-
-    def next_to_revive(self) -> Node | None:
-        """Returns a silent node that is due for a probe, or None if all are silent, as calls then try them anyway."""
-        silent = [node for node in self.all if node.health.is_silent]
-        if not 0 < len(silent) < len(self.all):
-            return None
-        node = min(silent, key=lambda node: node.health.probe_at)
-        return node if node.health.probe_at <= self.now() else None
+        """Returns whether a call has `tried` every node, except for the silent ones that are not due for a probe."""
+        return all(node in tried or node.health.is_resting(self.now()) for node in self.all)
 
     def next_to_probe(self) -> Node | None:
         """Returns an address that may be the leader's, or None if there is no reason to probe now."""

@@ -24,8 +24,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator
 
-from falconq_cluster.client.connections.exchange import LIVE, NODE, Broken, Probe, Reply, Send, Steps
+from falconq_cluster.client.connections.exchange import NODE, Actions, Broken, Probe, Reply, Send
 from falconq_cluster.client.connections.health import DELAYS_PER_PATIENCE, PATIENCE_S, REST_S
+from falconq_cluster.client.connections.probes import LIVE
 
 QUIET_S, WAITING_QUIET_S = 0.4, 0.6
 """How long a request may be silent before its node is probed. Long polls and streams use the second time."""
@@ -46,7 +47,7 @@ SLOW_LINK_BYTES_PER_S = 125_000
 
 
 def quiet_s(send: Send, *, is_stream: bool = False) -> float:
-    """Returns how long a request may be silent before its `Watch` begins."""
+    """Returns how long a request may be silent before its `RequestWatch` begins."""
     call = send.call
     if not send.addresses or not call.is_repeatable or (call.is_of_topics and send.node.ignores_pull_id):
         return math.inf
@@ -57,20 +58,20 @@ def quiet_s(send: Send, *, is_stream: bool = False) -> float:
     return max(usual_s, DELAYS_PER_QUIET * health.delay_s, health.probe_every_s if call.wait_s or is_stream else 0)
 
 
-class Watch:
+class RequestWatch:
     """Watches one request, or an open stream, while it is silent."""
 
     def __init__(
         self,
         send: Send,
         member: str | None,
-        start: Callable[[Steps[None]], None],
+        start: Callable[[Actions[None]], None],
         now: Callable[[], float],
         *,
         is_stream: bool = False,
         is_undelivered: bool = False,
     ) -> None:
-        """`member` is the node that has the request, if that is known. `start` runs steps in the background."""
+        """`member` is the node that has the request, if that is known. `start` runs actions in the background."""
         self._send, self._member, self._start, self._now, self._is_stream = send, member, start, now, is_stream
         self._health, self._is_undelivered = send.node.health, is_undelivered
 
@@ -104,7 +105,7 @@ class Watch:
         # The second request must have as much time as the first.
         return moved_at + call.wait_s + late_s if 2 * (call.wait_s + late_s) <= send.left_s else math.inf
 
-    def _check(self) -> Steps[None]:
+    def _check(self) -> Actions[None]:
         """Probes the address until the request's node has responded, or is known to be lost."""
         node, health, began_at = self._send.node, self._health, self._now()
         share_s = PATIENCE_S if self._is_stream else max(self._send.left_s * TIMEOUT_SHARE, LOOK_S)

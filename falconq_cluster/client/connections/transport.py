@@ -23,9 +23,10 @@ from dataclasses import replace
 from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, Steps, exchange
+from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Pause, Probe, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.client.connections.silence import quiet_s
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
@@ -48,7 +49,7 @@ FRESH_S = 0.05
 class Connection(BaseConnection):
     """An open connection to a node."""
 
-    def __init__(self, send: Send, credentials: Credentials, start: Callable[[Steps[None]], None]) -> None:
+    def __init__(self, send: Send, credentials: Credentials, start: Callable[[Actions[None]], None]) -> None:
         """Raises: OSError if the node cannot be reached."""
         node = send.node
         tls = credentials.tls if node.is_secure else None
@@ -155,8 +156,8 @@ class Transport:
         """Opens a stream at whichever node responds, and yields its connection. Raises: ProblemError."""
         streams: list[Connection] = []
         try:
-            steps = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
-            _run(steps, lambda send: self._send(send, streams))
+            actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
+            _run(actions, lambda send: self._send(send, streams))
             yield streams[-1]
         finally:
             for connection in streams:
@@ -179,9 +180,9 @@ class Transport:
             connection.close()
         return Connection(send, self.credentials, self._start)
 
-    def _start(self, steps: Steps[None]) -> None:
+    def _start(self, actions: Actions[None]) -> None:
         with suppress(RuntimeError):  # An interpreter that is exiting starts no thread.
-            threading.Thread(target=_run, args=(steps, self._probe), name="falconq-probe", daemon=True).start()
+            threading.Thread(target=_run, args=(actions, self._probe), name="falconq-probe", daemon=True).start()
 
     def _probe(self, send: Send) -> Reply | Broken:
         """A probe in the background may outlast `close`, and must then leave no connection behind."""
@@ -246,22 +247,22 @@ def _pop_of(idle: deque[Connection], member: str) -> Connection | None:
 
 
 def _pop(idle: deque[Connection]) -> Connection | None:
-    """Takes a connection in one step, because another thread may take the last one at any time."""
+    """Takes a connection in one action, because another thread may take the last one at any time."""
     try:
         return idle.pop()
     except IndexError:
         return None
 
 
-def _run(steps: Steps[T], send: Callable[[Send], Reply | Broken]) -> T:
-    step = next(steps)
+def _run(actions: Actions[T], send: Callable[[Send], Reply | Broken]) -> T:
+    action = next(actions)
     while True:
         outcome = None
-        if isinstance(step, Pause):
-            time.sleep(step.seconds)
+        if isinstance(action, Pause):
+            time.sleep(action.seconds)
         else:
-            outcome = send(step)
+            outcome = send(action)
         try:
-            step = steps.send(outcome)
+            action = actions.send(outcome)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]  # The generator returns a T.

@@ -18,9 +18,9 @@ from typing import Any
 import httptools
 
 from falconq_cluster import __version__
-from falconq_cluster.client.connections.exchange import Probe, Reply, Send, Steps
+from falconq_cluster.client.connections.exchange import Actions, Probe, Reply, Send
 from falconq_cluster.client.connections.nodes import Node
-from falconq_cluster.client.connections.silence import Watch
+from falconq_cluster.client.connections.silence import RequestWatch
 from falconq_cluster.sockets import discard_on_close
 
 CONNECT_S = 2.0
@@ -74,7 +74,7 @@ def wanted_member(send: Send) -> str | None:
 class BaseConnection(ABC):
     """What both transports know of an open connection."""
 
-    def __init__(self, node: Node, connected: Any, start: Callable[[Steps[None]], None]) -> None:
+    def __init__(self, node: Node, connected: Any, start: Callable[[Actions[None]], None]) -> None:
         """`connected` is its socket, and `start` runs probes in the background."""
         self.node = node
         self._connected, self._start = connected, start
@@ -90,14 +90,16 @@ class BaseConnection(ABC):
         """The node that gets its next request, if that is known."""
         return None if self.node.health.is_proxy else self.last_member
 
-    def watch(self, send: Send) -> Watch:
-        """Returns a `Watch`, which decides when the request in progress gives up on a silent node.
+    def watch(self, send: Send) -> RequestWatch:
+        """Returns a `RequestWatch`, which decides when the request in progress gives up on a silent node.
 
         If the response's headers have arrived, they tell which node has the request.
         """
         member = self.response.head().member or self.member
         is_stream, is_undelivered = self._stream is not None, _loses_packets(self._connected)
-        return Watch(send, member, self._start, time.monotonic, is_stream=is_stream, is_undelivered=is_undelivered)
+        return RequestWatch(
+            send, member, self._start, time.monotonic, is_stream=is_stream, is_undelivered=is_undelivered
+        )
 
     @abstractmethod
     def close(self) -> None:

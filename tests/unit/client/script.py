@@ -6,9 +6,10 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
-from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send, exchange
+from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
+from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.errors import ERROR_CODES
 
 T = TypeVar("T")

@@ -11,8 +11,9 @@ import pytest
 
 from falconq_cluster.client import errors
 from falconq_cluster.client.calls import messages, queues, topics
-from falconq_cluster.client.connections.exchange import Pause, Probe, Reply, Send, exchange
-from falconq_cluster.client.connections.silence import Watch, quiet_s
+from falconq_cluster.client.connections.exchange import Pause, Probe, Reply, Send
+from falconq_cluster.client.connections.retries import exchange
+from falconq_cluster.client.connections.silence import RequestWatch, quiet_s
 from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
 PUBLISH, PULL = messages.publish("t", 1), queues.pull("t", "c")
@@ -49,7 +50,7 @@ class Scene(Script):
     def silence_s(self, call, *, member="n1", timeout_s=30.0):
         """Returns after how long the request leaves, or infinity if it stays for six seconds."""
         send = Send(self.a, call, 7.0, timeout_s, self.addresses, is_first=True)
-        watch, sent_at = Watch(send, member, self.check, lambda: self.time), self.time
+        watch, sent_at = RequestWatch(send, member, self.check, lambda: self.time), self.time
         self.time += quiet_s(send)
         while self.time < sent_at + 6:
             try:
@@ -114,7 +115,7 @@ def test_pulls_that_end_before_their_wait_show_that_a_node_is_prompt_again():
 def test_all_requests_share_one_check():
     scene, checks = Scene([SILENCE]), []
     send, sent_at = Send(scene.a, PULL, 7.0, 30.0, scene.addresses), scene.time
-    watches = [Watch(send, "n1", checks.append, lambda: scene.time) for _ in range(100)]
+    watches = [RequestWatch(send, "n1", checks.append, lambda: scene.time) for _ in range(100)]
     scene.time += quiet_s(send)
     for watch in watches:
         watch.look(sent_at)
@@ -180,6 +181,36 @@ def test_the_retry_of_a_waiting_request_ends_before_the_deadline(build):
     retry = script.sent[1]
     assert (retry.call.wait_s, retry.left_s) == (0.001, 3)
     assert re.search(r'waitMs(=|":)1\b', retry.call.target + retry.call.body.decode())
+
+
+@pytest.mark.parametrize("build", [queues.pull, messages.consume])
+def test_the_retry_of_a_waiting_request_waits_only_for_the_rest_of_its_time(build):
+    script = Script()
+
+    def answers():
+        for answer in (problem("no_leader"), problem("no_leader"), reply(status=204)):
+            script.time += 2
+            yield answer
+
+    script.play(replace(build("t", "c", wait_ms=5_000), read=bool), answers())
+    sent = [each.call.target + each.call.body.decode() for each in script.sent]
+    assert [re.search(r'waitMs(?:=|":)(\d+)', each)[1] for each in sent] == ["5000", "3000", "1000"]
+
+
+def test_a_first_call_does_not_wait_at_an_address_that_refuses_its_probe():
+    scene = Scene([REFUSED])
+    scene.time += 60
+    scene.play(PUBLISH, [PUBLISHED])
+    assert (scene.probed, scene.asked, scene.pauses) == (["a", "b"], ["b"], [])
+
+
+def test_first_calls_that_begin_together_share_one_probe():
+    script = Script()
+    first, second = (exchange(PUBLISH, script.nodes, timeout_s=30) for _ in range(2))
+    probe = next(first)
+    assert isinstance(next(second), Pause)
+    sent = [first.send(script.probe(probe)), second.send(None)]
+    assert [(type(each), each.node) for each in sent] == [(Send, probe.node)] * 2
 
 
 def test_a_first_call_is_sent_to_a_node_that_responds():

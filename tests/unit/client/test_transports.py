@@ -21,10 +21,11 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client, UnknownOutcome, Unreachable
 from falconq_cluster.client.calls import queues
-from falconq_cluster.client.connections import exchange, silence
+from falconq_cluster.client.connections import exchange, retries, silence
 from falconq_cluster.client.connections.credentials import Credentials
-from falconq_cluster.client.connections.exchange import LIVE, Probe, Reply
+from falconq_cluster.client.connections.exchange import Probe, Reply
 from falconq_cluster.client.connections.nodes import Nodes
+from falconq_cluster.client.connections.probes import LIVE
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.shards.transport.links import Contact, Link
 from tests.clients.balancer import balancer
@@ -141,7 +142,7 @@ async def publish_with(kind: type, url: str, message: object = 1, **options: obj
 
 
 async def test_a_request_whose_bytes_move_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchange, "TRY_S", 2.0)
+    monkeypatch.setattr(retries, "TRY_S", 2.0)
     large = "x" * 5_000_000
 
     async def transfer(kind: type, *, is_upload: bool) -> int:
@@ -157,7 +158,7 @@ async def test_a_request_whose_bytes_move_is_not_given_up(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_one_dead_connection_closes_the_other_idle_ones(kind: type, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchange, "TRY_S", 3600.0)
+    monkeypatch.setattr(retries, "TRY_S", 3600.0)
     monkeypatch.setattr(silence, "OVERDUE_S", 0.1)
     monkeypatch.setattr(silence, "SOLE_QUIET_S", 0.1)
     async with serving() as (server, url):
@@ -192,7 +193,7 @@ if sys.platform == "linux":
     async def test_a_pull_leaves_a_connection_whose_packets_get_lost(
         kind: type, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(exchange, "TRY_S", 3600.0)
+        monkeypatch.setattr(retries, "TRY_S", 3600.0)
         monkeypatch.setattr(silence, "OVERDUE_S", 0.1)
         async with serving() as (server, url), asyncio.timeout(60):
             client = kind(url, timeout_s=90)

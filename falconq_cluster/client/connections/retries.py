@@ -1,0 +1,167 @@
+"""One call from its first request to its result: retries, failover and deadlines, without I/O.
+
+Rules:
+- `verdict.py` decides whether a request is retried, and `silence.py` when it gives up on a silent node.
+- A call goes to its topic's home if that is known and reachable, and otherwise to the configured addresses.
+- It tries each node once, and then pauses for a time that doubles with each round.
+- No call outlives its deadline, and the retry of a long poll waits only for the rest of its time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TypeVar, cast
+
+from falconq_cluster.client.connections.exchange import LEADER, NODE, Actions, Broken, Call, Pause, Reply, Send
+from falconq_cluster.client.connections.homes import HOME, Homes
+from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.probes import READY_S, find_leader, find_live, find_release
+from falconq_cluster.client.connections.verdict import Done, Failed, Retry, judge, unknown_after
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome
+from falconq_cluster.client.tracing import trace_headers
+from falconq_cluster.client.values import retry_after_s
+
+T = TypeVar("T")
+
+TRY_S = 7.0
+"""How long a repeatable request waits without a byte, even from a live node. A node waits up to 5 s for a leader."""
+TRY_GROWTH = 3
+"""If a request times out at a live node, its retry's timeout grows by this factor. Otherwise none might ever finish."""
+PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
+
+
+def exchange(
+    call: Call[T], configured: Nodes, homes: Homes | None = None, *, timeout_s: float, seeks_leader: bool = True
+) -> Actions[T]:
+    """Yields actions for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
+    deadline = configured.now() + timeout_s
+    try:
+        result = yield from _Tries(configured, homes, timeout_s).run(call, seeks_leader=seeks_leader)
+    except ProblemError as refusal:
+        if call.salvage is not None and (achieved := call.salvage(refusal)) is not None:
+            return achieved
+        if call.divide is None or not (division := call.divide(refusal)).calls:
+            raise
+    else:
+        if type(result) is not Call:
+            return result
+        following = cast("Call[T]", result)
+        return (yield from exchange(following, configured, homes, timeout_s=max(deadline - configured.now(), 0)))
+    results: list[T] = []
+    for part in division.calls:
+        try:
+            results.append(
+                (yield from exchange(part, configured, homes, timeout_s=max(deadline - configured.now(), 0)))
+            )
+        except ProblemError as error:
+            if not results:
+                raise
+            raise UnknownOutcome(f"a part of {call.name} was done, and the next failed: {error.message}") from error
+    return division.join(results)
+
+
+class _Tries:
+    """The requests of one call, and what the earlier ones have shown."""
+
+    _may_be_done = False
+    """Whether a request has had an unknown outcome."""
+    _has_met_silence = False
+    _refusal: ProblemError | None = None
+    """The last error that came in a response."""
+    _pause_s = PAUSE_S
+
+    def __init__(self, configured: Nodes, homes: Homes | None, timeout_s: float) -> None:
+        self._nodes = self._configured = configured
+        self._homes, self._timeout_s, self._try_s = homes, timeout_s, TRY_S
+        self._tried: set[Node] = set()
+        """The nodes that have failed in this round."""
+
+    def run(self, call: Call[T], *, seeks_leader: bool) -> Actions[T]:
+        if call.is_traced and (trace := trace_headers()):
+            call = replace(call, headers={**trace, **call.headers})
+        configured, now = self._configured, self._configured.now
+        wait_until = now() + call.wait_s
+        deadline = wait_until + self._timeout_s
+        home = self._homes.of(call.target) if self._homes else None
+        if seeks_leader and self._timeout_s > 2 * READY_S:
+            yield from find_leader(configured, home)
+        self._nodes = (home and home.usable()) or configured
+        if (node := self._nodes.choose()).health.is_silent or node.health.is_unheard(now()):
+            node = yield from find_live(self._nodes, (), deadline)
+        while True:
+            if call.is_of_topics and node.release_known_until < now():
+                yield from find_release(node, now(), deadline)
+            sent_at = now()
+            left_s = max(deadline - sent_at, 0.001)
+            silence_s = min(left_s, self._try_s + call.wait_s) if call.is_repeatable else left_s
+            addresses = configured.all if self._nodes is configured else self._nodes.all + configured.all
+            reply = yield Send(node, call, silence_s, left_s, addresses, not self._has_met_silence)
+            assert reply is not None
+            verdict = judge(call, reply, node.name, may_be_done=self._may_be_done)
+            if isinstance(verdict, Done):
+                self._worked(node, call, cast("Reply", reply))
+                return verdict.result
+            if isinstance(verdict, Failed):
+                raise verdict.error
+            is_silence = isinstance(reply, Broken) and reply.is_silence
+            hung = self._met_silence(node, sent_at, silence_s) if is_silence else None
+            if pause_s := self._pause_before(verdict, node, reply, deadline):
+                yield Pause(pause_s)
+            # This follows the pause, during which another request could take the probe's connection.
+            node = yield from find_live(self._nodes, self._tried, deadline, hung=hung, least_s=2 * self._pause_s)
+            call = verdict.call.waiting(wait_until - now()) if call.wait_s else verdict.call
+
+    def _worked(self, node: Node, call: Call[T], reply: Reply) -> None:
+        if HOME not in reply.headers:
+            self._nodes.worked(node, reply.id_in(NODE), reply.id_in(LEADER))
+        else:  # A relayed response names the members of another shard.
+            self._nodes.worked(node, node.id)
+            if self._homes:
+                self._homes.learn(call.target, node, reply.headers)
+
+    def _met_silence(self, node: Node, sent_at: float, silence_s: float) -> Node | None:
+        """Records that a request got no byte. Returns the node if it may be a load balancer, and alive."""
+        self._has_met_silence, now = True, self._nodes.now()
+        if node.health.heard_at < sent_at:
+            node.health.fell_silent(now)
+            return None
+        if now >= sent_at + silence_s:
+            self._try_s *= TRY_GROWTH
+        return node if len(self._nodes.all) == 1 else None
+
+    def _pause_before(self, retry: Retry[T], node: Node, reply: Reply | Broken, deadline: float) -> float:
+        """Records a failed request, and returns the pause before its retry. Raises: ProblemError if there is none."""
+        error, nodes, pause_s = retry.error, self._nodes, 0.0
+        is_unknown = isinstance(error, UnknownOutcome)
+        self._may_be_done |= is_unknown
+        if isinstance(reply, Reply):
+            self._refusal = error
+            if retry.way == "later":
+                asked_s = retry_after_s(reply.headers.get("retry-after", ""))
+                pause_s = PAUSE_S_MAX if asked_s is None else max(asked_s, PAUSE_S)
+        if retry.is_node_at_fault:
+            nodes.failed(node)
+        if retry.way == "elsewhere":
+            self._tried.add(node)
+            if nodes.are_exhausted(self._tried):
+                self._tried.clear()
+                if nodes is self._configured:
+                    pause_s = self._pause_s * (1 + nodes.chance()) / 2
+                    self._pause_s = min(self._pause_s * 2, PAUSE_S_MAX)
+                self._nodes = self._configured
+        if pause_s and not retry.call.may_pause:
+            raise unknown_after(retry.call, error) if self._may_be_done and not is_unknown else error
+        if nodes.now() + pause_s >= deadline:
+            raise self._given_up(error) from self._refusal
+        return pause_s
+
+    def _given_up(self, error: ProblemError) -> ProblemError:
+        """Returns the error at the deadline. It quotes the last refusal, as `error` may be only a retry's timeout."""
+        text = f"{error.message} (gave up; the timeout is {self._timeout_s:g} s)"
+        if self._refusal is not None and self._refusal is not error:
+            text += f"; the last response was: {self._refusal.message}"
+        if not self._may_be_done:
+            return type(error)(text, code=error.code, details=error.details)
+        return UnknownOutcome(
+            text if isinstance(error, UnknownOutcome) else f"a try may have taken effect; then: {text}"
+        )
