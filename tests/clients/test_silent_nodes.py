@@ -1,4 +1,4 @@
-"""Clients leave a paused node, directly and behind a load balancer.
+"""Clients leave a paused node, directly and behind a load balancer, and never leave a healthy one.
 
 The seven seconds after which any request gives up are made endless here. So a call ends only if a probe has ended its
 request, and no test needs to measure a time.
@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
 import signal
 from collections import Counter
-from contextlib import AsyncExitStack, aclosing, closing
+from contextlib import AsyncExitStack, ExitStack, aclosing, closing
 
 import pytest
 
@@ -22,7 +23,8 @@ from tests.clients.typescript import install
 from tests.clients.ways import running
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.nginx import nginx
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 
 ENDLESS_S = 3600
 WAIT_MS = 20_000
@@ -43,6 +45,12 @@ console.log("ready");
 await isPaused;
 await busy.publish(topic + "-stored", "ts 2");
 console.log((await pulled).message);
+"""
+PULL_IN_TYPESCRIPT = """
+import { Client } from "falconq-cluster";
+const client = new Client(process.argv[1]);
+for (let count = 0; count < 30; count++) await client.pull("idle", "warm");
+await client.pull("idle", "ts", { waitMs: 5000 });
 """
 
 
@@ -69,6 +77,47 @@ async def test_clients_leave_a_paused_node(cluster, tmp_path, monkeypatch):
         await cluster.wait_ready()
         async with asyncio.timeout(DEADLINE_SECONDS), AsyncExitStack() as stack:
             await pause_the_leader(cluster, topic, stack, is_balanced=is_balanced)
+
+
+@pytest.mark.parametrize("policy", ["", "least_conn;", "random;"], ids=["round robin", "least connections", "random"])
+async def test_behind_any_balancer_a_waiting_pull_and_an_idle_stream_use_one_request(
+    cluster, tmp_path, monkeypatch, policy
+):
+    monkeypatch.chdir(install(tmp_path))
+    servers = " ".join(f"server 127.0.0.1:{node.http_port};" for node in cluster.running)
+    location = "location / { proxy_pass http://nodes; proxy_set_header Host $http_host; proxy_buffering off; }"
+
+    async def wait_alone(url, work):
+        """Other waiting requests would even out the counts by which the balancer chooses."""
+        async with AsyncClient(url) as client:
+            for _ in range(30):  # The client gets to know all nodes.
+                await client.put_topic("idle")
+            await work(client)
+
+    async def follow(client):
+        async with aclosing(client.events("idle", "stream")) as events:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(events), 5)
+
+    async def pull_in_typescript(url):
+        async with running("node", "--input-type=module", "-e", PULL_IN_TYPESCRIPT, url) as script:
+            assert await script.wait() == 0
+
+    with ExitStack() as stack:
+        upstream = f"upstream nodes {{ {policy} {servers} }}"
+        urls = [stack.enter_context(nginx(tmp_path / "proxies", [], location, http=upstream)) for _ in range(3)]
+        await asyncio.gather(
+            wait_alone(urls[0], lambda client: client.pull("idle", "python", wait_ms=5000)),
+            wait_alone(urls[1], follow),
+            pull_in_typescript(urls[2]),
+        )
+
+        def requests():
+            log = "".join(each.read_text() for each in tmp_path.glob("proxies/*/access.log"))
+            return Counter(re.findall(r"/consumers/(python|stream|ts)/", log))
+
+        await asyncio.to_thread(wait_for, "nginx has logged all of them", lambda: len(requests()) == 3)
+    assert requests() == {"python": 1, "stream": 1, "ts": 1}
 
 
 async def pause_the_leader(cluster, topic, stack, *, is_balanced):
@@ -131,7 +180,7 @@ async def pause_the_leader(cluster, topic, stack, *, is_balanced):
 
     leader.pause()
     stack.callback(leader.resume)
-    service.ports = [node.http_port for node in others]
+    service.ports += [node.http_port for node in others]  # The balancer has not dropped the leader yet.
     is_paused.set()
     script.send_signal(signal.SIGUSR2)
     await asyncio.gather(asyncio.to_thread(plain[0].publish, stored, "plain 2"), clients[0].publish(stored, "async 2"))

@@ -356,6 +356,52 @@ def test_a_password_in_the_address_goes_to_the_proxy_and_into_no_error(script, b
     assert "cret" not in printed
 
 
+def test_each_outcome_of_a_request_has_its_verdict(script):
+    text = """
+    import { UnknownOutcome, Unreachable } from "falconq-cluster";
+    const { judge } = await import(new URL("verdict.js", import.meta.resolve("falconq-cluster")));
+    const received = (status, body, headers = { "FalconQ-Node": "n1" }) =>
+      ({ address: "a", response: new Response(null, { status, headers }), text: JSON.stringify(body) });
+    const problem = (status, code, details, retryable = [429, 503].includes(status)) =>
+      received(status, { type: `urn:falconq:problem:${code}`, status, code, details, retryable });
+    const single = { isRepeatable: false };
+    // The call, the outcome, the verdict on a first request, and the verdict after one with an unknown outcome.
+    for (const [call, outcome, ...expected] of [
+      [{}, received(200, {}), "done", "done"],
+      [{}, problem(400, "unknown_priority"), "failed", "failed"],
+      [{}, problem(429, "topic_full"), "later", "later"],
+      [{}, received(429, "", {}), "later", "later"],
+      [single, problem(503, "no_leader"), "avoid", "avoid"],
+      [single, new Unreachable("refused"), "avoid", "avoid"],
+      [{}, new UnknownOutcome("lost"), "avoid", "avoid"],
+      [single, new UnknownOutcome("lost"), "failed", "failed"],
+      [{}, received(502, "", {}), "avoid", "avoid"],
+      [{}, problem(503, "shard_unavailable"), "elsewhere", "elsewhere"],
+      [{}, problem(504, "unknown_outcome", { shard: "shard-1" }), "here", "avoid"],
+      [{}, received(302, "", {}), "failed", "failed"],
+      [{}, received(200, {}, {}), "failed", "failed"],
+    ]) {
+      const verdicts = [false, true].map((mayBeDone) => judge(call, outcome, mayBeDone));
+      assert.deepEqual(verdicts.map(({ way, isNodeAtFault }) => (isNodeAtFault ? "avoid" : way)), expected);
+    }
+    """
+    script(text)
+
+
+def test_the_retry_of_a_pull_waits_only_for_the_rest_of_its_time(script):
+    text = """
+    const waits = [];
+    async function failSlowly(to, init) {
+      if (!to.endsWith("/pull") || waits.push(JSON.parse(init.body).waitMs) > 1) return await fetch(to, init);
+      await sleep(300);
+      return new Response(null, { status: 502 });
+    }
+    await connect(url, { fetch: failSlowly }).pull(topic, "c", { waitMs: 300 });
+    assert.deepEqual(waits, [300, 1]);
+    """
+    script(text)
+
+
 def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(script, between):
     text = """
     await client.pull(topic, "c");
@@ -373,24 +419,23 @@ def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(s
     script(text, other=between.url)
 
 
-@pytest.mark.parametrize("probes_hang", [True, False])
-def test_a_new_client_leaves_a_silent_node_that_a_balancer_gives_its_retry_too(script, client, topic, probes_hang):
+def test_a_new_client_leaves_a_silent_node_that_a_balancer_gives_its_retry_too(script, client, topic):
     text = """
     import { createServer } from "node:net";
     const server = createServer((socket) => socket.on("error", () => {}).unref()).listen(0, "127.0.0.1").unref();
     await once(server, "listening");
     let [publishCount, probeCount] = [0, 0];
     async function balance(to, init) {
-      // The balancer drops the silent node once that has the retry.
+      // The silent node gets the publish, its first retry, and every third probe.
       const isProbe = to.endsWith("/livez");
-      const isSilent = isProbe ? ++probeCount % 3 === 0 && probesHang && publishCount < 2 : ++publishCount <= 2;
-      const headers = { "FalconQ-Node": probeCount % 4 === 0 && !probesHang ? "n3" : "n2" };
+      const isSilent = isProbe ? ++probeCount % 3 === 0 : ++publishCount <= 2;
+      const headers = { "FalconQ-Node": "n2" };
       const response = await fetch(isSilent ? `http://127.0.0.1:${server.address().port}` : to, init);
       return isProbe ? new Response(response.body, { headers }) : response;
     }
     await connect(url, { fetch: balance, silenceMs: 3_600_000 }).publish(topic, 1);
     """
-    script(text, probesHang=probes_hang)
+    script(text)
     assert stored(client, topic) == [1]
 
 

@@ -17,9 +17,8 @@ import {
 } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
 import { DEFAULT_CONSUMER, findConsumer, hasCode } from "./only-consumer.js";
-import { isProblem } from "./responses.js";
 import { settleInParts } from "./settling.js";
-import { type Call, type ClientOptions, newPullId, type Reply, Transport } from "./transport.js";
+import { type Call, type ClientOptions, newPullId, Transport } from "./transport.js";
 import type {
   BatchOptions,
   CallOptions,
@@ -53,6 +52,8 @@ import type {
   Topic,
   TopicSettings,
 } from "./types.js";
+import type { Reply } from "./verdict.js";
+import { isProblem } from "./verdict.js";
 import { queueOfHandler } from "./worker/callers.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";

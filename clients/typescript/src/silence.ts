@@ -7,8 +7,8 @@
  * - When a request and its node have both been quiet for a while, the address is probed. All requests share that check.
  * - A request leaves if the probe stays silent, while another address or another node at this address responds.
  * - Behind a load balancer, `fetch` does not tell which node has a request. So each node that has responded there must
- *   respond again. If many probes reach only the others, the balancer has dropped it. Before the retry of a request
- *   whose silence no known node explains, the client looks for a node that has never responded.
+ *   respond again. If the probes reach only the others, that proves nothing: a balancer that counts connections avoids
+ *   exactly the node at which a request waits.
  * - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
  *   more if it is overdue at an address that responds. A pull or a settlement is not, because it might overtake itself.
  * - All times grow with the delays that the address has recently shown. A node with many clients asks those that
@@ -16,13 +16,12 @@
  * - A probe that has waited for a connection of the program's pool is no evidence against a node.
  * - A request that is not safe to repeat never leaves.
  *
- * `falconq_cluster/client/connections/silence.py` follows the same approach. Its rules differ behind a balancer,
- * because it knows which node each connection leads to.
+ * `falconq_cluster/client/connections/silence.py` has the same rules, but knows which node each connection leads to.
  */
 
 import { clearTimeout, performance, setTimeout } from "./clock.js";
 import { sendThroughPool } from "./pool.js";
-import { DELAY_MS_MAX, timeoutAt } from "./waiting.js";
+import { DELAY_MS_MAX, timeoutAt, waitAtMost } from "./waiting.js";
 
 /** The silence after which a node is probed. It is longer if the request waits, or if there is only one address. */
 const QUIET_MS = { usual: 400, waiting: 600, sole: 1200 };
@@ -38,12 +37,10 @@ const LOOK_MS = 100;
 const REST_MS = 1000;
 const OVERDUE_MS = 2000;
 /** The most probes that are sent at once. Each then has a connection of its own, and may reach another node. */
-const SAMPLES_MAX = 32;
+const SAMPLES_MAX = 16;
 /** Other clients of the process share the pool of `fetch`, so it may have more connections than this one has used. */
-const POOLED_MIN = 8;
+const POOLED = { least: 8, most: 32 };
 const MEMBERS_MAX = 64;
-/** This stands for a member that has never responded, so that the next check misses it. */
-const UNKNOWN_MEMBER = "";
 const NEVER = Number.NEGATIVE_INFINITY;
 
 /** What a probe has met. A node that stops refuses connections while it ends its requests. */
@@ -74,7 +71,8 @@ export class Health {
   #pooledCount = 0;
   /** Whether the last response to a request came much later than those before it. */
   #wasLate = false;
-  #search: Promise<void> | undefined;
+  /** The probe for which calls wait before they send their requests. */
+  #awaited: Promise<void> | undefined;
   readonly #send: SendProbe;
 
   constructor(send: SendProbe) {
@@ -84,6 +82,11 @@ export class Health {
   /** Since when the most silent member has not responded. */
   get quietSince(): number {
     return Math.min(this.heardAt, ...this.#members.values());
+  }
+
+  /** Whether the address is silent, and not yet due for another probe. */
+  get isResting(): boolean {
+    return this.isSilent && (this.#awaited !== undefined || performance.now() < this.probeAt);
   }
 
   /** Counts a request that begins or ends. */
@@ -152,20 +155,22 @@ export class Health {
     return (hasWaited ?? probed === "silence") ? "queued" : probed;
   }
 
-  /**
-   * Assumes a silent member that has never responded, if probes show that not all members were known.
-   *
-   * The pool may give a retry any connection, also one to that member. Concurrent calls share one search.
-   */
-  findUnknownMember(): Promise<void> {
-    const probeAll = () => Promise.all(Array.from({ length: POOLED_MIN }, () => this.probe(this.patienceMs())));
-    const knownCount = Math.max(this.#members.size, 1);
-    this.#search ??= probeAll().then((probed) => {
-      const hasHung = probed.includes("silence") && probed.includes("node");
-      if (hasHung || this.#members.size > knownCount) this.#members.set(UNKNOWN_MEMBER, NEVER);
-      this.#search = undefined;
-    });
-    return this.#search;
+  /** Returns whether the address responds in time. Calls share one probe, and after a failure it rests. */
+  async responds(patienceMs: number): Promise<boolean> {
+    const since = performance.now();
+    if (since >= this.probeAt) {
+      this.#awaited ??= this.probe(patienceMs).then(() => {
+        if (this.heardAt < since) this.probeAt = performance.now() + REST_MS;
+        this.#awaited = undefined;
+      });
+    }
+    if (this.#awaited !== undefined) await waitAtMost(patienceMs + LOOK_MS, this.#awaited);
+    return this.heardAt >= since;
+  }
+
+  /** Lets the next check look for a member that has never responded. The pool may give a retry a connection to it. */
+  expectUnknownMember(): void {
+    this.#members.set("", NEVER);
   }
 
   /** Probes the address until all its members have responded, or one is known to be lost. It never throws. */
@@ -190,17 +195,26 @@ export class Health {
         if (await respondsElsewhere(others, this.patienceMs(leastMs / 2))) return this.#loseAll(beganAt);
         if (hasHung) return 0; // Nothing responds, so there is nowhere to go.
         // The pooled connections may have died together. A probe that hangs closes the one that it has taken.
-        [count, hasHung, this.#pooledCount] = [Math.min(Math.max(this.#pooledCount, POOLED_MIN), SAMPLES_MAX), true, 0];
+        [count, hasHung, this.#pooledCount] = [
+          Math.min(Math.max(this.#pooledCount, POOLED.least), POOLED.most),
+          true,
+          0,
+        ];
         continue;
       }
       hasHung ||= probed.includes("silence");
-      if (!hasHung && probed.includes("queued")) {
-        if (isHeard) this.#forgetMissing(beganAt); // The few free connections may never reach them.
+      if (!probed.includes("node")) return REST_MS;
+      if (hasHung) {
+        [this.lostAt, this.#sampleCount] = [performance.now(), 1];
+        return 0;
+      }
+      if (count >= SAMPLES_MAX || probed.includes("queued")) {
+        // Later checks don't look for a member that the balancer avoids, or that a bounded pool may never reach.
+        for (const [id, heardAt] of this.#members) if (heardAt < beganAt) this.#members.delete(id);
+        this.#sampleCount = 1;
         return REST_MS;
       }
-      if (!probed.includes("node")) return REST_MS;
-      if (hasHung || count >= SAMPLES_MAX) return this.#loseMissing(beganAt, hasHung);
-      count = Math.min(count * 2, SAMPLES_MAX);
+      count *= 2;
     }
   }
 
@@ -209,18 +223,6 @@ export class Health {
     this.isSilent = true;
     this.lostAt = performance.now();
     return REST_MS;
-  }
-
-  #loseMissing(beganAt: number, hasHung: boolean): number {
-    this.lostAt = performance.now();
-    this.#sampleCount = 1;
-    // After a probe has hung, the balancer may still use the member, so the next request may be there too.
-    if (!hasHung) this.#forgetMissing(beganAt);
-    return 0;
-  }
-
-  #forgetMissing(beganAt: number): void {
-    for (const [id, heardAt] of this.#members) if (heardAt < beganAt) this.#members.delete(id);
   }
 }
 
@@ -249,7 +251,7 @@ export interface Watched {
 }
 
 /** Calls `leave` when the request must be given up. */
-export class Watch {
+export class RequestWatch {
   readonly #request: Watched;
   readonly #leave: () => void;
   readonly #leftMs: number;

@@ -29,8 +29,8 @@ class Health:
         self.heard_at = -math.inf
         self.members: dict[str, float] = {}
         """When each node behind this address has last responded, by the node's id."""
-        self.lost_at: dict[str | None, float] = {}
-        """When each node at this address was found silent, until it responds again. The key None means all of them."""
+        self._lost_at = self._checked_at = -math.inf
+        """When a check has last found a node silent, and when that check began."""
         self.is_silent = False
         """Whether nothing has come since a request ran out of time. Calls then prefer every other address."""
         self.is_proxy = False
@@ -70,18 +70,18 @@ class Health:
             if len(self.members) >= MEMBERS_MAX:
                 self.members = {}
             self.members[member] = now
-        if self.lost_at:
-            self.lost_at.pop(None, None)
-            self.lost_at.pop(member, None)
         if took_s < wait_s:
             self.delay_s = min(self.delay_s, max(took_s, self.delay_s / 2))
             return
         self.delay_s = max(took_s - wait_s, self.delay_s / 2)
 
     def last_heard(self, member: str | None) -> float:
-        """Returns when this node has last responded. For None, it returns the earliest such time of all nodes."""
+        """Returns when this node has last responded. For None, it returns the earliest such time of all nodes.
+
+        For a node that is not among the members, any response of the address counts.
+        """
         if member is not None:
-            return self.members.get(member, -math.inf)
+            return self.members.get(member, self.heard_at)
         return min(self.members.copy().values(), default=self.heard_at)
 
     def is_unheard(self, now: float) -> bool:
@@ -100,14 +100,10 @@ class Health:
     def fell_silent(self, now: float) -> None:
         self.is_silent, self.probe_at = True, now + REST_S
 
-    def lose(self, member: str | None, now: float) -> None:
-        """Marks this node as silent, or with None the whole address. Requests that may be there then give up."""
-        if len(self.lost_at) >= MEMBERS_MAX:
-            self.lost_at = {}
-        self.lost_at[member] = now
+    def lose(self, checked_at: float, now: float) -> None:
+        """Marks the nodes that have not responded since `checked_at` as silent. Their requests then give up."""
+        self._checked_at, self._lost_at = checked_at, now
 
     def was_lost(self, member: str | None, since: float) -> bool:
         """Returns whether this node was marked as silent after the time `since`. For None, any node counts."""
-        return any(
-            at > since and (member is None or lost in (None, member)) for lost, at in self.lost_at.copy().items()
-        )
+        return self._lost_at > since and self.last_heard(member) < self._checked_at

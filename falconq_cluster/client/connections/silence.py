@@ -6,8 +6,8 @@ A slow response alone is no reason to leave, since a second request would add to
 Rules:
 - When a request and its node have both been quiet for a while, the address is probed. All requests share that check.
 - A request leaves if the probe stays silent, while another address or another node at this address responds.
-- Behind a load balancer, only the node that may have the request counts. If many probes in a row reach other nodes,
-  the balancer has dropped it.
+- Behind a load balancer, only the node that may have the request counts, so further probes try to reach it. If they
+  reach only other nodes, that proves nothing: a balancer that counts connections avoids exactly that node.
 - A connection can die alone, as when a NAT forgets it. So a read, or a publish with its idempotency key, is sent once
   more if it is overdue at an address that responds. The retry of a pull or a settlement might overtake the original, so
   it is sent only if the operating system reports that the original's packets get lost.
@@ -15,8 +15,7 @@ Rules:
   wait to probe less often.
 - A request that is not safe to repeat never leaves, and neither does a pull whose leases a retry would not find.
 
-`clients/typescript/src/silence.ts` follows the same approach. Its rules differ behind a balancer, because it can't tell
-which node has a request.
+`clients/typescript/src/silence.ts` has the same rules, but can't tell which node behind a balancer has a request.
 """
 
 from __future__ import annotations
@@ -40,8 +39,8 @@ That leaves half of the timeout for a retry at another node.
 """
 LOOK_S = 0.1
 """How often a silent request checks whether the probes have found its node dead."""
-SAMPLES_MAX = 24
-"""The most probes of one check. If a load balancer has three nodes, all miss a given one once in 17,000 checks."""
+SAMPLES_MAX = 12
+"""The most probes of one check. A random choice among three nodes misses a given one in less than 1 % of checks."""
 OVERDUE_S = 2.0
 SLOW_LINK_BYTES_PER_S = 125_000
 
@@ -111,33 +110,34 @@ class RequestWatch:
         share_s = PATIENCE_S if self._is_stream else max(self._send.left_s * TIMEOUT_SHARE, LOOK_S)
         least_s, slow_s = min(PATIENCE_S, share_s), DELAYS_PER_PATIENCE * health.delay_s
         patience_s = max(least_s, slow_s)
-        missing = list(health.members) if self._member is None else [self._member]
-        has_hung = False
+        awaited = [each for each in list(health.members) if self._member in (None, each)]
+        hung_count = 0
         for _ in range(SAMPLES_MAX):
-            outcome = yield from self._ask(Probe.of(node, LIVE, patience_s, member=next(iter(missing), None)))
-            missing = [each for each in missing if health.last_heard(each) < began_at]
-            if isinstance(outcome, Broken) and outcome.is_silence:
-                if health.heard_at < began_at and (yield from self._responds_elsewhere(max(least_s / 2, slow_s))):
-                    if health.heard_at < began_at:
-                        health.lose(None, self._now())
-                        health.fell_silent(self._now())
-                    return
-                if has_hung and health.heard_at < began_at:
-                    missing = []  # Nothing responds, so there is nowhere to go.
-                has_hung = True
-            elif not isinstance(outcome, Reply) or NODE not in outcome.headers:
-                # This proves nothing: a stopping node still ends its requests, and a proxy may hide `/livez`.
-                health.probe_at = self._now() + REST_S
-                return
-            else:
+            outcome = yield from self._ask(Probe.of(node, LIVE, patience_s, member=next(iter(awaited), None)))
+            if isinstance(outcome, Reply) and NODE in outcome.headers:
                 asked = outcome.headers.get("retry-after", "")
                 health.probe_every_s = float(asked) if asked.isdecimal() else 0.0
-            if not missing or (has_hung and health.heard_at >= began_at):
+            elif isinstance(outcome, Broken) and outcome.is_silence:
+                hung_count += 1
+                is_other_live = health.heard_at < began_at and (
+                    yield from self._responds_elsewhere(max(least_s / 2, slow_s))
+                )
+                if is_other_live and health.heard_at < began_at:
+                    health.lose(began_at, self._now())
+                    health.fell_silent(self._now())
+                    return
+            else:  # This proves nothing: a stopping node still ends its requests, and a proxy may hide `/livez`.
+                health.probe_at = self._now() + REST_S
+                return
+            if hung_count and health.heard_at >= began_at:
+                health.lose(began_at, self._now())
                 break
-        for member in missing:
-            health.lose(member, self._now())
-            if not has_hung:  # Otherwise the balancer still uses it, so the next request may be there too.
-                health.members.pop(member, None)
+            awaited = [each for each in awaited if health.last_heard(each) < began_at]
+            if not awaited or hung_count > 1:  # After two, nothing responds, so there is nowhere to go.
+                break
+        else:
+            for each in awaited:  # Later checks don't look for a node that the balancer avoids.
+                health.members.pop(each, None)
         health.probe_at = self._now()
 
     def _responds_elsewhere(self, patience_s: float) -> Generator[Probe, Reply | Broken | None, bool]:

@@ -13,7 +13,7 @@ from falconq_cluster.client import errors
 from falconq_cluster.client.calls import messages, queues, topics
 from falconq_cluster.client.connections.exchange import Pause, Probe, Reply, Send
 from falconq_cluster.client.connections.retries import exchange
-from falconq_cluster.client.connections.silence import RequestWatch, quiet_s
+from falconq_cluster.client.connections.silence import SAMPLES_MAX, SOLE_QUIET_S, RequestWatch, quiet_s
 from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
 PUBLISH, PULL = messages.publish("t", 1), queues.pull("t", "c")
@@ -129,12 +129,19 @@ def test_all_requests_share_one_check():
 @pytest.mark.parametrize("member", ["n1", None])
 @pytest.mark.parametrize(
     ("reached", "leaves"),
-    [(["n2", "n3"], True), (["n2", SILENCE], True), (["n2", "n3", "n2", "n1"], False), ([SILENCE], False)],
-    ids=["dropped", "paused", "healthy", "all silent"],
+    [(["n2", "n3"], False), (["n2", SILENCE], True), (["n2", "n3", "n2", "n1"], False), ([SILENCE], False)],
+    ids=["avoided", "paused", "healthy", "all silent"],
 )
 def test_behind_a_balancer_only_the_node_with_the_request_counts(member, reached, leaves):
     silence_s = Scene(reached, address_count=1).silence_s(PULL, member=member)
     assert silence_s < 2 if leaves else silence_s == math.inf
+
+
+@pytest.mark.parametrize("member", ["n1", None])
+def test_only_one_check_looks_for_a_node_that_the_balancer_avoids(member):
+    scene = Scene(["n2"], address_count=1)
+    scene.silence_s(PULL, member=member)
+    assert len(scene.probed) <= SAMPLES_MAX + 6 / SOLE_QUIET_S
 
 
 def test_an_overdue_publish_is_repeated_and_the_next_one_waits_longer():

@@ -1,11 +1,19 @@
 /**
- * Decides what the outcome of one HTTP request means. This module does no I/O.
+ * Decides what the outcome of one request means for its call. This module does no I/O.
  *
- * Only a 2xx response with the header `FalconQ-Node` is a success. Redirects and sign-in pages come from a proxy.
+ * | the outcome | the verdict |
+ * |---|---|
+ * | a 2xx response with the header `FalconQ-Node` | `done` |
+ * | a 429 | `later`, after its `Retry-After` |
+ * | a 503, or a request that was not sent | `elsewhere` |
+ * | an unknown outcome, if the call is safe to repeat | `elsewhere` |
+ * | anything else, such as a refusal, a redirect or a sign-in page | `failed` |
+ *
+ * `falconq_cluster/client/connections/verdict.py` has the same table.
  */
 
 import { readRetryAfter } from "./durations.js";
-import { errorOfProblem, FalconQError, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
+import { errorOfProblem, FalconQError, isTransient, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
 import type { Problem } from "./types.js";
 
 /** The causes with which `fetch` fails before it has sent anything. After any other, the outcome is unknown. */
@@ -14,9 +22,53 @@ const NOT_SENT =
 /** Deno has no codes. */
 const NOT_SENT_TEXT = /^bad port$|client error \(Connect\)/;
 const RETRY_AFTER_MS = { least: 50, usual: 1000 };
+/** These errors are no reason to leave the responding node, which still serves other topics. */
+const OTHER_SHARD_CODES = ["shard_unavailable", "family_moving", "wrong_shard"];
+
+export interface Judged {
+  /** Whether the request is retried after it may have taken effect. The default is true. */
+  isRepeatable?: boolean;
+  /** Sees each successful response, and may throw a transient error to have the request repeated. */
+  check?: (body: unknown, mayBeDone: boolean) => void;
+}
+
+export interface Received {
+  address: string;
+  response: Response;
+  text: string;
+}
+
+export interface Reply {
+  /** This is undefined for status 204. */
+  body: unknown;
+  text: string;
+  headers: Headers;
+}
+
+export type Verdict =
+  | { way: "done"; reply: Reply }
+  | { way: "failed" | "here" | "later" | "elsewhere"; error: FalconQError; isNodeAtFault?: boolean };
+
+/** Takes a response, or the error of a request without one. `mayBeDone` says whether an earlier request may have acted. */
+export function judge(call: Judged, outcome: Received | FalconQError, mayBeDone: boolean): Verdict {
+  try {
+    if (outcome instanceof FalconQError) throw outcome;
+    const body = readResponse(outcome);
+    call.check?.(body, mayBeDone);
+    return { way: "done", reply: { body, text: outcome.text, headers: outcome.response.headers } };
+  } catch (error) {
+    if (!(error instanceof FalconQError)) throw error;
+    const isUnknown = error instanceof UnknownOutcome;
+    if (!isTransient(error) || (isUnknown && call.isRepeatable === false)) return { way: "failed", error };
+    if (error.status === 429) return { way: "later", error };
+    // This relay has just left a silent member, which another one would have to find first.
+    if (isUnknown && !mayBeDone && "shard" in error.details) return { way: "here", error };
+    return { way: "elsewhere", error, isNodeAtFault: !OTHER_SHARD_CODES.includes(error.code) };
+  }
+}
 
 /** Returns the JSON of a node's success, which is undefined for status 204. Anything else throws a `FalconQError`. */
-export function readResponse(address: string, response: Response, text: string): unknown {
+function readResponse({ address, response, text }: Received): unknown {
   const { status, headers, ok } = response;
   if (!headers.has("FalconQ-Node") && ok) {
     const message = `${address} responded with status ${status}, but without the header FalconQ-Node`;
