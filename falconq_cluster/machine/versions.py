@@ -25,7 +25,7 @@ from falconq_cluster import __version__
 from falconq_cluster.errors import ConfigurationError, FalconQError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 12
+LATEST_VERSION = 13
 """The version that this release reads and writes. Raise it for the first change after a release that needs one.
 
 - Version 2 adds quotas of topics and access tokens, and appends of many messages with keys.
@@ -36,8 +36,8 @@ LATEST_VERSION = 12
   letters came from.
 - In version 7 (release 0.1.0), redrives and changes of messages stay within quotas, dead letters never join an ordinary
   topic, the rolling hash takes checksums of large values, and an event's id acknowledges only its own stream lineage.
-- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0), 11 (release 0.5.0) and 12 (release 0.6.0) add what
-  the constants with those values describe below.
+- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0), 11 (release 0.5.0), 12 (release 0.6.0) and 13
+  (release 0.7.0) add what the constants with those values describe below.
 """
 LEASE_RUNS_VERSION = BINARY_VERSION = 4
 AGED_ORDER_VERSION = 5
@@ -211,6 +211,8 @@ CONTINUED_SWEEPS_VERSION = 12
 """A request to delete outcomes continues a running sweep instead of restarting it."""
 LINK_PROBES_VERSION = 12
 """All members know the frames with which followers replace a slow leader (raft/elections/slow_links.py)."""
+SCHEDULED_FLOWS_VERSION = 13
+"""The leader can have a schedule's run skipped because the steps of the previous run have not ended."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -115,6 +115,7 @@ from falconq_cluster.machine.commands.edit import (
 from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps, JobRef
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.schedules import (
+    UNFINISHED,
     DueRun,
     RunDueSchedules,
     ScheduleOptions,
@@ -500,6 +501,17 @@ def _version_12(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     assert machine.state.topics["tenants"].passing_mark
 
 
+def _version_13(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
+    """Yields the commands that need version 13, each with the time that passes before it."""
+    yield 0, [RaiseVersion(13)]
+    options = ScheduleOptions(skips_while_unsettled=True)
+    yield 0, [SetSchedule(0, "flows", "sync", Timing(every_ms=1000), options, b"m", machine.log_time_ms, 10)]
+    row = machine.state.topics["flows"].schedules["sync"]
+    run = DueRun("flows", "sync", row.version, row.next_ms, START_MS + 10**10, 0, None, refusal=UNFINISHED)
+    yield 0, [RunDueSchedules([run])]
+    assert machine.state.topics["flows"].schedules["sync"].skipped_in_row
+
+
 def _erasure(machine: Machine) -> Iterator[bytes]:
     """Yields the last entries, which depend on the state that the others leave."""
     row = machine.state.topics["rated"].schedules["nightly"]
@@ -516,7 +528,7 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     for operation in _version_11(machine):
         yield encode_entry(encode_command(Command("", 0, 0, [operation])), machine.log_time_ms, machine.elapsed_ms)
-    for passed_ms, operations in _version_12(machine):
+    for passed_ms, operations in chain(_version_12(machine), _version_13(machine)):
         times = machine.stamp_ms + passed_ms, machine.elapsed_ms + passed_ms
         yield encode_entry(encode_command(Command("", 0, 0, operations)), *times)
     yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)

@@ -55,10 +55,10 @@ export interface components {
             /** @description The first consumer that has not settled it; null if none is known. */
             consumer: string | null;
             /**
-             * @description The job's status, or `paused` if that consumer is, or `no_consumer` if the topic has none.
+             * @description The job's status, or `paused` if that consumer is, or `no_consumer` if the topic has none, or `steps` if the job has forwarded steps that had not ended at the last run.
              * @enum {unknown}
              */
-            reason: "delayed" | "no_consumer" | "paused" | "retrying" | "running" | "unknown" | "waiting";
+            reason: "delayed" | "no_consumer" | "paused" | "retrying" | "running" | "steps" | "unknown" | "waiting";
             /** @description How long it has been running, in ms. */
             runningMs: number | null;
             /**

@@ -17,7 +17,7 @@ SCHEDULED_AT = "falconq-scheduled-at"
 SKIPS_MIN = 3
 """A schedule needs attention once it has skipped this many runs in a row."""
 
-AwaitedReason = Literal["running", "retrying", "waiting", "delayed", "paused", "no_consumer", "unknown"]
+AwaitedReason = Literal["running", "retrying", "waiting", "delayed", "paused", "no_consumer", "steps", "unknown"]
 
 
 def keeps_skipping(row: ScheduleRow) -> bool:

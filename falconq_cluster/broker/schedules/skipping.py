@@ -23,7 +23,7 @@ def is_skipping(row: ScheduleRow) -> bool:
 
 
 def awaited_job(views: JobViews, topic: TopicState, row: ScheduleRow) -> AwaitedJob | None:
-    """Returns None unless the last run was skipped, and the next one would be too."""
+    """Returns None unless the last run was skipped, and the job that it waited for is unsettled or has steps."""
     if not is_skipping(row):
         return None
     if row.last_id is None:
@@ -34,6 +34,7 @@ def awaited_job(views: JobViews, topic: TopicState, row: ScheduleRow) -> Awaited
         view = views.follow(topic.name, *row.last_id, position)
         is_pending = view is not None and view.together.status in _REASONS
         return AwaitedJob(job_id=job_id, reason="no_consumer") if is_pending else None
+    has_steps = False
     for name in topic.consumers.after("", CONSUMERS_ASKED_MAX):
         consumer, view = topic.consumers[name], views.follow(topic.name, *row.last_id, position, name)
         held = None if position is None else consumer.in_flight.get(position.partition, position.offset)
@@ -45,7 +46,10 @@ def awaited_job(views: JobViews, topic: TopicState, row: ScheduleRow) -> Awaited
             if view is None
             else view.together
         )
-        if state is None or state.redrive_count or (reason := _REASONS.get(state.status)) is None:
+        has_steps |= state is not None and state.forwarded is not None
+        if state is None or (state.redrive_count and not (view and view.keep_ms)):
+            continue
+        if (reason := _REASONS.get(state.status)) is None:
             continue
         if view is None and reason != "running":
             continue
@@ -58,4 +62,6 @@ def awaited_job(views: JobViews, topic: TopicState, row: ScheduleRow) -> Awaited
             else None,
             due_ms=state.due_ms or None,
         )
+    if has_steps:
+        return AwaitedJob(job_id=job_id, reason="steps")
     return AwaitedJob(job_id=job_id, reason="unknown") if len(topic.consumers) > CONSUMERS_ASKED_MAX else None

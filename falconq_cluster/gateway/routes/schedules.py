@@ -85,7 +85,10 @@ class AwaitedJobAnswer(msgspec.Struct, frozen=True, rename="camel"):
     consumer: Annotated[str | None, describe("The first consumer that has not settled it; null if none is known.")]
     reason: Annotated[
         AwaitedReason,
-        describe("The job's status, or `paused` if that consumer is, or `no_consumer` if the topic has none."),
+        describe(
+            "The job's status, or `paused` if that consumer is, or `no_consumer` if the topic has none, or `steps` if "
+            "the job has forwarded steps that had not ended at the last run."
+        ),
     ]
     running_ms: Annotated[int | None, describe("How long it has been running, in ms.")]
     next_try_at: Annotated[str | None, describe("When it is due, if it is retrying or delayed.", format="date-time")]

@@ -27,6 +27,8 @@ SPANS_MAX = 4
 """A schedule remembers at most this many earlier `Span`s, so that it repeats no run after log time is set back."""
 ANY_SCHEDULE, NO_SCHEDULE = -1, 0
 """Special values of `expected_version`: there is no condition, or the schedule must not exist."""
+UNFINISHED = "unfinished"
+"""As the `refusal` of a `DueRun`, this says that the last run or one of its steps has not ended. The run is skipped."""
 
 Span = tuple[LogTimeMs, LogTimeMs]
 """The planned times of the first and the last of some runs that followed each other."""
@@ -154,7 +156,7 @@ class DueRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The message, which has no delay. It is None if this run itself is missed, or if `refusal` is set."""
     routed_by: int = 0
     refusal: str = ""
-    """The error code if the proposer has refused the message, as when the disks are full."""
+    """The error code if the proposer has refused the message, as when the disks are full, or else `UNFINISHED`."""
 
 
 class RunDueSchedules(Operation, frozen=True, tag=126):
@@ -187,7 +189,7 @@ class RunOutcome(IntEnum):
     PUBLISHED = 1
     MISSED = 2
     SKIPPED = 3
-    """The previous message was not settled."""
+    """The previous message was not settled, or its steps had not ended."""
     REFUSED = 4
 
 

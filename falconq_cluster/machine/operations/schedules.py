@@ -21,6 +21,7 @@ from falconq_cluster.machine.commands.schedules import (
     NO_SCHEDULE,
     RUNS_MAX,
     SPANS_MAX,
+    UNFINISHED,
     DeleteSchedule,
     DeleteScheduleVersion,
     DueRun,
@@ -50,7 +51,7 @@ from falconq_cluster.machine.state.names import is_name
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import RESERVE_VERSION, SCHEDULE_HISTORY_VERSION
+from falconq_cluster.machine.versions import RESERVE_VERSION, SCHEDULE_HISTORY_VERSION, SCHEDULED_FLOWS_VERSION
 
 _CHANGED = Refused("precondition_failed", "the schedule was changed during the request; retry it")
 
@@ -212,6 +213,8 @@ def _run(tx: Transaction, topic: TopicState, row: ScheduleRow, run: DueRun) -> S
 
     Returns the refusal instead if the run must wait for room, and None if the leader must propose the run again.
     """
+    if run.refusal == UNFINISHED and tx.state.cluster.version >= SCHEDULED_FLOWS_VERSION:
+        return _ended(tx, row, RunOutcome.SKIPPED)
     if run.part is None:
         return _refused(tx, row, Refused(run.refusal, "")) if run.refusal else _ended(tx, row, RunOutcome.MISSED)
     if row.options.skips_while_unsettled:

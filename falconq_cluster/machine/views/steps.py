@@ -55,6 +55,7 @@ from falconq_cluster.machine.views.jobs import (
     overall_state,
     rank_of,
 )
+from falconq_cluster.machine.views.messages import kept_run
 
 WORK_MAX = 1000
 """A walk through steps does at most this much work in one iteration of the event loop, which takes about 5 ms."""
@@ -214,7 +215,7 @@ class StepViews:
     def __init__(self, jobs: JobViews, consumer: str | None = None) -> None:
         self._jobs, self._consumer = jobs, consumer
         self._state, self._reader = jobs.machine.state, jobs.machine.reader
-        self.log_time_ms = jobs.passed_ms
+        self.log_time_ms, self.version = jobs.passed_ms, jobs.machine.cluster.version
         self.work = 0
         self.may_guess = False
         """Whether a step without a recorded end may be reported as waiting without a lookup.
@@ -228,6 +229,10 @@ class StepViews:
         topic = topic_of(self._state, first)
         facts = None if topic is None else self._row(facts_key(topic, first.log_index, first.number), FactsRow)
         return (facts and facts.state_of(first.number)) or NO_STATE
+
+    def is_kept(self, job: JobRef) -> bool:
+        topic = topic_of(self._state, job)
+        return topic is not None and kept_run(self._reader, topic, job.log_index, job.number) is not None
 
     def has_task(self, job: JobRef) -> bool:
         topic = topic_of(self._state, job)

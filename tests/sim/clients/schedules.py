@@ -9,6 +9,7 @@ some runs the topic has no room for a while.
 - It still runs after the faults, and no schedule stays far ahead.
 - No leader gives the tenant more runs than its rate allows.
 - No schedule publishes twice for one time, and each run keeps its outcome for as long as its schedule says.
+- A schedule with `skipIfUnsettled` publishes no run while a step of its previous one is unfinished.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
 
@@ -23,9 +24,9 @@ from msgspec.structs import astuple, replace
 
 from falconq_cluster.broker.api.schedules import SCHEDULED_AT, MessageTemplate, OwnerQuotas
 from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.machine.commands.append import Append, Part
+from falconq_cluster.machine.commands.append import Append, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, SetRatedConsumer
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull
+from falconq_cluster.machine.commands.deliver import AckAndAppend, Leased, LeasePull
 from falconq_cluster.machine.commands.schedules import (
     ANY_SCHEDULE,
     DeleteSchedule,
@@ -45,7 +46,8 @@ from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import RESERVE_VERSION
+from falconq_cluster.machine.versions import RESERVE_VERSION, SCHEDULED_FLOWS_VERSION
+from falconq_cluster.machine.views.jobs import ENDED
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements
@@ -53,7 +55,7 @@ from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.time import US_PER_MS, Violation
 
 TOPIC, CONSUMER = "timers", "limited"
-STEADY, CHANGED = "steady", ("ash", "elm")
+STEADY, CHANGED, SPLIT = "steady", ("ash", "elm"), "split"
 TENANT, OF_TENANT = ScheduleOwner("tenant"), ("tenant-1", "tenant-2", "tenant-3")
 TENANT_QUOTAS = OwnerQuotas(Quotas(publishes_per_second=1), (TOPIC,))
 EVERY_MS, YEAR_MS = 1000, 365 * 86_400_000
@@ -74,6 +76,7 @@ class Schedules(Workload):
         self._is_working = False
         self._has_operator = self._random.random() < 0.6
         self._keeps_ms = {}
+        self._last_split = None
         self._lost_count = 0
         """The runs of the untouched schedule that were refused for good."""
         self._tenant_runs = defaultdict(list)
@@ -95,6 +98,7 @@ class Schedules(Workload):
             self._is_working = True
             for begin in (self._publish, self._work, self._work, *[self._operate] * self._has_operator):
                 self._soon(begin, 10)
+            self._soon(self._set_split, 10)
             if self._random.random() < 0.4:
                 self._soon(partial(self._change_room, is_full=True), WITH_ROOM_MS)
 
@@ -127,6 +131,26 @@ class Schedules(Workload):
         plain = self._set(name, Timing(every_ms=EVERY_MS), ScheduleOptions(name == OF_TENANT[0]), TENANT_QUOTAS)
         return SetOwnedSchedule(*astuple(plain), TENANT, len(OF_TENANT))
 
+    def _set_split(self):
+        """Sets the schedule whose runs are forwarded as steps, once the cluster's version waits for those."""
+        if (machine := self._latest()) is not None and machine.cluster.version >= SCHEDULED_FLOWS_VERSION:
+            plain = self._set(SPLIT, Timing(every_ms=EVERY_MS), ScheduleOptions(skips_while_unsettled=True))
+            self._submit(SetKeptSchedule(*astuple(plain), None, 10, keep_ms=YEAR_MS), ignore)
+        if SPLIT not in self._rows():
+            self._soon(self._set_split, 500)
+
+    def _forward_split(self, leased):
+        """Has the last run of that schedule forward a slow step. Returns whether the pull has leased that run."""
+        row = self._rows().get(SPLIT)
+        offset = row.last_message[2] if row and row.last_message else -1
+        if not any(0 <= offset - each.messages.offset < each.messages.count for each in leased.ranges):
+            return False
+        marker = self._clients.next_marker("f")
+        part, key = Part(0, 0, 1, pack_record(b'"%b"' % marker, SPLIT), 1500), DedupeId(marker.decode(), 0, bytes(16))
+        step = AppendMany(0, TOPIC, [part], False, (), key)
+        self._submit(AckAndAppend(0, TOPIC, CONSUMER, [(0, offset, leased.nonce)], step), ignore)
+        return True
+
     def _publish(self):
         marker, count = self._clients.next_marker("r"), self._random.randint(1, 4)
         records = b"".join(pack_record(b'"%b"' % marker, self._random.choice(KEYS)) for _ in range(count))
@@ -138,7 +162,7 @@ class Schedules(Workload):
         operation = LeasePull(0, TOPIC, CONSUMER, self._random.choice((1, 8)), 1_000_000, 500, 0, nonce, 0, False)
 
         def then(request):
-            if isinstance(request.result, Leased):
+            if isinstance(request.result, Leased) and not self._forward_split(request.result):
                 for after_ms, settle in settlements(self._random, request.result, operation.lease_ms, RETURNED_AS):
                     self._world.at(int(after_ms * US_PER_MS), partial(self._submit, settle, ignore))
             self._soon(self._work, self._pace_ms)
@@ -205,6 +229,8 @@ class Schedules(Workload):
             *_, self._lost_count = topic.schedules[STEADY].counts
         for _ in ran.intersection(OF_TENANT):
             self._ran_for_tenant(applied)
+        if SPLIT in ran:
+            self._check_overlap(applied, views)
         for name in ran.intersection(CHANGED):
             self._check_keeping(applied, views, name)
         for operation, result in zip(operations, applied.results, strict=True):
@@ -218,6 +244,14 @@ class Schedules(Workload):
                     for record in iter_records(stored.records):
                         self._delivered(None, RATE, at_ms)
                         self._delivered(record.key, KEY_RATE, at_ms)
+
+    def _check_overlap(self, applied, views):
+        before, self._last_split = self._last_split, views.state.topics[TOPIC].schedules[SPLIT].last_id
+        jobs = views.jobs(applied.elapsed_ms)
+        if before not in (None, self._last_split) and (run := jobs.follow(TOPIC, *before, None)).together.forwarded:
+            steps = run.together.forwarded.steps
+            if (step := jobs.follow(TOPIC, steps.log_index, steps.number, None).together).status not in ENDED:
+                raise Violation(f"a run of {SPLIT} was published beside {step}")
 
     def _check_keeping(self, applied, views, name):
         last_id = views.state.topics[TOPIC].schedules[name].last_id

@@ -55,6 +55,10 @@ class Album:
             timeout=DEADLINE_SECONDS,
         )
 
+    def get(self, path, token=ADMIN):
+        headers = {"Authorization": f"Bearer {token}"}
+        return urllib3.request("GET", f"{self.urls[0]}/v1/topics/{path}", headers=headers).json()
+
     def cancel(self, album):
         wait_for("it has taken effect", lambda: self.client.cancel_flow(self.albums, album).cancellation == "effective")
 

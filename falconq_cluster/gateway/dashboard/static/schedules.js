@@ -11,7 +11,7 @@ import { PAGE_SIZE, badge, card, cursorOf, cursorPager, dimZero, empty, filters,
 
 const OUTCOMES = { missed: ["Missed", "warn"], skipped: ["Skipped", "warn"], refused: ["Refused", "bad"] };
 
-const UNFINISHED = { paused: "waits for a paused consumer", no_consumer: "has no consumer", unknown: "is unfinished" };
+const UNFINISHED = { paused: "waits for a paused consumer", no_consumer: "has no consumer", steps: "has unfinished steps", unknown: "is unfinished" };
 
 function blocker(topic, { jobId, consumer, reason }) {
   return make("small", {}, jobId ? link(jobHref({ topic, consumer }, jobId), `Job ${jobId}`) : "Its job", ` ${UNFINISHED[reason] ?? `is ${reason}`}`);

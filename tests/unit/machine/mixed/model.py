@@ -80,7 +80,13 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessageToFailed,
 )
 from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow
-from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, RunOutcome, RunSchedule
+from falconq_cluster.machine.commands.schedules import (
+    UNFINISHED,
+    PauseSchedule,
+    RunDueSchedules,
+    RunOutcome,
+    RunSchedule,
+)
 from falconq_cluster.machine.commands.sqs import DELETE, DeleteQueue, PurgeQueue, SettleReceipts
 from falconq_cluster.machine.commands.topics import (
     ApplyRetention,
@@ -124,6 +130,7 @@ from falconq_cluster.machine.versions import (
     RESERVE_VERSION,
     REVOKED_SECRETS_VERSION,
     SCHEDULE_HISTORY_VERSION,
+    SCHEDULED_FLOWS_VERSION,
     SUPERSEDING_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
@@ -743,7 +750,9 @@ class Model:
                 keep_ms = row.keep_ms or topic.state.later.keep_outcome_ms or 0
                 appended = Appended(name, partition, level, offset, 1, first_id, self._tx.log_time_ms)
                 self._accept(AppendMany(0, name, [run.part], may_create=False), appended, keep_ms)
-            if row.options.skips_while_unsettled and outcome in (RunOutcome.PUBLISHED, RunOutcome.SKIPPED):
+            if run.refusal == UNFINISHED:
+                assert (outcome is RunOutcome.SKIPPED) == (self._version >= SCHEDULED_FLOWS_VERSION)
+            elif row.options.skips_while_unsettled and outcome in (RunOutcome.PUBLISHED, RunOutcome.SKIPPED):
                 self._check_skipping(topic, schedule, is_skipped=outcome is RunOutcome.SKIPPED)
 
     def _check_skipping(self, topic, schedule, *, is_skipped):

@@ -660,11 +660,11 @@ def run_due_schedules(w, kind):
     runs = []
     for name, row in w.topic_state.schedules.items() if w.topic_state else ():
         part, next_ms = w.pick(*[_scheduled_part(w)] * 5, None), w.node.now_ms + row.timing.every_ms
-        runs += [
-            schedules.DueRun(
-                w.topic, name, row.version, row.next_ms, next_ms, w.pick(0, 0, 2), part, w.config.partitions
-            )
-        ]
+        run = schedules.DueRun(
+            w.topic, name, row.version, row.next_ms, next_ms, w.pick(0, 0, 2), part, w.config.partitions
+        )
+        is_unfinished = part is None and row.options.skips_while_unsettled
+        runs.append(replace(run, refusal=schedules.UNFINISHED) if is_unfinished else run)
     return kind(runs * w.pick(1, 2)) if runs else None
 
 
