@@ -59,7 +59,7 @@ from falconq_cluster.node.activity import SAMPLED_EVENTS, Sampler
 from falconq_cluster.node.damage import RepairLimits, RestartProcess
 from falconq_cluster.node.data_check import CheckLimits
 from falconq_cluster.node.disk_space import space_of
-from falconq_cluster.node.garbage import GarbageCollection
+from falconq_cluster.node.garbage import GarbageCollection, time_collections
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.leaks import LeakCollector, ThisProcess
@@ -70,7 +70,6 @@ from falconq_cluster.node.metrics import NodeMetrics
 from falconq_cluster.node.nested_directories import check_start
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.node.open_files import OpenFiles, raise_limit
-from falconq_cluster.node.pauses import PauseWatch
 from falconq_cluster.node.quorum import reasons_to_stay
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.sockets import close_network_sockets
@@ -282,7 +281,8 @@ class _Process:
     async def _watch_until(self, stop: asyncio.Event, report: NodeReport) -> None:
         """Runs the node's monitors until `stop` is set."""
         readiness = ReadinessLog(report.ready, self._clock, self._history.log)
-        pauses = PauseWatch(self._clock, self._metrics)
+        time_collections(self._clock, self._metrics)
+        self._node.raft.stalls.on_delay = self._metrics.loop_delay.add
         leaks = LeakCollector(
             ThisProcess(),
             self._node.raft,
@@ -295,7 +295,6 @@ class _Process:
         merges.start()
         leaks.start()
         readiness.start()
-        pauses.start()
         self._history.watch(self._node.raft)
         self._node.driver.core.on_change = self._history.look_soon
         self._bulletins.start()
@@ -304,7 +303,6 @@ class _Process:
         merges.stop()
         leaks.stop()
         readiness.stop()
-        pauses.stop()
         self._sampler.stop()
         self._history.stop()
 

@@ -118,6 +118,7 @@ class Broker:
         self.check_room, self._plan_final = publisher.check_room, publisher.plan_final
         self.refusal, self.turned_away = engine.refusal, engine.limits.turned_away
         self.renew_session, self.before_forwarding = engine.renew_session, engine.before_forwarding
+        self.stalls = engine.raft.stalls
         self._pulls = Dispatcher(engine)
         self.responses, self.work = self._pulls.responses, self._pulls.work
         self._settler = Settler(engine)

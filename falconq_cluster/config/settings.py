@@ -139,8 +139,8 @@ class Settings(FromAllSources):
     sync_stall_ms: int = Field(
         800,
         ge=100,
-        description="A node stops serving and leading once slow disk syncs, or stalls of its process, have lasted "
-        "this long in a row, while the other members are much faster.",
+        description="A node stops serving and leading once slow disk syncs have lasted this long in a row, while the "
+        "other members are much faster.",
     )
     lag_ms_max: int = Field(
         2000,

@@ -27,8 +27,8 @@ from falconq_cluster.gateway.http.access import Access
 from falconq_cluster.gateway.http.connections import ClientConnection, Source
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.origins import Origins
-from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.routing import Request
+from falconq_cluster.gateway.http.stalls import PauseGuard
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus
 from falconq_cluster.gateway.relay.relay import Relay

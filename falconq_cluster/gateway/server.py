@@ -37,10 +37,10 @@ from falconq_cluster.gateway.http.heads import HEADERS_MAX, Head, Heads
 from falconq_cluster.gateway.http.lane import Lane, LaneConnection, LaneRequest
 from falconq_cluster.gateway.http.listener import HANDSHAKE_SECONDS, ClientListener
 from falconq_cluster.gateway.http.origins import Origins, PageRules
-from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.request_budget import SMALL_BYTES, RequestBudget
 from falconq_cluster.gateway.http.routing import Request, Router
 from falconq_cluster.gateway.http.sender import Sender
+from falconq_cluster.gateway.http.stalls import PauseGuard
 from falconq_cluster.gateway.http.wire import AiohttpRequest, WireResponse, WireStream, encode_response, framing_doubt
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.pipeline import Pipeline
@@ -114,6 +114,7 @@ class Gateway:
         )
         self._pauses = PauseGuard(
             clock,
+            service.stalls,
             limits.request_timeout_ms,
             busy=lambda: self._pipeline.busy,
             drop_connections=self._drop_connections,
@@ -296,7 +297,6 @@ class Gateway:
         await self._server.shutdown(timeout=0.2)
         for listener in self._listeners:
             await listener.wait_closed()
-        self._pauses.stop()
         self._listeners, self._server = [], None
 
     async def _let_clients_leave(self, within_ms: int) -> None:

@@ -13,6 +13,9 @@ from __future__ import annotations
 import asyncio
 import gc
 
+from falconq_cluster.clock import Clock
+from falconq_cluster.telemetry import Metrics
+
 THRESHOLDS = (20_000, 0, 2**30)
 """The arguments of `gc.set_threshold`.
 
@@ -21,6 +24,21 @@ starts a full collection on its own.
 """
 OLDEST = 2
 OLD_COUNT_MAX = 10_000
+
+
+def time_collections(clock: Clock, metrics: Metrics) -> None:
+    """Has each collection timed from now on. The collector may run on any thread, but never on two at once."""
+    histograms = [metrics.gc_pauses.labels(str(number)) for number in range(len(THRESHOLDS))]
+    began_ns = 0
+
+    def note(phase: str, info: dict[str, int]) -> None:
+        nonlocal began_ns
+        if phase == "start":
+            began_ns = clock.monotonic_ns()
+        else:
+            histograms[info["generation"]].add(clock.monotonic_ns() - began_ns)
+
+    gc.callbacks.append(note)
 
 
 class GarbageCollection:

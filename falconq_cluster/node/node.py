@@ -403,6 +403,7 @@ class Node:
 
     def start(self) -> None:
         """Joins the cluster and accepts operations."""
+        self.raft.stalls.start()
         self._disk_watch.start()
         self.data_check.start()
         self.driver.start()
@@ -412,6 +413,7 @@ class Node:
         """Stops the node. Calls `done(error)` once all work on the store has ended, and it is durable and closed."""
         self.raft.is_stopping = True
         self.engine.stop()
+        self.raft.stalls.stop()
         self._disk_watch.stop()
         self.data_check.stop()
         self._compaction.stop()

@@ -24,6 +24,7 @@ from falconq_cluster.raft.pace import Pace
 from falconq_cluster.raft.ports import EventLog, Network, Upcalls
 from falconq_cluster.raft.progress import Progress
 from falconq_cluster.raft.times import RaftTimes
+from falconq_cluster.stalls import StallDetector
 
 if TYPE_CHECKING:
     from falconq_cluster.raft.journal.journal import Journal, SyncJob
@@ -74,6 +75,7 @@ class Core:
     mailbox: Mailbox = field(default_factory=Mailbox)
     library: RaftLibrary = field(init=False)
     disk_health: DiskHealth = field(init=False)
+    stalls: StallDetector = field(init=False)
     pace: Pace = field(init=False)
     progress: Progress = field(init=False)
     upcalls: Upcalls = field(init=False)
@@ -83,8 +85,14 @@ class Core:
         self.disk_health = DiskHealth(
             slow_ms=self.times.slow_margin_ms, stall_ms=self.times.sync_stall_ms, now_ms=self.clock.monotonic_ms
         )
+        self.stalls = StallDetector(self.clock)
         self.pace = Pace(
-            self.clock, self.times, self.membership, self.disk_health, lambda: self.replica.machine.applied_index
+            self.clock,
+            self.times,
+            self.membership,
+            self.disk_health,
+            self.stalls,
+            lambda: self.replica.machine.applied_index,
         )
         self.progress = Progress(self.clock.monotonic_ns)
 

@@ -506,14 +506,11 @@ class RaftDriver:
 
     def _do_beat(self) -> None:
         core, now_ms = self.core, self.core.clock.monotonic_ms()
-        core.pace.time_beat(now_ms - self.beat_timer.due_ms)
         if self.contact.beat(now_ms - self.beat_timer.due_ms, is_resting=self.rest.is_throttled):
             core.pace.judge(self.replication.known_commit_index, self.live_leader)
             self.fitness.is_hung = core.disk_health.is_hung()
             self.handover.step_aside()
             self._observe_and_tell()  # No step runs during a sync.
-        elif core.pace.is_starved:
-            self._tell_leadership()
         self.heartbeats.beat(is_syncing=self._is_busy)
         self.replication.offer_again()
         self.installing.beat()

@@ -15,7 +15,6 @@ REPAIRING = Unfit("the node is repairing its store")
 NO_DATA = Unfit("the node does not have the cluster's data yet")
 INSTALLING = Unfit("a snapshot is being installed")
 SLOW_DISK = Unfit("the disk is stuck, or much slower than those of the other members: check the disk")
-STARVED = Unfit("the process keeps stalling, unlike the other members: check its CPU limit and its machine")
 CATCHING_UP = Unfit("the node is catching up with the leader's log")
 LAGGING = Unfit("the node lags behind the leader by more than lag_ms_max: check its network and its load")
 # In these states there may be no better node, so reads get what this one has.
@@ -45,8 +44,8 @@ class Fitness:
             unfit = INSTALLING
         elif not core.replica.machine.cluster_id or not core.membership.self_counts():
             unfit = NO_DATA
-        elif (pace.has_slow_disk or pace.is_starved) and leader != core.node_id:
-            unfit = STARVED if pace.is_starved else SLOW_DISK  # The syncs of a starved process seem slow too.
+        elif pace.has_slow_disk and leader != core.node_id:
+            unfit = SLOW_DISK
         elif self.is_hung:
             unfit = HUNG_DISK
         elif not self._has_caught_up and not self._catches_up():

@@ -4,11 +4,14 @@ A fixed time limit can't distinguish one degraded node from a cluster that is sl
 two figures in its replies to keepalives, and the leader sends each member the figures of the fastest majority that
 excludes it.
 
-- The *pace* is the time of a sync, or the time that a write loses because the process does not get to run.
+- The *pace* is the time of a sync.
 - The *lag* is how long after the leader a follower applies an entry.
 
 A node is behind if its figure exceeds twice that of the others by a margin. So it is never behind while the majority
 needs it. The verdict changes who leads and who serves clients, but no rule that keeps the log safe.
+
+A stall of the process proves nothing, because on a busy machine all members have them, each at its own times. It only
+excuses the sync or the round trip that it may have prolonged.
 """
 
 from __future__ import annotations
@@ -22,13 +25,12 @@ from falconq_cluster.raft.disk_worker import DiskHealth
 from falconq_cluster.raft.frames import Keepalive, KeepaliveReply
 from falconq_cluster.raft.membership.membership import Membership
 from falconq_cluster.raft.times import RaftTimes
+from falconq_cluster.stalls import StallDetector
 
-TURNS_PER_WRITE = 3
-"""A write needs the event loop for its request, for the end of its sync, and for its commit."""
 TRIPS_PER_JOB = 2
 """A worker at a follower waits for the leader once for a job's pull, and once for its acknowledgement."""
-IDLE_FACTOR = 4
-"""A late heartbeat counts only if its delay is this many times the CPU time used. Otherwise the node is just busy."""
+EXCUSED_MS = 1000
+"""For this long after a stall of the process, the node's figures may still include that stall."""
 
 
 class Figures(NamedTuple):
@@ -47,10 +49,16 @@ class Pace:
     """One node's figures, and what it knows of the others'."""
 
     def __init__(
-        self, clock: Clock, times: RaftTimes, membership: Membership, disk: DiskHealth, applied_index: Callable[[], int]
+        self,
+        clock: Clock,
+        times: RaftTimes,
+        membership: Membership,
+        disk: DiskHealth,
+        stalls: StallDetector,
+        applied_index: Callable[[], int],
     ) -> None:
         self._clock, self._times, self._membership = clock, times, membership
-        self._disk, self._applied_index = disk, applied_index
+        self._disk, self._stalls, self._applied_index = disk, stalls, applied_index
         self._reports: dict[str, _Report] = {}
         self._others: Figures | None = None
         """The figures of the fastest majority that excludes this node. It is None if there is no such majority."""
@@ -58,10 +66,6 @@ class Pace:
         """When a leader was last heard. Without one, nobody renews the others' figures."""
         self._term = self._term_heard_ms = 0
         """The term of the last keepalive, and when that term's first one arrived."""
-        self._cpu_ms = clock.cpu_ms()
-        self._stall_ms = self._stalled_ms = 0
-        """The last stall of the process, and the sum of the recent ones, which each punctual heartbeat reduces."""
-        self._stalls_repeat = False
         self._commits = CommitTimes()
         self._round_trip_ms = 0
         """How long the last keepalive and the reply before it were on their way."""
@@ -69,11 +73,7 @@ class Pace:
         """When the last keepalive arrived, and its echo of this node's clock, which is 0 if it had none."""
         self._lags_until_ms = 0
         self._is_outrun = False
-        self.has_slow_disk = self.is_starved = self.is_lagging = False
-
-    @property
-    def is_slow(self) -> bool:
-        return self.has_slow_disk or self.is_starved
+        self.has_slow_disk = self.is_lagging = False
 
     @property
     def is_lag_assumed(self) -> bool:
@@ -82,42 +82,9 @@ class Pace:
     @property
     def is_alert(self) -> bool:
         """Whether this node is slow or may be becoming slow, so that heartbeats must run at their full rate."""
-        return self.is_slow or self._stalled_ms > 0 or self._disk.waited_ms() >= self._times.heartbeat_ms
-
-    @property
-    def pace_ms(self) -> int:
-        return max(self._disk.pace_ms(), TURNS_PER_WRITE * self._stall_ms)
+        return self.has_slow_disk or self._disk.waited_ms() >= self._times.heartbeat_ms
 
     # Measuring.
-
-    def time_beat(self, late_ms: int) -> None:
-        """Records how late a heartbeat ran, and updates `is_starved`.
-
-        Only repeated stalls count, because a single stall is already over when it is noticed.
-        """
-        times, cpu_ms = self._times, self._clock.cpu_ms()
-        used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
-        if self._is_stall(late_ms) and late_ms >= IDLE_FACTOR * used_ms:
-            shorter_ms, self._stall_ms = min(self._stall_ms, late_ms), late_ms
-            self._stalled_ms = min(self._stalled_ms + min(late_ms, times.slow_margin_ms), times.sync_stall_ms)
-            # Two long stalls are enough, because clients would wait through a third.
-            self._stalls_repeat |= max(self._stalled_ms, 2 * shorter_ms) >= times.sync_stall_ms
-        elif self._stalled_ms > times.heartbeat_ms:
-            self._stalled_ms -= times.heartbeat_ms
-        else:
-            self._stall_ms, self._stalled_ms, self._stalls_repeat = 0, 0, False
-        # This can't wait for `judge`, because all heartbeats of a starved process may be late.
-        self.is_starved = self._stalls_repeat and self._is_behind(TURNS_PER_WRITE * self._stall_ms)
-
-    def has_stalled(self, late_ms: int) -> bool:
-        """Returns whether there was a recent stall, including one that makes the next heartbeat this late."""
-        return self._stalled_ms > 0 or self._is_stall(late_ms)
-
-    def _is_stall(self, late_ms: int) -> bool:
-        return TURNS_PER_WRITE * late_ms >= self._times.slow_margin_ms
-
-    def _is_behind(self, pace_ms: int) -> bool:
-        return self._others is not None and pace_ms >= self._times.slow_margin_ms + 2 * self._others.pace_ms
 
     def judge(self, known_commit_index: int, leader: str | None) -> None:
         """Renews the verdicts, at each heartbeat at which the node has read its sockets. `leader` is the live one."""
@@ -130,12 +97,18 @@ class Pace:
             self._others = None
         self._commits.note(known_commit_index, now_ms)
         disk, others = self._disk, self._others
-        self.has_slow_disk = disk.is_suspect and self._is_behind(disk.pace_ms())
+        # A stall does not end a verdict, so that clients don't move back and forth.
+        stall_ms = 0 if self.has_slow_disk or self.is_lagging else self._stalls.recent_stall_ms(EXCUSED_MS)
+        self.has_slow_disk = (
+            disk.is_suspect
+            and others is not None
+            and disk.pace_ms() >= self._times.slow_margin_ms + 2 * max(others.pace_ms, stall_ms)
+        )
         if others is None or self.is_lag_assumed:
             self.is_lagging = self.is_lag_assumed and leader != self._membership.node_id
             return
         # A lagging node recovers only at half of `lag_ms_max`, so that its clients don't move back and forth.
-        limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(others)
+        limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(*others, stall_ms)
         round_trip_ms = self._round_trip_ms if self._is_outrun else 0
         lag_ms = max(self._apply_lag_ms() + round_trip_ms, TRIPS_PER_JOB * round_trip_ms)
         # While the next keepalive waits behind large entries, the figures are too old to show a recovery.
@@ -177,7 +150,7 @@ class Pace:
 
     def reply(self, term: int, number: int, wall_ms: int = 0) -> KeepaliveReply:
         lag_ms = self._apply_lag_ms() + self._round_trip_ms
-        return KeepaliveReply(term, number, wall_ms, self.pace_ms, lag_ms, self._clock.monotonic_ms())
+        return KeepaliveReply(term, number, wall_ms, self._disk.pace_ms(), lag_ms, self._clock.monotonic_ms())
 
     # As a leader.
 
@@ -213,7 +186,7 @@ class Pace:
 
     def _majority_without(self, member: str) -> Figures | None:
         known = self._heard()
-        known[self._membership.node_id] = Figures(self.pace_ms, 0)
+        known[self._membership.node_id] = Figures(self._disk.pace_ms(), 0)
         known.pop(member, None)
         place = len(self._membership.voters) // 2
         if place >= len(known):

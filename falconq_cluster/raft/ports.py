@@ -16,6 +16,7 @@ from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.frames import Frame, Hello
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.progress import EntryProgress
+from falconq_cluster.stalls import StallDetector
 
 REFUSED_BY_PEER = "the peer refused: "
 """How the reason of a failed connection begins when the other side refused this one."""
@@ -106,8 +107,8 @@ class RaftView(Protocol):
         """Why clients should use another node, or None if this one is fit."""
 
     @property
-    def has_stalled(self) -> bool:
-        """Whether the process has just stalled, so that it may not have read what the leader has sent."""
+    def stalls(self) -> StallDetector:
+        """Tells whether the process has just stalled, so that it may not have read what the leader has sent."""
 
     @property
     def term(self) -> int: ...

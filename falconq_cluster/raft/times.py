@@ -59,7 +59,7 @@ class RaftTimes:
 
     @property
     def slow_margin_ms(self) -> int:
-        """The duration from which a sync or a stall is slow (P7).
+        """The duration from which a sync is slow (P7).
 
         A node is slow if it takes at least twice the time of the other members plus this margin.
         """

@@ -24,6 +24,7 @@ class NodeView:
 
     def __init__(self, driver: RaftDriver) -> None:
         self._driver = driver
+        self.stalls = driver.core.stalls
         self._core = driver.core
         self.request_step, self.ask_read_index = driver.request_step, driver.ask_read_index
         self.send = driver.core.network.send
@@ -53,10 +54,6 @@ class NodeView:
     @property
     def unfit(self) -> Unfit | None:
         return self._driver.fitness.unfit
-
-    @property
-    def has_stalled(self) -> bool:
-        return self._core.pace.has_stalled(self._core.clock.monotonic_ms() - self._driver.beat_timer.due_ms)
 
     @property
     def term(self) -> int:

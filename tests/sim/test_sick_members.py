@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from functools import partial
+from itertools import cycle
 from random import Random
 
 import pytest
 
 from tests.sim.clients.failover import WAIT_MS_MAX, Failover
-from tests.sim.faults.sickness import SICKNESSES, slow_syncs, stick_disk, throttle
+from tests.sim.faults.sickness import SICKNESSES, slow_syncs, stall, stick_disk, throttle
 from tests.sim.world.time import US_PER_MS
 from tests.unit.raft.quiet_cluster import QuietCluster
 
@@ -118,15 +119,71 @@ def test_one_slow_sync_and_a_short_pause_send_no_client_away():
         assert [each.error_count for each in failover.work_beside(host, infect, 6000)] == [0, 0, 0]
 
 
-def test_a_member_is_slow_from_its_second_long_stall_on():
-    with formed() as (cluster, _):
-        host = cluster.followers[0]
-        cluster.run(1000)
-        throttle(10, 700, cluster.run_.cluster, host)
-        cluster.run(1300)
-        assert not raft_of(host).readiness()
-        cluster.run(200)
-        assert "the process keeps stalling" in str(raft_of(host).readiness())
+def one_longer_stall(random):
+    """Eight stalls of about 150 ms are followed by one of about 450 ms."""
+    lengths_ms = [150] * 8 + [450]
+    random.shuffle(lengths_ms)
+    return ((ms + random.randint(-20, 20), random.randint(30, 50)) for ms in cycle(lengths_ms))
+
+
+def random_stalls(random):
+    while True:
+        yield random.randint(50, 400), random.randint(20, 200)
+
+
+def bad_seconds(random):
+    while True:
+        for _ in range(4):
+            yield random.randint(150, 250), random.randint(10, 40)
+        yield 0, random.randint(1000, 6000)
+
+
+def long_stalls(random):
+    while True:
+        yield random.randint(800, 3000), random.randint(100, 1000)
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(
+    ("noise", "is_common"),
+    [
+        (one_longer_stall, True),
+        (one_longer_stall, False),
+        (random_stalls, True),
+        (random_stalls, False),
+        (bad_seconds, False),
+        (long_stalls, True),
+    ],
+)
+def test_members_that_all_stall_irregularly_never_take_themselves_for_sick(noise, is_common, seed):
+    with formed() as (cluster, failover):
+        hosts, random, verdicts = list(cluster.hosts.values()), Random(seed), set()
+        for host in hosts:
+            slow_syncs(40, cluster.run_.cluster, host)  # So many stalls begin during a sync.
+
+        def infect():
+            groups = [hosts] if is_common else [[host] for host in hosts]
+            cures = [stall(noise(random), cluster.run_.cluster, group) for group in groups]
+            for at_ms in range(0, 30_000, 20):
+                cluster.world.at(at_ms * US_PER_MS, lambda: verdicts.update(raft_of(host).unfit for host in hosts))
+            return lambda: [cure() for cure in cures]
+
+        term = raft_of(cluster.leader).term
+        clients = failover.work_beside(cluster.followers[0], infect, 30_000)
+        assert verdicts == {None}
+        if noise is not long_stalls:  # Those outlast `leader_fallback_ms`, and so cost the leader its place.
+            assert [each.error_count for each in clients] == [0, 0, 0]
+            assert raft_of(cluster.leader).term == term
+        assert min(each.served_count for each in clients) >= 3
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_throttled_member_is_slow_but_refuses_nothing(role):
+    with formed() as (cluster, failover):
+        host = cluster.leader if role == "leader" else cluster.followers[0]
+        clients = failover.work_beside(host, partial(throttle, 20, 250, cluster.run_.cluster, host), 10_000)
+        assert [each.error_count for each in clients] == [0, 0, 0]
+        assert max(each.longest_us for each in clients) <= WAIT_MS_MAX * US_PER_MS
 
 
 def test_a_node_whose_disk_hangs_refuses_even_if_no_other_can_do_better():

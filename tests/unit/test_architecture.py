@@ -32,6 +32,7 @@ LAYERS = (
     "sockets",
     "client",
     "clock",
+    "stalls",
     "tls",
     "telemetry",
     "defaults",

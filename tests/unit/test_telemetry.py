@@ -11,7 +11,8 @@ import pytest
 import structlog
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
-from falconq_cluster.node.pauses import PERIOD_MS, PauseWatch
+from falconq_cluster.node.garbage import time_collections
+from falconq_cluster.stalls import PERIOD_MS, StallDetector
 from falconq_cluster.telemetry import Metrics, configure_logging
 from falconq_cluster.telemetry.collectors import ROWS_MAX, Histograms
 from tests.unit.broker.manual_clock import ManualClock
@@ -86,13 +87,15 @@ def test_a_histogram_has_the_samples_that_the_library_would_give() -> None:
 
 def test_stalls_of_the_loop_and_collections_of_garbage_are_counted() -> None:
     registry, clock = CollectorRegistry(), ManualClock()
-    watch = PauseWatch(clock, Metrics(registry))
-    watch.start()
+    metrics, stalls = Metrics(registry), StallDetector(clock)
+    stalls.start()
+    stalls.on_delay = metrics.loop_delay.add
+    time_collections(clock, metrics)
     for late_ms in (0, 300):
         clock.now_ms += PERIOD_MS + late_ms
         clock.run_due()
     gc.collect()
-    watch.stop()
+    gc.callbacks.pop()
     assert registry.get_sample_value("falconq_loop_delay_seconds_count") == 2
     assert registry.get_sample_value("falconq_loop_delay_seconds_sum") == 0.3
     assert registry.get_sample_value("falconq_gc_pause_seconds_count", {"generation": "2"})

@@ -45,6 +45,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.stalls import STALL_MS
 
 HEARD: frozenset[type[e.Event]] = frozenset(
     (
@@ -310,7 +311,7 @@ class Dispatcher:
 
         A majority must confirm that, because a leader may have been replaced while it did not run.
         """
-        if self._engine.raft.has_stalled:
+        if self._engine.raft.stalls.recent_stall_ms(STALL_MS):
             with suppress(FalconQError):  # Too many reads wait already.
                 done = partial(self.work.run, POLLS, self._look_again, poll)
                 self._engine.linearizable.confirm(poll.request.deadline_ms, done)

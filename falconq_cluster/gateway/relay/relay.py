@@ -25,8 +25,8 @@ from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import SHARD, Scope
 from falconq_cluster.gateway.http.access import Access
-from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.routing import Request
+from falconq_cluster.gateway.http.stalls import PauseGuard
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.relay.lists import Lists

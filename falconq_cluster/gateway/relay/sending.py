@@ -9,8 +9,8 @@ import msgspec
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.endpoints import Exchange
-from falconq_cluster.gateway.http.pauses import PauseGuard
 from falconq_cluster.gateway.http.routing import Request, WrappedRequest
+from falconq_cluster.gateway.http.stalls import PauseGuard
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.bodies import utf8_body
 from falconq_cluster.gateway.parsing.query import Query

@@ -81,20 +81,19 @@ class Handover:
         poll()
 
     def step_aside(self) -> None:
-        """Steps down if this leader is much slower than a majority of the members, or if its disk hangs."""
+        """Steps down if this leader's disk hangs, or is much slower than those of a majority of the members."""
         core, pace = self._core, self._core.pace
         if not core.library.leads:
             return
         now_ms = core.clock.monotonic_ms()
         if core.disk_health.is_hung() or (pace.has_slow_disk and core.disk_health.is_stalled()):
             reason = "its disk stalls"
-        elif pace.is_slow and now_ms >= self._may_step_aside_ms:
-            # The syncs of a stalling process seem slow too.
-            reason = "its process keeps stalling" if pace.is_starved else "its disk is slow"
+        elif pace.has_slow_disk and now_ms >= self._may_step_aside_ms:
+            reason = "its disk is slow"
             self._may_step_aside_ms = now_ms + STEP_ASIDE_PAUSE_MS
         else:
             return
-        if pace.is_slow and (peer := pace.fastest_follower()) is not None:
+        if pace.has_slow_disk and (peer := pace.fastest_follower()) is not None:
             core.log("leadership_offered", peer=peer, term=core.library.term)
             self._voting.send_timeout_now(peer)
         core.log("leader_stepped_down", reason=reason, term=core.library.term)

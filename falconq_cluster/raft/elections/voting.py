@@ -88,7 +88,7 @@ class Voting:
         core, disk = self._core, self._core.disk_health
         if len(core.membership.voters) == 1:
             return False
-        is_slow = disk.is_suspect or core.pace.is_slow or core.pace.is_lag_assumed
+        is_slow = disk.is_suspect or core.pace.has_slow_disk or core.pace.is_lag_assumed
         if is_slow and core.election.passed_count < SLOW_TIMEOUTS:
             return True
         sync_ms = min(disk.pace_ms(), HUNG_STALLS * core.times.sync_stall_ms)
@@ -242,7 +242,7 @@ class Voting:
         offer, self._offer = self._offer, None
         if offer is None or offer != (core.library.leader, core.library.term):
             return
-        if core.pace.is_slow or not self._may_campaign():
+        if core.pace.has_slow_disk or not self._may_campaign():
             return
         self._campaigns_for_transfer = True
         self._note_vote()

@@ -55,7 +55,7 @@ def judges_disks_alone() -> Patches:
         judge(self, known_commit_index, leader)
         self.has_slow_disk = self._disk.is_suspect
 
-    return [(Pace, "judge", unguarded), (Voting, "_holds_back", lambda self: self._core.pace.is_slow)]
+    return [(Pace, "judge", unguarded), (Voting, "_holds_back", lambda self: self._core.pace.has_slow_disk)]
 
 
 def keeps_its_clients() -> Patches:

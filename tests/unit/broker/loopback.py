@@ -32,6 +32,7 @@ from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft.frames import Frame, decode_frame, encode_frame
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.progress import EntryProgress
+from falconq_cluster.stalls import StallDetector
 from falconq_cluster.storage.store import Reader
 from tests.memory_store import MemoryStore
 from tests.unit.broker.manual_clock import START_MS, ManualClock
@@ -57,6 +58,7 @@ class Member:
         self.engine = self.new_broker()
 
     def new_broker(self) -> BrokerEngine:
+        self.stalls = StallDetector(self.log.clock)  # It is not started, because the clock jumps.
         return BrokerEngine(
             raft=self,
             state=self.state,
@@ -112,7 +114,7 @@ class Member:
     def _stamp_ms(self) -> int:
         return self.elapsed_ms() + self.log.ahead_ms
 
-    is_store_busy = is_repairing = has_stalled = False
+    is_store_busy = is_repairing = False
 
     def elapsed_ms(self) -> int:
         return START_MS + self.log.clock.now_ms

@@ -14,7 +14,7 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.stored_settings import TopicConfig
-from falconq_cluster.raft.fitness import STARVED
+from falconq_cluster.raft.fitness import LAGGING
 from tests.unit.broker.lease_rig import Rig as LeaseRig
 from tests.unit.broker.lease_rig import Worker
 from tests.unit.broker.loopback import append, settled
@@ -82,8 +82,8 @@ def stalled_while_waiting(**options):
     rig.publish("first")
     rig.pull("n2")
     worker = rig.pull("n2", wait_ms=100, **options)
-    rig.cluster["n2"].has_stalled = True
-    rig.cluster.clock.now_ms += 200
+    rig.cluster["n2"].stalls.start()
+    rig.cluster.clock.now_ms += 500
     rig.cluster.clock.run_due()
     assert not worker.answers
     return rig, worker
@@ -108,9 +108,9 @@ def test_a_wait_that_ends_after_a_stall_looks_again_once_the_node_is_up_to_date(
 
 
 @pytest.mark.parametrize("follows_ack", [False, True])
-def test_a_node_that_keeps_stalling_refuses_that_pull_unless_this_would_hide_acknowledgements(follows_ack) -> None:
+def test_a_node_that_becomes_unfit_refuses_that_pull_unless_this_would_hide_acknowledgements(follows_ack) -> None:
     rig, worker = stalled_while_waiting(follows_ack=follows_ack)
-    rig.cluster["n2"].unfit = STARVED
+    rig.cluster["n2"].unfit = LAGGING
     rig.cluster["n2"].engine.leadership_changed()
     rig.cluster.settle()
     assert worker.got == [] if follows_ack else worker.code == "not_ready"

@@ -99,8 +99,6 @@ async def tenants() -> AsyncIterator[Tenants]:
             for broker in made.brokers
         ]
         made.urls = [f"http://{await gateway.start(Address('127.0.0.1', 0))}" for gateway in gateways]
-        for gateway in gateways:
-            gateway._pauses.stop()  # It would take the jumps of this clock for pauses of the process.
         moving = asyncio.create_task(made.move())
         yield made
     for gateway in gateways:

@@ -5,7 +5,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from falconq_cluster.gateway.http.pauses import AWAKE_MS, PERIOD_MS, PauseGuard
+from falconq_cluster.gateway.http.stalls import AWAKE_MS, PauseGuard
+from falconq_cluster.stalls import PERIOD_MS, StallDetector
+from tests.unit.broker.manual_clock import ManualClock
 
 
 @pytest.mark.parametrize("has_ticked", [False, True])
@@ -17,19 +19,21 @@ from falconq_cluster.gateway.http.pauses import AWAKE_MS, PERIOD_MS, PauseGuard
 async def test_only_a_process_that_has_just_stalled_holds_a_probe_back(
     monkeypatch, passed_ms, cpu_ms, waits, has_ticked
 ):
-    clock = Mock(wall_ms=lambda: 0, monotonic_ms=lambda: 0, cpu_ms=lambda: 0)
-    guard = PauseGuard(clock, 5000, busy=list, drop_connections=int, renew_session=Mock())
+    clock = ManualClock()
+    stalls = StallDetector(clock)
+    guard = PauseGuard(clock, stalls, 5000, busy=list, drop_connections=int, renew_session=Mock())
+    stalls.start()
     guard.start()
-    tick = clock.call_later.call_args.args[1]
     monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
 
-    clock.monotonic_ms, clock.cpu_ms = lambda: passed_ms, lambda: cpu_ms
+    clock.now_ms += passed_ms
+    clock.cpu_ms = lambda: cpu_ms
     if has_ticked:
-        tick()
+        clock.run_due()
     await guard.stay_awake()
     assert sleep.await_count == waits
 
-    tick()
-    clock.monotonic_ms = lambda: passed_ms + AWAKE_MS
+    clock.run_due()
+    clock.now_ms += AWAKE_MS
     await guard.stay_awake()
     assert sleep.await_count == waits

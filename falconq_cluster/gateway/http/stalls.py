@@ -18,33 +18,31 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from falconq_cluster.clock import Clock, Timer, until_tick_ms
+from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.connections import ClientConnection
+from falconq_cluster.stalls import NS_PER_MS, StallDetector
 
 log = structlog.get_logger(__name__)
 
-PERIOD_MS = 200
 PAUSE_MS = 500
 """The process was paused if its timer has not run for this long. Clients wait as long for the response to a probe."""
 LONG_PAUSE_MS_MIN = 2000
 """The shortest pause that closes all connections, however short the request timeout is. Load causes shorter ones."""
-STALL_MS, STALL_CPU_SHARE = 2 * PERIOD_MS, 0.25
-"""The process has stalled if its timer has not run for this long, and it has used less than this share of that time."""
 AWAKE_MS = 50
 """For how long after a stall the process counts as just woken."""
 KERNEL_TICK_MS = 10
 """The kernel times the arrival of bytes at least this exactly."""
-NS_PER_MS = 1_000_000
 NEVER_NS = 1 << 63
 
 
 class PauseGuard:
-    """Detects that the process was paused, and ends the writes that were abandoned meanwhile."""
+    """Ends the writes that were abandoned while the process was paused."""
 
     def __init__(
         self,
         clock: Clock,
+        stalls: StallDetector,
         request_timeout_ms: int,
         *,
         busy: Callable[[], Iterable[ClientConnection]],
@@ -53,26 +51,18 @@ class PauseGuard:
     ) -> None:
         self._clock, self._long_pause_ms = clock, max(request_timeout_ms, LONG_PAUSE_MS_MIN)
         self._busy, self._drop_connections, self._renew_session = busy, drop_connections, renew_session
-        self._timer: Timer | None = None
-        self._ticked_ms = self._ticked_cpu_ms = self._awake_ms = 0
+        self._stalls = stalls
         self._woke_ms: int | None = None
         """When the last pause ended. It is None once the requests of that time have timed out."""
         self.check_after_ns = NEVER_NS
         """A request that starts before this monotonic time needs no `check`."""
 
     def start(self) -> None:
-        self._ticked_ms = self._awake_ms = self._clock.monotonic_ms()
-        self._tick()
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer, self.check_after_ns = None, NEVER_NS
+        self._stalls.on_tick = self._ticked
 
     def notice(self) -> None:
         """Handles a pause that has just ended, ahead of the timer."""
-        if self._timer is not None and self._clock.monotonic_ms() - self._ticked_ms > PAUSE_MS:
-            self._tick()
+        self._stalls.tick_if_overdue(PAUSE_MS)
 
     def check(self, connection: ClientConnection) -> None:
         """Raises: not_ready if the connection's request must not go on."""
@@ -90,20 +80,11 @@ class PauseGuard:
         A process that runs only in short bursts could otherwise answer each probe, and so keep clients that it can't
         serve. A busy process has not stalled, and does not wait.
         """
-        now_ms = self._clock.monotonic_ms()
-        if self._timer is not None and (now_ms < self._awake_ms or self._has_stalled(now_ms)):
+        if self._stalls.recent_stall_ms(AWAKE_MS):
             await asyncio.sleep(AWAKE_MS / 1000)
 
-    def _has_stalled(self, now_ms: int) -> bool:
-        late_ms = now_ms - self._ticked_ms
-        return late_ms > STALL_MS and self._clock.cpu_ms() - self._ticked_cpu_ms < late_ms * STALL_CPU_SHARE
-
-    def _tick(self) -> None:
-        self.stop()
+    def _ticked(self, paused_ms: int) -> None:
         now_ms = self._clock.monotonic_ms()
-        if self._has_stalled(now_ms):
-            self._awake_ms = now_ms + AWAKE_MS
-        paused_ms, self._ticked_ms, self._ticked_cpu_ms = now_ms - self._ticked_ms, now_ms, self._clock.cpu_ms()
         if paused_ms > PAUSE_MS:
             self._woke_ms = now_ms
             writing = [each for each in self._busy() if each.is_writing]
@@ -114,7 +95,6 @@ class PauseGuard:
         elif self._woke_ms is not None and now_ms - self._woke_ms > self._long_pause_ms:
             self._woke_ms = None
         self.check_after_ns = (now_ms + PAUSE_MS) * NS_PER_MS if self._woke_ms is None else 0
-        self._timer = self._clock.call_later(until_tick_ms(self._clock, PERIOD_MS), self._tick)
 
     def _require_client(self, connection: ClientConnection) -> None:
         """Cancels the connection's write if its client has left, or as soon as it does."""
