@@ -73,6 +73,7 @@ class Pace:
         """When the last keepalive arrived, and its echo of this node's clock, which is 0 if it had none."""
         self._lags_until_ms = 0
         self._is_outrun = False
+        """Whether the last keepalive said that the leader has committed entries that this node lacks."""
         self.has_slow_disk = self.is_lagging = False
 
     @property
@@ -88,32 +89,43 @@ class Pace:
 
     def judge(self, known_commit_index: int, leader: str | None) -> None:
         """Renews the verdicts, at each heartbeat at which the node has read its sockets. `leader` is the live one."""
-        if leader == self._membership.node_id:
-            self._others = self._majority_without(self._membership.node_id)
-        now_ms = self._clock.monotonic_ms()
+        now_ms, is_leader = self._clock.monotonic_ms(), leader == self._membership.node_id
+        if is_leader:
+            self._others, self._is_outrun = self._majority_without(self._membership.node_id), False
         if leader is not None:
             self._compared_ms = now_ms
         elif now_ms - self._compared_ms >= self._times.lag_ms_max:
-            self._others = None
+            self._others, self.is_lagging = None, False
         self._commits.note(known_commit_index, now_ms)
-        disk, others = self._disk, self._others
         # A stall does not end a verdict, so that clients don't move back and forth.
         stall_ms = 0 if self.has_slow_disk or self.is_lagging else self._stalls.recent_stall_ms(EXCUSED_MS)
-        self.has_slow_disk = (
-            disk.is_suspect
-            and others is not None
-            and disk.pace_ms() >= self._times.slow_margin_ms + 2 * max(others.pace_ms, stall_ms)
-        )
-        if others is None or self.is_lag_assumed:
-            self.is_lagging = self.is_lag_assumed and leader != self._membership.node_id
-            return
+        self.has_slow_disk = self._disk.is_suspect and self._is_disk_behind(stall_ms)
+        if is_leader or self.is_lag_assumed:
+            self.is_lagging = not is_leader
+        elif leader is not None:
+            self.is_lagging = self._lags(stall_ms)
+        else:
+            self._is_outrun = False  # The verdict stays, but the age of a lost leader's news proves nothing.
+
+    def _is_disk_behind(self, stall_ms: int) -> bool:
+        others, margin_ms = self._others, self._times.slow_margin_ms
+        return others is not None and self._disk.pace_ms() >= margin_ms + 2 * max(others.pace_ms, stall_ms)
+
+    def _lags(self, stall_ms: int) -> bool:
+        times, now_ms = self._times, self._clock.monotonic_ms()
+        if self._others is None and not self._is_outrun:
+            return False  # The majority waits for this node.
+        news_age_ms, lag_ms = now_ms - self._keepalive_ms, self._apply_lag_ms()
+        if self._is_outrun:
+            lag_ms = max(lag_ms + self._round_trip_ms, TRIPS_PER_JOB * self._round_trip_ms, news_age_ms)
+        tolerated_ms = 2 * max(stall_ms, *(self._others or (0,)))
+        if not self.is_lagging:
+            return lag_ms >= times.lag_ms_max + tolerated_ms
+        # Only recent news shows a recovery, and a new leader's first keepalives arrive ahead of its backlog.
+        is_early = self._is_outrun and now_ms - self._term_heard_ms < times.lag_ms_max
+        is_unproven = is_early or news_age_ms >= times.election_timeout_min_ms
         # A lagging node recovers only at half of `lag_ms_max`, so that its clients don't move back and forth.
-        limit_ms = self._times.lag_ms_max // (2 if self.is_lagging else 1) + 2 * max(*others, stall_ms)
-        round_trip_ms = self._round_trip_ms if self._is_outrun else 0
-        lag_ms = max(self._apply_lag_ms() + round_trip_ms, TRIPS_PER_JOB * round_trip_ms)
-        # While the next keepalive waits behind large entries, the figures are too old to show a recovery.
-        is_unproven = self.is_lagging and now_ms - self._keepalive_ms >= self._times.election_timeout_min_ms
-        self.is_lagging = leader not in (None, self._membership.node_id) and (lag_ms >= limit_ms or is_unproven)
+        return is_unproven or lag_ms >= times.lag_ms_max // 2 + tolerated_ms
 
     def assume_lag(self) -> None:
         """Counts this node as lagging until it has had the time to measure its link to the next leader."""

@@ -215,3 +215,29 @@ def test_a_follower_behind_a_slow_link_measures_its_lag_in_time_and_so_does_the_
         assert all("lag_ms_max" in reason for [reason] in reasons[7:])
         link.bytes_per_s = 10**8
         cluster.until(lambda: not raft_of(slow).readiness(), within_ms=30_000)
+
+
+@pytest.mark.parametrize("change", ["handover", "kill"])
+def test_a_lagging_follower_stays_unready_through_a_change_of_leader_until_it_has_caught_up(change):
+    with formed(message_bytes_max=4000) as (cluster, _):
+        leader, (slow, other) = cluster.leader, cluster.followers
+        links = [cluster.network.link(host.name, slow.name) for host in (leader, other)]
+        for link in links:
+            link.bytes_per_s = 10_000
+        for _ in range(200):
+            cluster.run_.clients.publish(leader, lambda _: None, deadline_ms=10_000)
+            cluster.run(50)
+        if change == "kill":
+            cluster.run_.cluster.crash(leader, restart=False)
+        else:
+            raft_of(leader).transfer_leadership(lambda _: None)
+        ready_at_ms = []
+        for at_ms in range(0, 15_000, 20):
+            ready_at_ms += [] if raft_of(slow).readiness() else [at_ms]
+            cluster.run(20)
+        assert raft_of(other).leads
+        assert raft_of(slow).applied_index < raft_of(other).applied_index
+        assert ready_at_ms == []
+        for link in links:
+            link.bytes_per_s = 10**8
+        cluster.until(lambda: not raft_of(slow).readiness(), within_ms=30_000)
