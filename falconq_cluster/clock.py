@@ -50,7 +50,10 @@ def until_tick_ms(clock: Clock, period_ms: int) -> int:
 
 
 class Alarm:
-    """A timer that its owner sets again and again. At most one call of the callback is pending."""
+    """A timer that its owner sets again and again. At most one call of the callback is pending.
+
+    The alarm and its owner form a reference cycle, so it suits only owners that last as long as the node.
+    """
 
     def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
         self._clock, self._callback = clock, callback

@@ -30,7 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.response import EVENT_STREAM, PROBLEM_JSON
-from falconq_cluster.clock import Alarm, Clock
+from falconq_cluster.clock import Clock, Timer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.shards.transport.calls import Call, Failure
@@ -179,7 +179,7 @@ class Pool:
         self._silence = SilenceDetector(dialler, shard, cluster_id, answer_ms=self._limits.answer_ms)
         self._sweep_until_ms = 0
         self._is_cut_short = False
-        self._sweep = Alarm(self._clock, self._tend)
+        self._sweep: Timer | None = None
 
     @property
     def links_count(self) -> int:
@@ -243,7 +243,9 @@ class Pool:
         self.close_idle()
         for link in list(self._busy):
             link.close()
-        self._sweep.cancel()
+        if self._sweep is not None:
+            self._sweep.cancel()
+            self._sweep = None
 
     def begin(
         self, hop: Hop, request: bytes, done: Callable[[Relayed | FalconQError | None], None]
@@ -400,7 +402,8 @@ class Pool:
 
     def _keep_sweeping(self) -> None:
         self._sweep_until_ms = self._clock.monotonic_ms() + IDLE_MS
-        self._sweep.set_within(SWEEP_MS)
+        if self._sweep is None:
+            self._sweep = self._clock.call_later(SWEEP_MS, self._tend)
 
     async def _ask(self, address: str, framed: Callable[[], bytes], until_ms: int, *, changes: bool) -> Relayed | None:
         """Returns a member's response, or None if none came. Raises: OSError if nothing was sent, overloaded."""
@@ -425,7 +428,7 @@ class Pool:
 
     def _send(self, link: Link, data: bytes, until_ms: int, done: Callable[[Relayed | None], None]) -> PendingRequest:
         pending = self._busy[link] = PendingRequest(link, data[0], until_ms, done)
-        if not self._sweep.is_set:
+        if self._sweep is None:
             self._keep_sweeping()
         link.send(data, self._ended)
         return pending
@@ -495,8 +498,9 @@ class Pool:
         while self._idle and self._idle[0].idle_until_ms <= now_ms:
             self._idle.pop(0).close()
         if now_ms < self._sweep_until_ms:
-            self._sweep.set(SWEEP_MS)
+            self._sweep = self._clock.call_later(SWEEP_MS, self._tend)
         else:
+            self._sweep = None
             self._silence.forget()
         for _, pending in over:
             # End the requests last, because their callbacks may send new requests through this pool at once.

@@ -48,7 +48,7 @@ class Tenants:
     async def move(self) -> None:
         while True:
             self.cluster.turn()
-            if any(node.engine._gathering.is_waiting for node in self.cluster.nodes.values()):
+            if any(node.engine._gathering.pause.is_set for node in self.cluster.nodes.values()):
                 self.advance(PAUSE_MS)
             await asyncio.sleep(0)
 
