@@ -45,20 +45,15 @@ def refusal_of_full(
     count, size = topic.retained_count - settled_count(tx.state, topic), topic.retained_bytes
     held = count + topic.delayed_count, size + topic.delayed_bytes
     passing_mark = tuple(map(min, topic.passing_mark or held, held))
-    if _has_grown_too_far(topic, count - passing_mark[0], size - passing_mark[1]):
+    count, size, retention = count - passing_mark[0], size - passing_mark[1], topic.config.retention
+    growth = (count, retention.messages), (size, retention.bytes), (size, topic.quotas.stored_bytes)
+    if any(most and added >= PASSING_FACTOR_MAX * most for added, most in growth):
         return refusal
     refusal = _refusal(tx, topic, parts, kept_count, replace(tx.claim, counted_share=paused.counted_share()))
     if refusal is None:
         # This growth must not use up the room above the other mark, which a circle may need.
         _set_marks(tx, topic, (), passing_mark)
     return refusal
-
-
-def _has_grown_too_far(topic: TopicState, count: int, size: int) -> bool:
-    """Whether the writes that pass a paused backlog must stop, because they have added this much to the topic."""
-    retention = topic.config.retention
-    limits = (count, retention.messages), (size, retention.bytes), (size, topic.quotas.stored_bytes)
-    return any(most and added >= PASSING_FACTOR_MAX * most for added, most in limits)
 
 
 def note_final_job(tx: Transaction, topic: TopicState, part: Part) -> None:
@@ -94,18 +89,19 @@ def _set_marks(tx: Transaction, topic: TopicState, mark: tuple[int, ...], passin
         tx.topic_changed(topic)
 
 
-def refusal_of_awaiting(tx: Transaction, topic: TopicState | None) -> Refused | None:
-    """Refuses the steps before a further final job, if results fill a topic that would otherwise never refuse them."""
+def refusal_of_results(tx: Transaction, topic: TopicState | None) -> Refused | None:
+    """Refuses further kept jobs if results fill a topic that drops messages, and so would never refuse them."""
     if topic is None or topic.config.overflow == REJECT or has_room_for_results(topic):
         return None
-    return _refusal_of_outcomes(tx, topic)
+    size = topic.outcomes.size_bytes
+    return _full(tx, topic, "bytes", Usage(topic.config.retention.bytes, size, 0, size), size)
 
 
 def refusal_of_remains(tx: Transaction, topic: TopicState) -> Refused | None:
     """Returns a refusal if the topic would exceed a limit even after its workers had finished all jobs that are due."""
     if any(each.remains + each.delayed > each.most for each in _refusing_limits(tx.state, topic)):
         return _refusal(tx, topic, (), 0, NEW_WORK)
-    return refusal_of_awaiting(tx, topic) if topic.is_awaited(tx.elapsed_ms) else None
+    return refusal_of_results(tx, topic) if topic.is_awaited(tx.elapsed_ms) else None
 
 
 def above_mark(state: State, topic: TopicState) -> tuple[int, int]:
@@ -152,8 +148,8 @@ def _refusal(
         # If the topic holds outcomes, a write that would fill the byte limit exactly is refused too.
         has_outcomes = usages[1].remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
         return _refusal_of_retention(tx, topic, usages, (count, size + has_outcomes), claim)
-    if kept_count and not claim.is_accepted and not has_room_for_results(topic):
-        return _refusal_of_outcomes(tx, topic)
+    if kept_count and not claim.is_accepted and (refusal := refusal_of_results(tx, topic)):
+        return refusal
     if overflow == DROP_OLDEST:
         return None
     # The topic would drop whatever went beyond its limits, so it has no reserve.
@@ -197,11 +193,6 @@ def _refusal_of_retention(
     if size.most and not fits(size, added_bytes, claim, claim.freed_bytes, count):
         return _full(tx, topic, "bytes", size, min(size.remains, topic.outcomes.size_bytes))
     return None
-
-
-def _refusal_of_outcomes(tx: Transaction, topic: TopicState) -> Refused:
-    size = topic.outcomes.size_bytes
-    return _full(tx, topic, "bytes", Usage(topic.config.retention.bytes, size, 0, size), size)
 
 
 def _full(tx: Transaction, topic: TopicState, unit: str, usage: Usage, outcome_bytes: int = 0) -> Refused:

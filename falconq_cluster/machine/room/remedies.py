@@ -13,7 +13,8 @@ def remedy(tx: Transaction, topic: TopicState, usage: Usage, outcome_bytes: int)
     """Returns advice for a refusal. `outcome_bytes` is the part of `usage.remains` that is not dead letters."""
     letters, due = usage.remains - outcome_bytes, usage.backlog - usage.delayed
     if outcome_bytes > max(letters, usage.delayed, due):
-        return f"outcomes and unique keys take {outcome_bytes} bytes, so {_freeing_outcomes(topic)}"
+        command = f"falconq topic delete-outcomes {topic.name}"
+        return f"outcomes and unique keys take {outcome_bytes} bytes, so let them expire, or run '{command}'"
     if letters > due:
         return f"most of that is dead jobs, so retry them with 'falconq job retry {topic.name} --status dead'"
     if usage.delayed > due:
@@ -38,13 +39,3 @@ def _has_no_workers(tx: Transaction, consumer: ConsumerState) -> bool:
     is_held_back = consumer.rates is not None or bool(consumer.retries)
     is_unused = tx.elapsed_ms - consumer.used_ms >= 2 * USED_GRAIN_MS
     return not consumer.in_flight.is_leased_at(tx.elapsed_ms) and (is_unused or not is_held_back)
-
-
-def _freeing_outcomes(topic: TopicState) -> str:
-    """Returns advice on freeing outcomes. It never suggests deleting a dead letter, which may be a job's only copy."""
-    advice = f"wait until they expire, or delete them with 'falconq topic delete-outcomes {topic.name}'"
-    if topic.history_count:
-        advice = f"{advice} (those of dead jobs stay until they are retried)"
-    return (
-        f"{advice}, which spares a flow while its final job is unfinished or dead" if topic.awaited_until_ms else advice
-    )

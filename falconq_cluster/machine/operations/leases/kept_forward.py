@@ -28,7 +28,7 @@ from falconq_cluster.machine.operations.append import refusal_of_many, refusal_o
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, refusal_of_more
 from falconq_cluster.machine.operations.homes import not_beside
 from falconq_cluster.machine.operations.open_flows import may_run
-from falconq_cluster.machine.room.admission import note_final_job, refusal_of_awaiting
+from falconq_cluster.machine.room.admission import note_final_job, refusal_of_results
 from falconq_cluster.machine.room.later_stages import refusal_of_later_stage
 from falconq_cluster.machine.room.rule import LATER_STAGE
 from falconq_cluster.machine.state.state import TopicState
@@ -120,7 +120,7 @@ class KeptForward:
         refusal = not_beside(tx.state, self._topic.name, final.topic) or refusal_of_many(tx, final, target)
         assert refusal is None or isinstance(refusal, Refused)  # It has no key, so it is no repeat.
         if refusal is None and not claim.is_awaited:
-            refusal = refusal_of_awaiting(tx, tx.state.topics.get(self.append.topic))
+            refusal = refusal_of_results(tx, tx.state.topics.get(self.append.topic))
         if refusal is not None:
             return refusal
         # A final job that goes to the forwarding job's own topic is a circular write, and takes that job's place.
