@@ -41,6 +41,7 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.addresses import Address
+from falconq_cluster.config.platform import NOT_FOR_PRODUCTION
 from falconq_cluster.config.problems import why_not_listening
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import (
@@ -108,6 +109,8 @@ def run(settings: Settings) -> int:
     # reports it on stderr.
     faulthandler.enable(all_threads=False)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    if NOT_FOR_PRODUCTION:
+        log.warning("system_for_development", reason=NOT_FOR_PRODUCTION)
     for doubt in settings.doubts():
         log.warning("setting_doubtful", reason=doubt)
     try:

@@ -192,11 +192,3 @@ def test_the_client_needs_no_leveldb_on_python_3_15():
         tool("uv"), "pip", "compile", "--python-version", "3.15", "--extra", "reload", source, timeout=INSTALL_SECONDS
     )
     assert ("msgspec" in resolved, "plyvel" in resolved) == (True, False)
-
-
-@pytest.mark.parametrize("python", ["3.12", "3.13", "3.14"])
-def test_a_node_needs_no_compiler_on_arm(python):
-    """PySyncObj has no wheel at all, but it is pure Python."""
-    target = ("--python-platform", "aarch64-manylinux_2_36", "--python-version", python)
-    wheels = ("--only-binary", ":all:", "--no-binary", "pysyncobj")
-    run(tool("uv"), "pip", "compile", "--quiet", *target, *wheels, ROOT / "pyproject.toml", timeout=INSTALL_SECONDS)

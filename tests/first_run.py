@@ -23,6 +23,7 @@ from packaging.utils import canonicalize_name
 from tests.cluster.guides.reader import STRICT_CURL, with_local_aws
 from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, STOP_SECONDS, curl, ports_in_a_row
 from tests.cluster.support.pages import FENCED
+from tests.cluster.support.processes import LIKE_MACOS
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import built, leave_out, run, tool
 from tests.interpreters import PROMISED
@@ -31,6 +32,7 @@ from tests.lowest import LOCK, locked_versions
 NOBODY = "65534"
 INSTALL_SECONDS = 600
 PINS = ROOT / "deploy/docker/requirements.txt"
+MACS = ("aarch64-apple-darwin", "x86_64-apple-darwin")
 README = (ROOT / "README.md").read_text()
 ALL_HELP = """
 import json, typer
@@ -162,8 +164,8 @@ def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_
     assert (measured["operations"][0]["requests"] > 0, measured["errors"]) == (True, {})
 
 
-def test_the_readme_and_all_help_work_with_the_versions_of_the_image(home: Path, tmp_path: Path) -> None:
-    wheel, _ = built(tmp_path)
+def install_versions_of_the_image(home: Path, scratch: Path) -> None:
+    wheel, _ = built(scratch)
     output_of(home, "python3", "-m", "venv", "--without-pip", ".venv")
     # The files are copied, because handing over a link would change the owner of the file in uv's cache.
     install = (tool("uv"), "pip", "install", "--quiet", "--no-deps", "--link-mode=copy", "--python", home / ".venv")
@@ -172,18 +174,32 @@ def test_the_readme_and_all_help_work_with_the_versions_of_the_image(home: Path,
     for stamp in (".build", ".runtime"):
         (home / ".venv" / stamp).touch()
     hand_over(home)
+
+
+def test_the_readme_works_without_what_only_linux_has(home: Path, tmp_path: Path) -> None:
+    install_versions_of_the_image(home, tmp_path)
+    [packages] = home.glob(".venv/lib/*/site-packages")
+    shutil.copy(LIKE_MACOS / "sitecustomize.py", packages / "like_macos.py")
+    (packages / "like_macos.pth").write_text("import like_macos\n")
+    with make_run(home) as (_, port):
+        follow_readme(home, port)
+    assert "system_for_development" in next(home.glob("falconq-data/**/n1.log")).read_text()
+
+
+def test_the_readme_and_all_help_work_with_the_versions_of_the_image(home: Path, tmp_path: Path) -> None:
+    install_versions_of_the_image(home, tmp_path)
     check_help(home)
     with make_run(home) as (_, port):
         follow_readme(home, port)
     assert f"\ntyper=={installed(home)['typer']} " in PINS.read_text()
 
 
-@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+@pytest.mark.parametrize("machine", ["x86_64-manylinux_2_34", "aarch64-manylinux_2_34", *MACS])
 @pytest.mark.parametrize("python", PROMISED)
 def test_the_lock_file_needs_no_compiler(python: str, machine: str, tmp_path: Path) -> None:
-    """The platform is that of Debian 12 and Ubuntu 22.04. PySyncObj has no wheel, and nothing to compile."""
-    platform = "--python-version", python, "--python-platform", f"{machine}-manylinux_2_34"
+    """The Linux is that of Debian 12 and Ubuntu 22.04. PySyncObj has no wheel, and nothing to compile."""
+    platform = "--python-version", python, "--python-platform", machine
     wheels = "--only-binary", ":all:", "--no-binary", "pysyncobj"
-    if (python, machine) == ("3.11", "aarch64"):
-        wheels += "--no-binary", "plyvel"  # LevelDB has no wheel there, so the manual asks for Python 3.12 on ARM.
-    run(tool("uv"), "pip", "install", "--dry-run", "--target", tmp_path, *platform, *wheels, "--requirements", LOCK)
+    # A Mac needs only the product, since the tests run on Linux.
+    wanted = "--constraint", LOCK, "--requirements", ROOT / "pyproject.toml" if machine in MACS else LOCK
+    run(tool("uv"), "pip", "install", "--dry-run", "--target", tmp_path, *platform, *wheels, *wanted)

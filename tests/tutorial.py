@@ -18,7 +18,7 @@ import pytest
 from falconq_cluster.dev.http import call
 from falconq_cluster.testing.node import running_node
 from tests.cluster.support.pages import put_program
-from tests.cluster.support.processes import free_ports
+from tests.cluster.support.processes import LIKE_MACOS, free_ports
 from tests.cluster.support.waiting import wait_for
 from tests.deploy.tools import ROOT, built, run, running, tool
 
@@ -81,8 +81,9 @@ def programs(page):
     return FENCED.findall(text) + programs_without_fence(text)
 
 
-def test_the_tests_of_the_tutorial_pass_in_their_folder(tutorial):
-    assert "5 passed" in shell("pytest -W error", *tutorial)
+@pytest.mark.parametrize("system", ["", f"PYTHONPATH={LIKE_MACOS}"], ids=["linux", "like-macos"])
+def test_the_tests_of_the_tutorial_pass_in_their_folder(tutorial, system):
+    assert "5 passed" in shell(f"{system} pytest -W error", *tutorial)
 
 
 def test_the_tests_of_the_testing_page_pass_also_under_xdist_and_leave_nothing(wheel, tmp_path):

@@ -4,7 +4,7 @@ FROM python:3.11-slim-bookworm AS build
 WORKDIR /build
 COPY deploy/docker/requirements.txt deploy/docker/requirements-build.txt ./
 # Hashes are checked where things are fetched. Nothing is compiled: pysyncobj is pure Python, and plyvel's wheel brings
-# LevelDB with it.
+# LevelDB with it, on x86-64 and on ARM.
 RUN python -m venv /build/tools \
     && /build/tools/bin/pip install --quiet --no-cache-dir --require-hashes --only-binary :all: -r requirements-build.txt \
     && /build/tools/bin/pip wheel --quiet --no-cache-dir --require-hashes --no-build-isolation \

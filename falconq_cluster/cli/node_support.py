@@ -1,4 +1,4 @@
-"""Guards for the commands that run a node or open its data, which only Linux can do."""
+"""Guards for the commands that run a node or open its data, which Windows can't do."""
 
 from __future__ import annotations
 

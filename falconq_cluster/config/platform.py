@@ -1,27 +1,109 @@
-"""Checks whether this machine can run a node. The client and most commands also work on macOS and Windows."""
+"""Everything in which a node depends on its operating system and processor.
+
+Linux is the only system for production. A node also runs on macOS, for development. The client and most commands also
+work on Windows.
+
+Rules:
+- No other module of a node asks which system it runs on.
+- A hint that the system lacks, refuses or shortens is never an error. Emulators and sandboxes call themselves Linux,
+  and still do that.
+"""
 
 from __future__ import annotations
 
 import os
 import platform
+import select
+import socket
+import struct
 import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from importlib.util import find_spec
+from typing import Any
 
 from falconq_cluster.installation import is_client_alone
 
-_FORK_FROM = (3, 12) if platform.machine() == "aarch64" else (3, 13)
-LEVELDB = "plyvel_next" if sys.version_info >= _FORK_FROM else "plyvel"
-"""The module that pyproject.toml chooses for this interpreter and processor, because it has a wheel for them."""
+_IS_LINUX = platform.system() == "Linux"
+_HAS_OFFICIAL_WHEELS = _IS_LINUX and platform.machine() != "aarch64"
+LEVELDB = "plyvel_next" if sys.version_info >= ((3, 13) if _HAS_OFFICIAL_WHEELS else (3, 12)) else "plyvel"
+"""The module that pyproject.toml chooses for this interpreter and machine, because it has a wheel for them."""
+_LEVELDB_PACKAGE = "plyvel-next" if LEVELDB == "plyvel_next" else "plyvel" if _HAS_OFFICIAL_WHEELS else "plyvel-ci"
+
+NOT_FOR_PRODUCTION = (
+    None if _IS_LINUX else "only Linux is supported for production; here a power loss may lose acknowledged messages"
+)
+"""The warning with which a node starts. The `fsync` of macOS leaves the data in the drive's cache."""
+PORTABLE_OPEN_FILES = 10_240
+"""The soft limit of open files that macOS always accepts. It may refuse its own hard limit, which is infinite."""
+
+_LAST_DATA_RECEIVED = struct.Struct("52xI")
+"""The field `tcpi_last_data_recv` of Linux's `struct tcp_info`."""
+_TCP_OPTIONS = {"TCP_NOTSENT_LOWAT": 25} if _IS_LINUX else {}
+"""The numbers of options whose names are missing in builds of Python for old Linux systems, such as conda-forge's."""
+
+
+def is_unix() -> bool:
+    """Returns whether the system has the calls that every node needs, which Windows does not."""
+    return hasattr(os, "statvfs")
 
 
 def why_no_node() -> str | None:
     """Returns what this machine lacks to run a node or open its data, or None if it lacks nothing."""
-    if not hasattr(os, "fdatasync"):
+    if not is_unix():
         return (
-            "a node runs only on Linux; start one in Docker, WSL or a virtual machine, and set FALCONQ_URL to its "
-            "address to use it from here"
+            "a node runs only on Linux and macOS; start one in Docker, WSL or a virtual machine, and set FALCONQ_URL "
+            "to its address to use it from here"
         )
     if is_client_alone():
         return "only the client is installed; a node needs the distribution falconq-cluster"
-    missing = [name.replace("_", "-") for name in (LEVELDB, "uvloop") if find_spec(name) is None]
-    return f"a node needs packages that are not installed; run: pip install {' '.join(missing)}" if missing else None
+    packages = {LEVELDB: _LEVELDB_PACKAGE, "uvloop": "uvloop"}
+    if missing := " ".join(package for module, package in packages.items() if find_spec(module) is None):
+        return f"a node needs packages that are not installed; use Python 3.11 to 3.14, and run: pip install {missing}"
+    return None
+
+
+def sync_data(descriptor: int) -> None:
+    """Writes a file's bytes and size to the disk. Raises: OSError.
+
+    On macOS, only `F_FULLFSYNC` would empty the drive's cache too, and it is too slow for a node that serves tests.
+    """
+    getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def drop_from_page_cache(descriptor: int) -> None:
+    """Tells the system that the file's cached pages are not needed again."""
+    with suppress(AttributeError, OSError):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def tune_tcp(tuned: Any, **options: int) -> None:
+    """Sets those of the socket's options that the system knows, given by name, such as `TCP_NODELAY=1`.
+
+    macOS refuses every option once the peer has reset the connection.
+    """
+    for name, value in options.items():
+        if (number := getattr(socket, name, _TCP_OPTIONS.get(name))) is not None:
+            with suppress(OSError):
+                tuned.setsockopt(socket.SOL_SOCKET if name.startswith("SO_") else socket.IPPROTO_TCP, number, value)
+
+
+def watch_for_close(descriptor: int) -> Callable[[], object]:
+    """Returns a function whose result is true once the peer has closed its sending side, even behind unread bytes.
+
+    Only Linux tells that. Elsewhere the result is always false.
+    """
+    if not hasattr(select, "POLLRDHUP"):
+        return lambda: False
+    closing = select.poll()
+    closing.register(descriptor, select.POLLRDHUP)
+    return partial(closing.poll, 0)
+
+
+def silence_ms(connected: Any) -> int:
+    """Returns how long ago the kernel received the socket's last byte, or 0 if it does not tell."""
+    with suppress(AttributeError, OSError, struct.error):  # QEMU returns only the first four bytes.
+        info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
+        return int(_LAST_DATA_RECEIVED.unpack(info)[0])
+    return 0

@@ -11,6 +11,7 @@ import resource
 
 import msgspec
 
+from falconq_cluster.config.platform import PORTABLE_OPEN_FILES
 from falconq_cluster.errors import ConfigurationError
 
 RESERVED = 384
@@ -57,8 +58,10 @@ class OpenFiles(msgspec.Struct, frozen=True):
 def raise_limit() -> OpenFiles:
     """Raises the soft limit of open files to the hard one, as far as the system lets it."""
     was, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    for wanted in (hard, max(_count(was), PORTABLE_OPEN_FILES)):
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            break
     return OpenFiles(_count(was), _count(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
 
 

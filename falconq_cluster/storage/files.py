@@ -11,6 +11,8 @@ import os
 import shutil
 from typing import Protocol
 
+from falconq_cluster.config.platform import sync_data
+
 
 class File(Protocol):
     """One open file, addressed by position."""
@@ -101,7 +103,7 @@ class RealFile:
 
     def sync(self) -> None:
         with self._named:
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
 
     def truncate(self, size: int) -> None:
         with self._named:

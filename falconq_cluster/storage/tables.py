@@ -13,6 +13,7 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from falconq_cluster.config.platform import drop_from_page_cache
 from falconq_cluster.storage.checksums import are_intact
 
 STEP_BYTES = 256 * 1024
@@ -50,7 +51,7 @@ def check_table(path: Path, size: int, *, reads_data: bool) -> Iterator[int]:
                 spans = []
         # Drop the file from the page cache, so that it does not displace data that the node reads, and so that the next
         # check reads from the disk.
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        drop_from_page_cache(file.fileno())
 
 
 class _Table:

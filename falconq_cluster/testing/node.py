@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from falconq_cluster.client import Client
-from falconq_cluster.config.platform import why_no_node
+from falconq_cluster.config.platform import is_unix, why_no_node
 from falconq_cluster.dev.cluster import POLL_SECONDS, READY_SECONDS, LocalNode
 from falconq_cluster.dev.http import call
 from falconq_cluster.installation import HOW_TO_GET_THE_WHOLE, is_client_alone, whole_command
@@ -77,9 +77,10 @@ def _command() -> list[str]:
     """Returns the `falconq` command of this environment, or of a separate one if this has only the client."""
     if (reason := why_no_node()) is None:
         return [sys.executable, "-m", "falconq_cluster"]
-    if sys.platform != "linux":
+    if not is_unix():
         raise NoNode(
-            "a node runs only on Linux; run these tests in Docker or WSL, or override the fixture falconq_node"
+            "a node runs only on Linux and macOS; run these tests in Docker or WSL, or override the fixture "
+            "falconq_node"
         )
     if not is_client_alone():
         raise NoNode(reason)

@@ -210,7 +210,7 @@ OUTSIDE = (
         command=f"{PYTEST} -s tests/first_run.py",
         paths=(
             *(*INSTALLATION, LOCK, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
-            *product("dev cli/main.py cli/help.py"),
+            *product("dev cli/main.py cli/help.py config/platform.py"),
         ),
         packages=(*BASICS, "awscli"),
     ),
@@ -469,6 +469,12 @@ LONG = (
         f"{PYTEST} -s tests/newest.py",
         "PATH=/usr/bin:$PATH .ci/as-newcomer env -u FALCONQ_REQUIRE_ALL make test LOCK=/dev/null",
         packages=(*BASICS, "awscli"),
+    ),
+    long(
+        "arm",
+        "The image's build, a node and the stored data under QEMU for ARM, and the wheels for macOS",
+        f"{PYTEST} -s tests/arm.py",
+        packages=(*BASICS, "qemu-user", "llvm"),
     ),
     long("cost", "The instructions of the main paths", "make bench ARGS=cost", packages=("git", "valgrind")),
     long(

@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.markers import Marker
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
@@ -15,17 +16,18 @@ from tests.deploy.tools import ROOT, only, render, run, tool
 
 DOCKER = ROOT / "deploy/docker"
 IMAGE_PYTHON = "3.11"
-PIN = re.compile(r"^([A-Za-z0-9._-]+)==(\S+) \\$", re.MULTILINE)
+PIN = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)(?: ; (.*))? \\$", re.MULTILINE)
 
 
-def pins(path: Path) -> dict[str, str]:
-    """Name -> version; asserts that each line pins, and each pin has a hash."""
+def pins(path: Path, machine: dict[str, str]) -> dict[str, str]:
+    """Name -> version on this machine; asserts that each line pins, and each pin has a hash."""
     text = path.read_text()
     entries = [entry for entry in re.split(r"\n(?=\S)", text.strip()) if not entry.startswith("#")]
     for entry in entries:
         assert PIN.match(entry), entry
         assert "--hash=sha256:" in entry, entry
-    return {canonicalize_name(name): version for name, version in PIN.findall(text)}
+    needed = [pin for pin in PIN.findall(text) if not pin[2] or Marker(pin[2]).evaluate(machine)]
+    return {canonicalize_name(name): version for name, version, _ in needed}
 
 
 def project() -> dict[str, list[str]]:
@@ -34,11 +36,14 @@ def project() -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize(("file", "part"), [("requirements.txt", "run"), ("requirements-build.txt", "build")])
-def test_what_is_pinned_fits_pyproject(file: str, part: str) -> None:
-    pinned = pins(DOCKER / file)
+@pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
+def test_what_is_pinned_fits_pyproject(file: str, part: str, processor: str) -> None:
+    machine = {"python_version": IMAGE_PYTHON, "platform_machine": processor}
+    pinned = pins(DOCKER / file, machine)
     for text in project()[part]:
         wanted = Requirement(text)
-        if wanted.marker is not None and not wanted.marker.evaluate({"python_version": IMAGE_PYTHON}):
+        if wanted.marker is not None and not wanted.marker.evaluate(machine):
+            assert canonicalize_name(wanted.name) not in pinned
             continue
         version = pinned[canonicalize_name(wanted.name)]
         assert wanted.specifier.contains(version), f"{file} has {wanted.name} {version}; pyproject wants {text}"

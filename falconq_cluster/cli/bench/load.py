@@ -196,6 +196,6 @@ def run(load: Load, look: Callable[[Running], None]) -> Figures:
         look(running)
         return running.figures
 
-    loops = import_module("uvloop") if find_spec("uvloop") else asyncio  # uvloop is installed only on Linux.
+    loops = import_module("uvloop") if find_spec("uvloop") else asyncio  # Windows has no uvloop.
     with asyncio.Runner(loop_factory=loops.new_event_loop) as runner:
         return runner.run(main())

@@ -10,9 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import select
-import socket
-import struct
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
@@ -25,6 +22,7 @@ from aiohttp.web_protocol import RequestHandler
 
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.quotas.token_quotas import Usage, disown
+from falconq_cluster.config.platform import silence_ms, watch_for_close
 from falconq_cluster.gateway.http.request_budget import RequestBudget
 from falconq_cluster.shards.transport.hop import Hop
 
@@ -38,8 +36,6 @@ SPARE_SECONDS = 2.0
 """How long a spare connection may take to send its request, and how long a connection stays open after `dismiss`."""
 QUOTED_BYTES = re.compile(r"[:\s]*(bytearray\(|\bb['\"]).*", re.DOTALL)
 """Matches the request's bytes that aiohttp quotes in a parse error. They are removed, because they may hold a token."""
-_LAST_DATA_RECEIVED = struct.Struct("52xI")
-"""The field `tcpi_last_data_recv` of Linux's `struct tcp_info`."""
 
 
 class Source(Enum):
@@ -166,7 +162,7 @@ class ClientConnection(RequestHandler):
         self.wait: Wait | None = None
         """For a request that another node has relayed, `hop` is its metadata and `wait` the state of its long poll."""
         self._dismissal: asyncio.TimerHandle | None = None
-        self._closing: select.poll | None = None
+        self._closing: Callable[[], object] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -205,17 +201,13 @@ class ClientConnection(RequestHandler):
             connected = None if self.transport is None else self.transport.get_extra_info("socket")
             if connected is None or connected.fileno() < 0:
                 return self.is_half_closed
-            self._closing = select.poll()
-            self._closing.register(connected.fileno(), select.POLLRDHUP)
-        return self.is_half_closed or bool(self._closing.poll(0))
+            self._closing = watch_for_close(connected.fileno())
+        return self.is_half_closed or bool(self._closing())
 
     def silence_ms(self) -> int:
-        """Returns how long ago the kernel received the client's last byte, or 0 if the socket is closed."""
+        """Returns how long ago the kernel received the client's last byte, or 0 if that is unknown."""
         connected = None if self.transport is None else self.transport.get_extra_info("socket")
-        if connected is None or connected.fileno() < 0:
-            return 0
-        info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
-        return int(_LAST_DATA_RECEIVED.unpack(info)[0])
+        return 0 if connected is None or connected.fileno() < 0 else silence_ms(connected)
 
     def drop(self) -> None:
         """Closes the connection, which cancels its request, and lets no request start that was already read."""

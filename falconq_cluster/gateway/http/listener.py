@@ -15,6 +15,7 @@ from contextlib import suppress
 
 import structlog
 
+from falconq_cluster.config.platform import tune_tcp
 from falconq_cluster.tls import BUFFER_BYTES, TlsReadBuffer
 
 log = structlog.get_logger(__name__)
@@ -33,8 +34,6 @@ UNSENT_BYTES_MAX = 65_536
 By default the kernel holds up to 4 MB for each client that does not read. None of the node's own limits counts that
 memory, but a container's memory limit does.
 """
-_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
-"""Builds of Python for old Linux systems, such as those of conda-forge, lack the name of this option."""
 
 
 class ClientListener:
@@ -78,7 +77,7 @@ class ClientListener:
                 listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
                     listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                listening.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+                tune_tcp(listening, TCP_NOTSENT_LOWAT=UNSENT_BYTES_MAX)
                 listening.bind(address)
                 listening.listen(BACKLOG)
         except OSError:

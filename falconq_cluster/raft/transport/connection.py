@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, cast
 
+from falconq_cluster.config.platform import tune_tcp
 from falconq_cluster.raft.frames import Frame, FrameError, decode_frame, encode_frame
 from falconq_cluster.raft.ports import REFUSED_BY_PEER
 from falconq_cluster.raft.transport.handshake import HANDSHAKE_BYTES_MAX, Handshake, HandshakeError, encode_refusal
@@ -344,11 +345,5 @@ def _finish(future: asyncio.Future[None]) -> None:
 
 def _tune(sock: socket.socket | None) -> None:
     """Send frames without delay, and let the kernel detect a dead host too."""
-    if sock is None or sock.family not in {socket.AF_INET, socket.AF_INET6}:
-        return
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(socket, "TCP_KEEPIDLE"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+    if sock is not None:
+        tune_tcp(sock, TCP_NODELAY=1, SO_KEEPALIVE=1, TCP_KEEPIDLE=5, TCP_KEEPINTVL=2, TCP_KEEPCNT=3)

@@ -82,9 +82,8 @@ def test_the_node_is_ready_for_a_first_request_without_retries():
 
 
 def test_an_unsupported_system_gets_an_explanation(monkeypatch):
-    monkeypatch.delattr("os.fdatasync")
-    monkeypatch.setattr("sys.platform", "darwin")
-    with pytest.raises(node.NoNode, match="only on Linux"), node.running_node():
+    monkeypatch.delattr("os.statvfs")
+    with pytest.raises(node.NoNode, match="only on Linux and macOS"), node.running_node():
         pass
 
 

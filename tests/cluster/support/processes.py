@@ -28,6 +28,8 @@ from tests.cluster.support.fork_server import SERVE, ForkedNode
 from tests.deploy.tools import tool
 
 SECRET = "not-a-secret-outside-of-these-tests"
+LIKE_MACOS = Path(__file__).with_name("like_macos")
+"""With this folder on its PYTHONPATH, a process lacks what only Linux has."""
 STOP_SECONDS = 60.0
 LOG_TAIL_BYTES = 6000
 PORTS = range(15_000, 32_000)

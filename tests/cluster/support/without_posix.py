@@ -76,7 +76,7 @@ def use_commands(url, folder):
     sys.argv = ["falconq", "serve", "--http-address", "127.0.0.1:0", "--data-dir", f"{folder}/unused"]
     with redirect_stderr(StringIO()) as errors, suppress(SystemExit):
         entry.main()
-    assert "a node runs only on Linux; start one in Docker" in errors.getvalue()
+    assert "a node runs only on Linux and macOS; start one in Docker" in errors.getvalue()
 
 
 def use_celery(url):
