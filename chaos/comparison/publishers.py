@@ -1,7 +1,8 @@
 """The load of a comparison. It runs with the Python client of the tree that is measured.
 
-Its arguments are the number of publishers, the size of their batches, and the nodes' addresses. Half of the publishers
-use the client library. The others use plain HTTP at one node each, so they see the errors that the library would retry.
+Its arguments are the number of publishers, the size of their batches, the number of workers, and the nodes' addresses.
+Half of the publishers use the client library. The others use plain HTTP at one node each, so they see the errors that
+the library would retry. The workers have a queue of their own, and count each job that is delivered again as an error.
 
 It writes `ready` once each publisher has succeeded, counts between the next two lines of its input, and then writes its
 figures as a line of JSON.
@@ -19,12 +20,14 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 import aiohttp
 
-from falconq_cluster.client import AsyncClient, ProblemError
+from falconq_cluster.client import AsyncClient, Job, ProblemError
 
-TOPIC = "load"
+TOPIC, QUEUE = "load", "jobs"
+QUEUE_SETTINGS = {"workQueue": True, "leaseMs": 5000}
 CLIENT_COUNT = 6
 TIMEOUT_SECONDS = 30.0
 THINK_SECONDS_MAX = 0.1
@@ -75,6 +78,25 @@ class Load:
                 self.have_succeeded.add(number)
                 self._waits.append(time.monotonic() - self.waiting_since.pop(number))
 
+    async def work(self, urls: list[str]) -> None:
+        """Runs a worker, and publishes jobs for it."""
+
+        async def handle(job: Job[Any]) -> None:
+            if job.delivery_count > 1:
+                self.results["a lease that ran out"] += 1
+
+        client = AsyncClient(urls)
+        worker: Any = client.worker(QUEUE, "default")
+        worker.handler(handle)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(worker.run())
+            while True:
+                await asyncio.sleep(random.uniform(0, THINK_SECONDS_MAX))  # noqa: S311
+                try:
+                    await client.publish(QUEUE, 0)
+                except ProblemError as error:
+                    self.results[error.code.code] += 1
+
     def figures(self) -> dict[str, object]:
         now = time.monotonic()
         waits = [*self._waits, *(now - since for since in self.waiting_since.values())]
@@ -86,13 +108,17 @@ class Load:
         }
 
 
-async def main(count: int, batch: list[int], urls: list[str]) -> None:
+async def main(count: int, batch: list[int], worker_count: int, urls: list[str]) -> None:
     """Runs the load until its figures are written."""
     load, clients = Load(), [AsyncClient(urls) for _ in range(CLIENT_COUNT)]
     session = aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(TIMEOUT_SECONDS)
     )
     async with session, asyncio.TaskGroup() as tasks:
+        for _ in range(worker_count):
+            for path, body in ((QUEUE, QUEUE_SETTINGS), (f"{QUEUE}/consumers/default", {})):
+                await session.put(f"{urls[0]}/v1/topics/{path}", json=body, raise_for_status=True)
+            tasks.create_task(load.work(urls))
         for number in range(count // 2):
             library = partial(through_library, clients[number % len(clients)], batch)
             tasks.create_task(load.publish(2 * number, library))
@@ -110,4 +136,4 @@ async def main(count: int, batch: list[int], urls: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(int(sys.argv[1]), list(range(int(sys.argv[2]))), sys.argv[3:]))
+    asyncio.run(main(int(sys.argv[1]), list(range(int(sys.argv[2]))), int(sys.argv[3]), sys.argv[4:]))

@@ -30,8 +30,8 @@ from chaos.local import DEFAULT_TIMEOUT, START_SECONDS, LocalCluster, entered_sa
 TURNS_MIN, TURNS_MAX = 3, 16
 """Beyond the least number, turns go on only while the rates are too close to call. All turns count."""
 PROGRAM = Path(__file__).with_name("publishers.py")
-PUBLISHER_COUNT, BATCH_COUNT = "48", "1"
-"""The load of a file that has no annotations `publishers` and `batch`."""
+LOAD = {"publishers": "48", "batch": "1", "workers": "0"}
+"""The annotations that describe the load, with their defaults."""
 WATCH_SECONDS = 1.0
 
 
@@ -108,7 +108,7 @@ class TurnRun(LocalCluster):
     @asynccontextmanager
     async def _publishers(self, logs: Path) -> AsyncIterator[tuple[asyncio.StreamWriter, asyncio.StreamReader]]:
         given = self._experiment.annotations
-        words = (given.get("publishers", PUBLISHER_COUNT), given.get("batch", BATCH_COUNT), *self.client_urls.values())
+        words = (*(given.get(name, default) for name, default in LOAD.items()), *self.client_urls.values())
         with (logs / "publishers.log").open("wb") as log:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, str(PROGRAM), *words),

@@ -3,8 +3,9 @@
 1. The faulty node is chosen, and all users begin there. The nodes' metrics must confirm that.
 2. The busy workers get their jobs. The waiting ones get none until the fault is in force, because a worker with a write
    under way would notice the fault through that write.
-3. After the fault, the queues are drained, which shows every job whose acknowledgement was lost.
-4. The pauses are held against their limits, and the ordinary judge checks the publishers' messages.
+3. Halfway through the fault, the leadership moves between two sound nodes. The faulty one must not win its users back.
+4. After the fault, the queues are drained, which shows every job whose acknowledgement was lost.
+5. The pauses are held against their limits, and the ordinary judge checks the publishers' messages.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ SETTLE_SECONDS = 1.0
 """The users run for this long before the fault, and after the cluster has recovered."""
 SPARE_SECONDS = 10.0
 """The busy workers have jobs for this much longer than the fault lasts."""
+MOVE_SECONDS_MIN = 8.0
+"""Only a fault that lasts this long gets a change of leader, so that the first verdicts come before it."""
 WATCH_SECONDS = 0.5
 REQUIRED = Requirements(acknowledged_min=10, faults_min=0, overlap_min=0)
 """The row itself checks the fault, and that each user was measured."""
@@ -140,7 +143,7 @@ class FailoverRun(LocalCluster):
                 async with self.injected(experiment, experiment.name, fault, clients, faulty):
                     tasks.create_task(balancer.pin(None))
                     tasks.create_task(users.feed(is_over))
-                    await asyncio.sleep(fault.seconds)
+                    await asyncio.gather(asyncio.sleep(fault.seconds), self._move_leader(clients, sound, fault.seconds))
                 await self.until(f"the cluster has recovered from {experiment.name}", clients.are_ready)
                 await asyncio.sleep(SETTLE_SECONDS / 2)
                 # Once no more jobs come, the wait for one stranded job would look like a pause of its worker.
@@ -152,6 +155,20 @@ class FailoverRun(LocalCluster):
             await clients.finish(self.patience)
         await self.until("the nodes have applied the same index", clients.have_converged)
         await clients.record_stored(self.nodes)
+
+    async def _move_leader(self, clients: Clients, sound: str, fault_seconds: float) -> None:
+        """Has another sound node lead from the middle of the fault on, unless the faulty node still leads then."""
+        if fault_seconds < MOVE_SECONDS_MIN:
+            return
+        await asyncio.sleep(fault_seconds / 2)
+        leader = (await clients.view(sound) or {}).get("leader")
+        if leader != self._node:
+            to = next(name for name in self.nodes if name not in (leader, self._node))
+            kind, reply, _ = await clients.request("POST", sound, "/v1/cluster/leader", json={"to": to})
+            if kind == "ok":
+                self.console.print(f"  the leadership has moved from {leader} to {to}")
+            else:
+                self._reasons.append(f"the leadership did not move to {to}: {reply.get('detail')}")
 
     async def _relays_leader(self, clients: Clients) -> str:
         for view in await asyncio.gather(*map(clients.view, self.relay_urls)):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 End = Callable[[], None]
 
@@ -13,20 +14,21 @@ class NotInForceError(Exception):
     """Ending a fault has shown that it had no effect."""
 
 
-def pulsed(begin: Callable[[], End], active_seconds: float, period_seconds: float) -> End:
-    """Has a fault begin once in each period, and end after its active time. At least one pulse must be in force."""
+def pulsed(begin: Callable[[], End], times: Iterator[tuple[float, float]]) -> End:
+    """Has a fault come and go. Each pair has the seconds of a pulse and of the rest after it. One must be in force."""
     is_over, first = threading.Event(), begin()
 
     def pulse() -> bool:
         end, was_in_force = first, False
         while True:
+            active_seconds, rest_seconds = next(times)
             is_over.wait(active_seconds)
             try:
                 end()
                 was_in_force = True
             except NotInForceError:
                 pass
-            if is_over.wait(period_seconds - active_seconds):
+            if is_over.wait(rest_seconds):
                 return was_in_force
             end = begin()
 
@@ -40,3 +42,11 @@ def pulsed(begin: Callable[[], End], active_seconds: float, period_seconds: floa
             raise NotInForceError("none of its pulses had an effect")
 
     return end_all
+
+
+def together(ends: Sequence[End]) -> End:
+    """Returns a function that ends all of these faults, even if one was not in force."""
+    stack = ExitStack()
+    for end in ends:
+        stack.callback(end)
+    return stack.close

@@ -12,7 +12,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from chaos.cluster.pods import METHODS, Pod
 from chaos.durations import duration
 from chaos.experiment import PROCESS_KIND, Fault, role_of
 from chaos.faults.disks import Disks
-from chaos.faults.effects import End, NotInForceError, pulsed
+from chaos.faults.effects import End, NotInForceError, pulsed, together
 from chaos.faults.network import DEVICE
 
 GRACE_SECONDS_MIN = 2
@@ -63,10 +63,11 @@ class Injector:
     def begin(self, fault: Fault, names: list[str] | None = None) -> tuple[list[str], End]:
         """Begins the fault, on these nodes or those that it selects. Returns them, and the function that ends it."""
         names = names or self.select(fault.spec)
-        begin = partial(self._begins[fault.kind], fault.spec, names)
-        if pulse := fault.spec.get("pulse"):
-            return names, pulsed(begin, duration(pulse["active"]), duration(pulse["period"]))
-        return names, begin()
+        begin, pulse = partial(self._begins[fault.kind], fault.spec), fault.spec.get("pulse")
+        if pulse is None:
+            return names, begin(names)
+        groups = [[name] for name in names] if pulse.get("separately") else [names]
+        return names, together([pulsed(partial(begin, each), _times(pulse, self._rng.random())) for each in groups])
 
     @property
     def pods(self) -> list[Pod]:
@@ -259,6 +260,14 @@ class Injector:
                 process.wait(10)
 
         return end
+
+
+def _times(pulse: dict[str, Any], seed: float) -> Iterator[tuple[float, float]]:
+    """Yields the seconds of each pulse and of the rest after it. If `active` is a list, each pulse draws from it."""
+    rng = random.Random(seed)  # noqa: S311
+    lengths = pulse["active"] if isinstance(pulse["active"], list) else [pulse["active"]]
+    while True:
+        yield duration(rng.choice(lengths)), duration(pulse["rest"])
 
 
 def _is_stopped(process: subprocess.Popen[bytes]) -> bool:

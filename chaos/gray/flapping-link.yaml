@@ -8,7 +8,7 @@ spec:
   direction: both
   pulse:
     active: 1s
-    period: 2s
+    rest: 1s
   target:
     mode: all
   mode: one

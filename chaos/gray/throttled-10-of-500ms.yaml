@@ -7,7 +7,7 @@ spec:
   action: pause
   pulse:
     active: 490ms
-    period: 500ms
+    rest: 10ms
   mode: one
   duration: 10s
   selector:

@@ -7,7 +7,7 @@ spec:
   action: pause
   pulse:
     active: 230ms
-    period: 250ms
+    rest: 20ms
   mode: one
   duration: 10s
   selector:

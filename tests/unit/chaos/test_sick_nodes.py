@@ -2,7 +2,7 @@
 
 import threading
 from dataclasses import replace
-from itertools import product
+from itertools import product, repeat
 from pathlib import Path
 
 import pytest
@@ -121,7 +121,7 @@ def test_each_pulse_is_ended_and_pulses_without_any_effect_do_not_count():
             has_repeated.set()
         raise NotInForceError
 
-    end_all = pulsed(lambda: calls.append("begin") or end, 0.001, 0.002)
+    end_all = pulsed(lambda: calls.append("begin") or end, repeat((0.001, 0.001)))
     assert has_repeated.wait(60)
     with pytest.raises(NotInForceError):
         end_all()

@@ -1,0 +1,16 @@
+# Each process stalls at its own times, for 150 ms and now and then for 450 ms, as on a busy machine.
+apiVersion: chaos.falconq.io/v1
+kind: ProcessChaos
+metadata:
+  name: stalls-separate
+  annotations:
+    chaos.falconq.io/workers: "1"
+    chaos.falconq.io/effect: 150ms
+spec:
+  action: pause
+  pulse:
+    active: [150ms, 150ms, 150ms, 150ms, 150ms, 150ms, 150ms, 150ms, 450ms]
+    rest: 40ms
+    separately: true
+  mode: all
+  duration: 30s
