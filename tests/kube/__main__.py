@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.history import RELEASE_0_2_0, ROOT, export
+from tests.history import LAST_RELEASE, ROOT, export
 
 SCRIPTS = Path(__file__).with_name("cluster")
 CLUSTER = SCRIPTS / "cluster.sh"
@@ -23,7 +23,7 @@ GROUP_COUNT = 3
 OWN_IMAGES = {
     "image": "localhost/falconq-cluster:test",
     "judge_image": "localhost/falconq-judge:test",
-    "old_image": "localhost/falconq-cluster:0.2.0",
+    "old_image": "localhost/falconq-cluster:last",
 }
 
 
@@ -41,7 +41,7 @@ def build(*, is_short: bool) -> None:
     if not is_short:
         subprocess.run([SCRIPTS / "build.sh", "judge", "test"], check=True)
         with tempfile.TemporaryDirectory() as source:
-            subprocess.run([SCRIPTS / "build.sh", "node", "0.2.0", export(RELEASE_0_2_0, Path(source))], check=True)
+            subprocess.run([SCRIPTS / "build.sh", "node", "last", export(LAST_RELEASE, Path(source))], check=True)
 
 
 def run_tests(prefix: list[str | Path], arguments: list[str], images: dict[str, str], **environment: str) -> int:
@@ -77,7 +77,7 @@ def main() -> int:
     parser.add_argument("--context", help="a disposable cluster, in which the tests create and delete namespaces")
     parser.add_argument("--image", help="with --context: this source's image, with a tag")
     parser.add_argument("--judge-image", help="with --context: the judge's image, with a tag")
-    parser.add_argument("--old-image", help="with --context: the image of release 0.2.0, with a tag")
+    parser.add_argument("--old-image", help="with --context: the image of the last release, with a tag")
     options, arguments = parser.parse_known_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Terminated."))
     if options.short:

@@ -1,4 +1,4 @@
-"""Installing with kustomize, the way back from a wrong first install, and the upgrade from the previous release."""
+"""Installing with kustomize, the way back from a wrong first install, and the upgrade from the last release."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from falconq_cluster.machine.versions import LATEST_VERSION
-from tests.history import RELEASE_0_2_0, export
+from tests.history import LAST_RELEASE, export
 from tests.kube.guides import block
 from tests.kube.installation import copy_checkout
 from tests.kube.kubectl import image, items, until
@@ -83,10 +83,10 @@ def test_the_dev_overlay_takes_the_guides_settings(reader):
     assert list(reader.pods()) == ["falconq-0"]
 
 
-def test_an_upgrade_from_the_previous_release_under_load_loses_nothing(reader):
+def test_an_upgrade_from_the_last_release_under_load_loses_nothing(reader):
     shutil.rmtree(reader.directory / "k8s")
-    old = export(RELEASE_0_2_0, reader.directory, "k8s", "docs")
-    overlay = yaml.safe_load(block("kubernetes.md", "kind: Kustomization", root=old))
+    old = export(LAST_RELEASE, reader.directory, "k8s", "docs")
+    overlay = yaml.safe_load(block(GUIDE, "kind: Kustomization", root=old))
     name, _, tag = image("OLD_IMAGE").rpartition(":")
     overlay["images"][0] |= {"newName": name, "newTag": tag}
     overlay["components"] = ["../../components/one-machine", "../../components/access"]
@@ -101,7 +101,7 @@ def test_an_upgrade_from_the_previous_release_under_load_loses_nothing(reader):
     copy_checkout(reader.directory)
     reader.overlay.parent.mkdir()
     reader.overlay.write_text(kept)
-    # That release's command does not find its node's token by itself.
+    # The guide's command for a client's token may be newer than that release.
     reader.connect_client(token=reader.secret("falconq-admin-token", "token"))
 
     def status():
