@@ -25,14 +25,14 @@ from falconq_cluster.broker.api.activity import (
     HISTORY_MS,
     LONG_WAIT_MS,
     NEARLY_FULL,
-    NO_FLOW,
+    NO_COUNTS,
     NO_THROUGHPUT,
     RATE_WINDOW_MS,
     SILENCE_MS,
     Activity,
     Attention,
     ConsumerActivity,
-    Flow,
+    Counts,
     Interval,
     Series,
     SeriesName,
@@ -96,17 +96,17 @@ RETRIES_WORK = 200
 
 @dataclass(slots=True)
 class _Meter:
-    """Computes the rates per second of one topic or consumer from the message counts (`Flow`) of its samples."""
+    """Computes the rates per second of one topic or consumer from the message counts (`Counts`) of its samples."""
 
     since_ms: int
-    recent: list[tuple[int, Flow]] = field(default_factory=list)
+    recent: list[tuple[int, Counts]] = field(default_factory=list)
     """The monotonic time and the counts of each sample in the last `RATE_WINDOW_MS`, unless all its counts are 0."""
-    total: Flow = NO_FLOW
+    total: Counts = NO_COUNTS
 
-    def add(self, flow: Flow, now_ms: int, window_start_ms: int) -> Throughput:
-        if flow != NO_FLOW:
-            self.recent.append((now_ms, flow))
-            self.total += flow
+    def add(self, counts: Counts, now_ms: int, window_start_ms: int) -> Throughput:
+        if counts != NO_COUNTS:
+            self.recent.append((now_ms, counts))
+            self.total += counts
         while self.recent and self.recent[0][0] <= window_start_ms:
             self.total += -self.recent.pop(0)[1]
         if not self.recent:
@@ -222,10 +222,10 @@ class Sampler:
         """Monotonic times of the samples, from the start of the rate window on."""
         self._wall_ms = clock.wall_ms()
         self._history: deque[Interval] = deque()
-        self._flows: dict[SeriesName, Flow] = {}
-        self._total = NO_FLOW
+        self._counts: dict[SeriesName, Counts] = {}
+        self._total = NO_COUNTS
         self._interval_start_ms = self._times[0]
-        """`_flows`, `_total` and `_interval_start_ms` describe the interval that is being filled."""
+        """`_counts`, `_total` and `_interval_start_ms` describe the interval that is being filled."""
         self._is_counting = self._was_serving = False
         """Rates are computed only if the node was serving at this sample and at the previous one.
 
@@ -334,7 +334,7 @@ class Sampler:
                 if topic.shown.new_lost_messages:
                     lost[(name,)] = topic.shown.new_lost_messages
         for topic in gone.values():
-            self._total += self._record(topic.shown, Flow(backlog=-topic.shown.backlog))
+            self._total += self._record(topic.shown, Counts(backlog=-topic.shown.backlog))
             yield SERIES_WORK
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
         self.with_pauses, self.unattended = with_pauses, unattended
@@ -345,11 +345,11 @@ class Sampler:
 
     def _intervals(self, now_ms: int) -> list[Interval]:
         """Returns the history up to now, and closes the current interval if it is long enough."""
-        current = Interval(self._wall_ms, now_ms - self._interval_start_ms, self._total, self._flows.copy())
+        current = Interval(self._wall_ms, now_ms - self._interval_start_ms, self._total, self._counts.copy())
         intervals = [*self._history, current]
         if current.duration_ms >= INTERVAL_MS - PERIOD_MS // 2:
             self._history.append(current)
-            self._flows, self._total, self._interval_start_ms = {}, NO_FLOW, now_ms
+            self._counts, self._total, self._interval_start_ms = {}, NO_COUNTS, now_ms
             excess_ms = sum(interval.duration_ms for interval in self._history) - HISTORY_MS
             while excess_ms >= self._history[0].duration_ms:
                 excess_ms -= self._history.popleft().duration_ms
@@ -364,18 +364,18 @@ class Sampler:
             if name not in topics or consumer not in topics[name].consumers:
                 del self._dead_lettered[name, consumer]
 
-    def _record(self, series: Series, flow: Flow) -> Flow:
+    def _record(self, series: Series, counts: Counts) -> Counts:
         """Adds a topic's or consumer's counts to the history's current interval, and returns them unchanged.
 
         If the interval already has `series_max` other topics and consumers, this one's history is marked as incomplete
         instead.
         """
-        if flow != NO_FLOW:
-            if series.name in self._flows or len(self._flows) < self._series_max:
-                self._flows[series.name] = self._flows.get(series.name, NO_FLOW) + flow
+        if counts != NO_COUNTS:
+            if series.name in self._counts or len(self._counts) < self._series_max:
+                self._counts[series.name] = self._counts.get(series.name, NO_COUNTS) + counts
             else:
                 series.incomplete_until_ms = self._wall_ms + HISTORY_MS
-        return flow
+        return counts
 
     def _is_new(self, number: int) -> bool:
         """Whether the topic or consumer with this number was created after the previous sample began."""
@@ -393,8 +393,8 @@ class Sampler:
         topic.number, topic.accepted = state.number, accepted
         shown.is_sqs_queue, shown.partitions = state.sqs is not None, len(state.partitions)
         shown.stored, shown.stored_bytes = state.retained_count - state.tombstone_count, state.stored_bytes
-        counts = shown.dead_letter_counts = self._dead_letter_counts(state)
-        shown.delayed, shown.dead_letters = state.delayed_count, sum(counts.values())
+        by_topic = shown.dead_letter_counts = self._dead_letter_counts(state)
+        shown.delayed, shown.dead_letters = state.delayed_count, sum(by_topic.values())
         if state.schedules or shown.skipping_schedules:
             rows = state.schedules.items()
             shown.skipping_schedules = [(name, row.skipped_in_row) for name, row in rows if keeps_skipping(row)]
@@ -402,13 +402,13 @@ class Sampler:
         if topic.losses.is_outdated(state):
             yield from topic.losses.update(state, self._times[-1], self._purged, has_caught_up=self._has_caught_up)
         self._read_room(topic, state)
-        flow = NO_FLOW
+        counts = NO_COUNTS
         if state.consumers or topic.consumers:
-            flow = yield from self._read_consumers(topic, state, published)
-        if published or flow != NO_FLOW:
-            flow = Flow(published, flow.delivered, flow.acked, flow.backlog)
-            self._total += self._record(shown, flow)
-        shown.rates = topic.meter.add(flow, self._times[-1], self._times[0])
+            counts = yield from self._read_consumers(topic, state, published)
+        if published or counts != NO_COUNTS:
+            counts = Counts(published, counts.delivered, counts.acked, counts.backlog)
+            self._total += self._record(shown, counts)
+        shown.rates = topic.meter.add(counts, self._times[-1], self._times[0])
 
     def _read_room(self, topic: _Topic, state: TopicState) -> None:
         shown, whole = topic.shown, self._machine().state
@@ -438,10 +438,10 @@ class Sampler:
             counts[queue.name] = undeleted_count(state, queue)
         return counts
 
-    def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Flow]:
+    def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Counts]:
         """Samples each consumer of the topic, and returns their combined message counts since the previous sample."""
         known, topic.consumers = topic.consumers, {}
-        now_ms, total, backlog, in_flight, attention_count = self._times[-1], NO_FLOW, 0, 0, 0
+        now_ms, total, backlog, in_flight, attention_count = self._times[-1], NO_COUNTS, 0, 0, 0
         consumers: list[ConsumerActivity] = []
         for name in list(state.consumers.sorted_names):
             if (current := state.consumers.get(name)) is None:
@@ -449,12 +449,12 @@ class Sampler:
             consumer = topic.consumers[name] = known.get(name) or _Consumer(
                 ConsumerActivity((state.name, name)), _Meter(self._times[-2]), now_ms, now_ms, cleared_ms=now_ms
             )
-            flow = self._read_consumer(consumer, state, current, published)
-            if flow != NO_FLOW:
-                total += flow
+            counts = self._read_consumer(consumer, state, current, published)
+            if counts != NO_COUNTS:
+                total += counts
             yield SERIES_WORK + len(current.cursors) * len(state.config.levels) + bool(current.retries) * RETRIES_WORK
             if consumer.shown.in_flight or consumer.longest.oldest is not None:
-                has_succeeded = flow.acked > 0 and not flow.failed
+                has_succeeded = counts.acked > 0 and not counts.failed
                 yield from consumer.longest.update(current, self._raft.elapsed_ms(), has_succeeded=has_succeeded)
             self._update_attention(consumer, topic.shown)
             if name == SQS_CONSUMER and topic.shown.holds_dead_letters and consumer.shown.status == "no_workers":
@@ -466,9 +466,9 @@ class Sampler:
         shown, change = topic.shown, backlog - topic.shown.backlog if self._is_counting else 0
         shown.consumers, shown.backlog, shown.in_flight = consumers, backlog, in_flight
         shown.attention_count = attention_count
-        return Flow(0, total.delivered, total.acked, change)
+        return Counts(0, total.delivered, total.acked, change)
 
-    def _read_consumer(self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int) -> Flow:
+    def _read_consumer(self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int) -> Counts:
         shown, (passed, lag), held = consumer.shown, _position(topic, state), state.unsettled_count
         in_flight = state.in_flight.leased_count_at(self._raft.elapsed_ms()) if held else 0
         backlog, dead_lettered = lag + held - in_flight, self._dead_lettered.pop(shown.name, 0)
@@ -480,13 +480,15 @@ class Sampler:
                 self._expired -= Counter({topic.name: expired})
                 delivered, settled = delivered - expired, settled - expired
         change = backlog - shown.backlog if self._is_counting else 0
-        flow = self._record(shown, Flow(published, max(delivered, 0), max(settled - dead_lettered, 0), change, failed))
-        if flow.acked or consumer.number != state.number:
+        counts = self._record(
+            shown, Counts(published, max(delivered, 0), max(settled - dead_lettered, 0), change, failed)
+        )
+        if counts.acked or consumer.number != state.number:
             consumer.failures_in_a_row = 0
-        if failed > flow.acked:
+        if failed > counts.acked:
             # A sample does not show whether its failures came before or after its successes. So if some jobs succeeded,
             # count only as many failures as there are jobs that wait for a retry or became dead letters.
-            count = min(failed, held - in_flight + dead_lettered) if flow.acked else failed
+            count = min(failed, held - in_flight + dead_lettered) if counts.acked else failed
             consumer.failures_in_a_row, consumer.failed_ms = consumer.failures_in_a_row + count, self._times[-1]
         if state.name == SQS_CONSUMER and is_dead_letter_queue(self._machine().state, topic):
             # Deliveries here may be a redrive, so they don't prove that there is a worker.
@@ -496,7 +498,7 @@ class Sampler:
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
         consumer.failed_count = state.failed_count
         shown.backlog, shown.in_flight = backlog, in_flight
-        shown.rates = consumer.meter.add(flow, self._times[-1], self._times[0])
+        shown.rates = consumer.meter.add(counts, self._times[-1], self._times[0])
         if dead_lettered and self._is_counting:
             consumer.deaths = with_recent(consumer.deaths, self._times[-1], dead_lettered)
         due_count, shown.deliverable = self._due_counts(topic, state, lag) if backlog else (0, 0)
@@ -516,7 +518,7 @@ class Sampler:
             now, before = is_at_rate(state, self._raft.elapsed_ms()), consumer.at_rate_share
             consumer.at_rate_share = now if before is None else before + AT_RATE_WEIGHT * (now - before)
         self._update_status(consumer, is_paused=state.is_paused or state.pause_at(elapsed_ms) is not None)
-        return flow
+        return counts
 
     def _due_counts(self, topic: TopicState, state: ConsumerState, lag: int) -> tuple[int, int]:
         """Returns how many jobs of the backlog are due, and how many of those are deliverable.

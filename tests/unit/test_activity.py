@@ -172,7 +172,7 @@ async def test_the_history_is_bounded_in_time_and_series_and_its_totals_stay_who
     node.wait(5)
     history = node.sampler.latest().history
     assert len(history) <= 182
-    assert max(len(interval.flows) for interval in history) == 8
+    assert max(len(interval.counts) for interval in history) == 8
     whole, kept, dropped = [await node.get(f"activity{query}") for query in ("", "?topic=t0", "?topic=t9")]
     assert [each["history"][-1]["publishRate"] for each in (whole, kept)] == [10, 1]
     assert [each["historyComplete"] for each in (whole, kept, dropped)] == [True, True, False]

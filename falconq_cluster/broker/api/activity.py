@@ -41,7 +41,7 @@ SeriesName = tuple[str, str]
 """(topic, consumer); the consumer is empty for the topic as a whole."""
 
 
-class Flow(msgspec.Struct, frozen=True, gc=False):
+class Counts(msgspec.Struct, frozen=True, gc=False):
     """Messages that moved in some period, and the change of the backlog in it."""
 
     published: int = 0
@@ -50,8 +50,8 @@ class Flow(msgspec.Struct, frozen=True, gc=False):
     backlog: int = 0
     failed: int = 0
 
-    def __add__(self, other: Flow) -> Flow:
-        return Flow(
+    def __add__(self, other: Counts) -> Counts:
+        return Counts(
             self.published + other.published,
             self.delivered + other.delivered,
             self.acked + other.acked,
@@ -59,8 +59,8 @@ class Flow(msgspec.Struct, frozen=True, gc=False):
             self.failed + other.failed,
         )
 
-    def __neg__(self) -> Flow:
-        return Flow(-self.published, -self.delivered, -self.acked, -self.backlog, -self.failed)
+    def __neg__(self) -> Counts:
+        return Counts(-self.published, -self.delivered, -self.acked, -self.backlog, -self.failed)
 
 
 class Throughput(NamedTuple):
@@ -73,7 +73,7 @@ class Throughput(NamedTuple):
     failed: float = 0
 
 
-NO_FLOW = Flow()
+NO_COUNTS = Counts()
 NO_THROUGHPUT = Throughput()
 
 
@@ -153,8 +153,8 @@ class Interval(NamedTuple):
     end_ms: int
     """Wall time."""
     duration_ms: int
-    total: Flow
-    flows: Mapping[SeriesName, Flow]
+    total: Counts
+    counts: Mapping[SeriesName, Counts]
     """The messages that moved, by topic and consumer. Those for which nothing moved are absent."""
 
 

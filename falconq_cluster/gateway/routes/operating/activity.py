@@ -25,13 +25,13 @@ from falconq_cluster.broker.api.activity import (
     HISTORY_MS,
     LONG_WAIT_MS,
     NEARLY_FULL,
-    NO_FLOW,
+    NO_COUNTS,
     RATE_WINDOW_MS,
     SILENCE_MS,
     Activity,
     Attention,
     ConsumerActivity,
-    Flow,
+    Counts,
     Interval,
     Series,
     Status,
@@ -463,10 +463,10 @@ async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityRep
     is_everything = name[0] is None and "*" in caller.topics(Role.CONSUME)
     points, backlog = [], totals.backlog
     for interval in reversed(sample.history):
-        flow = interval.total if is_everything else await _visible_flow(interval, caller, *name)
+        counts = interval.total if is_everything else await _visible_counts(interval, caller, *name)
         if interval.duration_ms >= POINT_MS_MIN:
-            points.append(_point(interval, flow, max(backlog, 0)))
-        backlog -= flow.backlog
+            points.append(_point(interval, counts, max(backlog, 0)))
+        backlog -= counts.backlog
     return ActivityReport(
         read_at=rfc3339(sample.read_ms),
         totals=totals,
@@ -476,26 +476,26 @@ async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityRep
     )
 
 
-def _point(interval: Interval, flow: Flow, backlog: int) -> ActivityPoint:
+def _point(interval: Interval, counts: Counts, backlog: int) -> ActivityPoint:
     def rate(count: int) -> float:
         return round(1000 * count / interval.duration_ms, 2)
 
     return ActivityPoint(
-        rfc3339(interval.end_ms), rate(flow.published), rate(flow.delivered), rate(flow.acked), backlog
+        rfc3339(interval.end_ms), rate(counts.published), rate(counts.delivered), rate(counts.acked), backlog
     )
 
 
-async def _visible_flow(interval: Interval, caller: Caller, topic: str | None, consumer: str | None) -> Flow:
+async def _visible_counts(interval: Interval, caller: Caller, topic: str | None, consumer: str | None) -> Counts:
     """Returns the interval's counts for one topic or consumer, or for all topics, as far as the caller may see them."""
-    names = list(interval.flows) if topic is None else [(topic, consumer or "")]
-    total = NO_FLOW
+    names = list(interval.counts) if topic is None else [(topic, consumer or "")]
+    total = NO_COUNTS
     async for step in _steps(names):
         for name in step:
-            if name[1] == (consumer or "") and (flow := interval.flows.get(name)) is not None:
+            if name[1] == (consumer or "") and (counts := interval.counts.get(name)) is not None:
                 if caller.may(Role.CONSUME, name[0]):
-                    total += flow
+                    total += counts
                 elif consumer is None and caller.sees(name[0]):
-                    total += Flow(flow.published)
+                    total += Counts(counts.published)
     return total
 
 
