@@ -26,7 +26,7 @@ from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
 from falconq_cluster.celery.names import CONSUMER, name_of
-from falconq_cluster.celery.outages import KEPT, Step, Unavailable, briefly, patiently
+from falconq_cluster.celery.outages import KEPT, Action, Unavailable, briefly, patiently
 from falconq_cluster.celery.pacing import Pacing
 from falconq_cluster.celery.runs import SCHEDULE_OPTION, headers_of_run
 from falconq_cluster.celery.session import ConnectionLost, Session
@@ -152,11 +152,11 @@ class TopicChannel(virtual.Channel):
             self._prepare(queue, partial(self._create, queue))
             session.durable.add(queue)
 
-    def _prepare(self, queue: str, step: Step) -> None:
+    def _prepare(self, queue: str, action: Action) -> None:
         """Runs a setup request for a queue. A worker does not pull from the queue until the request has succeeded."""
         if not self.connection.is_of_worker:
-            write(step)
-        elif not self.session.left_out.run(queue, step, DECLARE_S):
+            write(action)
+        elif not self.session.left_out.run(queue, action, DECLARE_S):
             self.connection.check()
 
     def _create(self, queue: str) -> None:

@@ -27,12 +27,12 @@ RETRY_S = 1.0
 PATIENT_S = 10.0
 """The timeout of a request in the background."""
 BACKLOG_MAX = 10_000
-"""Beyond this many waiting steps of one name, further ones are dropped."""
+"""Beyond this many waiting actions of one name, further ones are dropped."""
 KEPT = "falconq_is_kept"
 """The attribute of a kombu message that a worker will settle even if its connection is lost."""
 
 patience_s: ContextVar[float | None] = ContextVar("patience_s", default=None)
-Step = Callable[[], object]
+Action = Callable[[], object]
 
 
 class Unavailable(ProblemError):
@@ -71,55 +71,57 @@ def accepted_task() -> AcceptedTask | None:
     return AcceptedTask(running.request.id) if running and not running.request.is_eager else None
 
 
-def patiently(step: Callable[[], T]) -> T:
-    """Runs the step. For an accepted task, it is repeated until the cluster has done it."""
-    return complete(accepted_task(), step)
+def patiently(action: Callable[[], T]) -> T:
+    """Runs the action. For an accepted task, it is repeated until the cluster has done it."""
+    return complete(accepted_task(), action)
 
 
 class Postponed:
-    """Steps that wait until a queue or an exchange is available. Those of one name run in order."""
+    """Actions that wait until a queue or an exchange is available. Those of one name run in order."""
 
     def __init__(self) -> None:
-        self._steps: dict[str, deque[Step]] = {}
+        self._actions: dict[str, deque[Action]] = {}
         self._lock = threading.Lock()
 
     def __contains__(self, name: str) -> bool:
-        return name in self._steps
+        return name in self._actions
 
-    def run(self, name: str, step: Step, within_s: float) -> bool:
-        """Runs the step now, or else postpones it and returns False. Raises its errors that are not transient."""
+    def run(self, name: str, action: Action, within_s: float) -> bool:
+        """Runs the action now, or else postpones it and returns False. Raises its errors that are not transient."""
         with self._lock:
-            if (steps := self._steps.get(name)) is not None:
-                if len(steps) < BACKLOG_MAX:
-                    steps.append(step)
+            if (actions := self._actions.get(name)) is not None:
+                if len(actions) < BACKLOG_MAX:
+                    actions.append(action)
                 return False
         try:
             with briefly(within_s):
-                step()
+                action()
         except Unavailable as error:
             log.warning("%s is unavailable, and will be retried in the background: %s", name, error)
             with self._lock:
-                steps = self._steps.setdefault(name, deque())
-                steps.append(step)
-                if len(steps) == 1:
-                    threading.Thread(target=self._retry, args=(name, steps), name="falconq-retry", daemon=True).start()
+                actions = self._actions.setdefault(name, deque())
+                actions.append(action)
+                if len(actions) == 1:
+                    threading.Thread(
+                        target=self._retry, args=(name, actions), name="falconq-retry", daemon=True
+                    ).start()
             return False
         return True
 
     def cancel(self, name: str) -> bool:
-        """Drops the steps of a name, and returns whether it had any."""
+        """Drops the actions of a name, and returns whether it had any."""
         with self._lock:
-            return self._steps.pop(name, None) is not None
+            return self._actions.pop(name, None) is not None
 
     def close(self) -> None:
-        """Drops all steps. It does not take the lock, because a forked process may inherit it in the locked state."""
-        self._steps = {}
+        """Drops all actions. It does not take the lock, because a forked process may inherit it in the locked state."""
+        self._actions = {}
 
-    def _retry(self, name: str, steps: deque[Step]) -> None:
-        while self._steps.get(name) is steps:
+    def _retry(self, name: str, actions: deque[Action]) -> None:
+        while self._actions.get(name) is actions:
             try:
                 with briefly(PATIENT_S):
-                    steps[0]()
+                    actions[0]()
             except Unavailable:
                 time.sleep(RETRY_S)
                 continue
@@ -128,7 +130,7 @@ class Postponed:
             except Exception:  # If this thread ended, all later requests for the name would wait for ever.
                 log.exception("A postponed request for %s has failed.", name)
             with self._lock:
-                steps.popleft()
-                if not steps and self._steps.get(name) is steps:
-                    del self._steps[name]
+                actions.popleft()
+                if not actions and self._actions.get(name) is actions:
+                    del self._actions[name]
                     log.warning("%s is available again.", name)

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, TypeVar
 
-from falconq_cluster.celery.outages import Step, Unavailable, briefly, keep_through_outages
+from falconq_cluster.celery.outages import Action, Unavailable, briefly, keep_through_outages
 from falconq_cluster.client.reserve import use_reserve
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
 from falconq_cluster.tasks.leases import source_of_lease
@@ -45,7 +45,7 @@ class _Job:
     """A write for a task's message, or a call that such a write hands back."""
 
     message: Any
-    run: Step
+    run: Action
     is_awaited: bool = False
     is_done: bool = False
     result: Any = None
@@ -74,11 +74,11 @@ class Writer:
         work = partial(Context().run, self._work, self.writes, lambda: False)
         threading.Thread(target=work, name=THREAD_NAME, daemon=True).start()
 
-    def add(self, message: Any, queue: deque[_Job], step: Step) -> None:
-        """Runs the step behind those in the queue. It raises the step's error if it has waited for it."""
+    def add(self, message: Any, queue: deque[_Job], action: Action) -> None:
+        """Runs the action behind those in the queue. It raises the action's error if it has waited for it."""
         keep_through_outages(message)
         with self._changed:
-            queue.append(job := _Job(message, step, is_awaited=not queue))
+            queue.append(job := _Job(message, action, is_awaited=not queue))
             self._changed.notify_all()
         try:
             self.serve(lambda: job.is_done or not job.is_awaited, INLINE_S)
@@ -111,7 +111,7 @@ class Writer:
         if alarm is self._alarm:
             self.look_again()
 
-    def hand_back(self, function: Step) -> Any:
+    def hand_back(self, function: Action) -> Any:
         """Runs the function in Celery's thread, and its writes in this one. Raises the errors of both."""
         with self._changed:
             self._calls.append(call := _Job(self.writes[0].message, function))
@@ -178,7 +178,7 @@ def handling(message: Any) -> Iterator[None]:
     if hasattr(message, SETTLEMENTS):  # One handler has called another.
         yield
         return
-    setattr(message, SETTLEMENTS, settlements := list[Step]())
+    setattr(message, SETTLEMENTS, settlements := list[Action]())
     try:
         with _handler(message, writer().writes):
             yield
@@ -188,31 +188,31 @@ def handling(message: Any) -> Iterator[None]:
             settle(message, each)
 
 
-def settle(message: Any, step: Step) -> None:
-    """Acknowledges or rejects the message by this step, once its handlers and their writes have ended."""
+def settle(message: Any, action: Action) -> None:
+    """Acknowledges or rejects the message by this action, once its handlers and their writes have ended."""
     if hasattr(message, SETTLEMENTS):
-        getattr(message, SETTLEMENTS).append(step)
+        getattr(message, SETTLEMENTS).append(action)
     elif any(each.message is message for each in list(writer().writes)):
-        writer().add(message, writer().writes, partial(in_celerys_thread, step))
+        writer().add(message, writer().writes, partial(in_celerys_thread, action))
     else:
-        step()
+        action()
 
 
-def write(step: Step) -> None:
-    """Runs a step that makes requests. In a handler, this may return before the step has ended."""
+def write(action: Action) -> None:
+    """Runs an action that makes requests. In a handler, this may return before the action has ended."""
     if (scope := _scope.get()) is None:
-        step()
+        action()
     else:
-        writer().add(*scope, step)
+        writer().add(*scope, action)
 
 
-def read(step: Callable[[], T]) -> T | None:
-    """Returns the step's result. During an outage, a handler gets None, because an error would skip its errbacks."""
+def read(action: Callable[[], T]) -> T | None:
+    """Returns the action's result. During an outage, a handler gets None, because an error would skip its errbacks."""
     if _scope.get() is None:
-        return step()
+        return action()
     if not (writer().has_failed_read and writer().writes):
         try:
-            return step()
+            return action()
         except Unavailable:
             writer().has_failed_read = True
     return None

@@ -24,7 +24,7 @@ import msgspec
 
 from falconq_cluster.cli.bench.connection import Connection, Request
 from falconq_cluster.cli.bench.figures import Event, Figures
-from falconq_cluster.cli.bench.workloads import Plan, step_of
+from falconq_cluster.cli.bench.workloads import Plan, iteration_of
 from falconq_cluster.client import AsyncClient, ProblemError
 from falconq_cluster.client.connections.credentials import Credentials
 
@@ -122,13 +122,15 @@ class Running:
                 self.figures.answered(name, began_s=began_s, now_s=self.now_s)
             return answer.body
 
-        step = step_of(load.plan, number, ask, lambda name, moved: self.figures.done(name, moved, now_s=self.now_s))
+        iteration = iteration_of(
+            load.plan, number, ask, lambda name, moved: self.figures.done(name, moved, now_s=self.now_s)
+        )
         try:
             while not self.is_over:
                 due_s = await self._due()
                 if not self.is_over:
                     self._sent_turns += 1
-                    await step(due_s)
+                    await iteration(due_s)
         finally:
             connection.close()
 

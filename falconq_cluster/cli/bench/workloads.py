@@ -34,7 +34,7 @@ class Ask(Protocol):
 
 Done = Callable[[str, int], None]
 """A callback that takes a kind of request, such as "publish", and the number of messages that one request handled."""
-Step = Callable[[float | None], Awaitable[None]]
+Iteration = Callable[[float | None], Awaitable[None]]
 """One iteration of a connection's workload. It takes the time at which it was due, or None without a fixed rate."""
 
 
@@ -73,7 +73,7 @@ def message(size: int) -> dict[str, str]:
     return {"message": "".join(random.choices(string.ascii_letters, k=max(size - 2, 0)))}  # noqa: S311 (no secret)  # nosec B311
 
 
-def step_of(plan: Plan, number: int, ask: Ask, done: Done) -> Step:
+def iteration_of(plan: Plan, number: int, ask: Ask, done: Done) -> Iteration:
     """Returns the function that the connection with this number calls for each iteration of the workload."""
     match plan.workload:
         case "publish" | "failover":
@@ -90,7 +90,7 @@ def step_of(plan: Plan, number: int, ask: Ask, done: Done) -> Step:
             return (*kinds, _publishing(plan, ask, done), _pulling(plan, number, ask, done))[number % 4]
 
 
-def _publishing(plan: Plan, ask: Ask, done: Done) -> Step:
+def _publishing(plan: Plan, ask: Ask, done: Done) -> Iteration:
     request = Request("POST", f"/v1/topics/{plan.topic}/messages", msgspec.json.encode(message(plan.message_bytes)))
 
     async def publish(due_s: float | None) -> None:
@@ -100,7 +100,7 @@ def _publishing(plan: Plan, ask: Ask, done: Done) -> Step:
     return publish
 
 
-def _batches(plan: Plan, ask: Ask, done: Done) -> Step:
+def _batches(plan: Plan, ask: Ask, done: Done) -> Iteration:
     body = msgspec.json.encode([message(plan.message_bytes)] * plan.batch)
     request = Request("POST", f"/v1/topics/{plan.topic}/messages:batch", body)
 
@@ -111,7 +111,7 @@ def _batches(plan: Plan, ask: Ask, done: Done) -> Step:
     return publish
 
 
-def _consuming(plan: Plan, number: int, ask: Ask, done: Done) -> Step:
+def _consuming(plan: Plan, number: int, ask: Ask, done: Done) -> Iteration:
     name = f"consume-{number}"
     request = Request("GET", f"/topic/{plan.topic}/consume?consumerID={name}&batch={plan.batch}")
 
@@ -127,7 +127,7 @@ def _consuming(plan: Plan, number: int, ask: Ask, done: Done) -> Step:
     return consume
 
 
-def _pulling(plan: Plan, number: int, ask: Ask, done: Done) -> Step:
+def _pulling(plan: Plan, number: int, ask: Ask, done: Done) -> Iteration:
     name = f"pull-{number}"
     target = f"/v1/topics/{plan.topic}/consumers/{name}"
     request = Request("POST", f"{target}/pull", msgspec.json.encode({"max": plan.batch, "leaseMs": LEASE_MS}))

@@ -19,7 +19,7 @@ from pysyncobj.journal import Journal as JournalInterface
 from falconq_cluster.raft.aliases import alias
 from falconq_cluster.raft.journal import segments as fmt
 from falconq_cluster.raft.journal.recovery import Recovered, Recovery, check_segment, corruption, recover
-from falconq_cluster.raft.journal.segments import JournalWriter, Step, segment_path
+from falconq_cluster.raft.journal.segments import Action, JournalWriter, segment_path
 from falconq_cluster.raft.journal.table import EntryTable, LogWatch
 from falconq_cluster.storage.files import File, FileSystem
 
@@ -33,11 +33,11 @@ _OPEN_READERS_MAX = 32
 class SyncJob:
     """The disk work of one sync, which writes all pending records as one group."""
 
-    steps: list[Step]
+    steps: list[Action]
     """Run in order, in a worker thread; after an OSError the process must stop."""
     last_index: int
     """The last index that the sync makes durable; lowered when the log is truncated meanwhile."""
-    cleanup: list[Step]
+    cleanup: list[Action]
     """Removes old segments. It runs after `steps` have succeeded, and later syncs need not wait for it."""
     is_rewrite: bool = False
 

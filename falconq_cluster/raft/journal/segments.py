@@ -63,7 +63,8 @@ RECORD_HEADER_BYTES = _RECORD.size
 SPARE_NAME = "spare"
 """A segment that is no longer needed; the next new one reuses its space."""
 TEMPORARY_SUFFIX = ".tmp"
-Step = Callable[[], None]
+Action = Callable[[], None]
+"""A blocking operation on files, which the disk worker runs."""
 
 _PREFILLS_PER_SEGMENT = 16
 # No space is prefilled with zeros after a group of this size or more: that would double the bytes written and save no
@@ -310,12 +311,12 @@ class JournalWriter:
 
     def append(
         self, records: Sequence[JournalRecord], *, term: int, vote: str, first_index: int
-    ) -> tuple[list[Step], int, list[int]]:
+    ) -> tuple[list[Action], int, list[int]]:
         """The steps that make the records durable, and the records' segment and positions.
 
         Term, vote and first index are those after all earlier groups.
         """
-        steps: list[Step] = []
+        steps: list[Action] = []
         size = GROUP_HEADER_BYTES + sum(RECORD_HEADER_BYTES + len(record.body) for record in records)
         if self._output is None or self._position + size > self._segment_bytes:
             steps += self._begin_segment(term=term, vote=vote, first_index=first_index)
@@ -336,7 +337,7 @@ class JournalWriter:
 
     def replace(
         self, records: Sequence[JournalRecord], *, term: int, vote: str, first_index: int
-    ) -> tuple[list[Step], int, list[int]]:
+    ) -> tuple[list[Action], int, list[int]]:
         """Like `append`, but the records are the whole log. Their segment is renamed into place once it is durable."""
         number = self.numbers.stop + 1
         header = SegmentHeader(number, self.node_id, self.disk_id, term, vote, first_index, 0, self._next_sequence)
@@ -344,14 +345,16 @@ class JournalWriter:
         group, positions = encode_group(self._next_sequence, records, len(start), self.seed(number))
         path, data = segment_path(self._directory, number), start + group
         former, self._output = self._output, _Output()
-        steps: list[Step] = [] if former is None else [former.close]
+        steps: list[Action] = [] if former is None else [former.close]
         steps.append(partial(_create, self._files, self._directory, path, data, self._output, use_spare=False))
         self._segments.append(Segment(number, path, len(data) + SECTOR_BYTES))
         self._position = len(data)
         self._next_sequence += 1
         return steps, number, positions
 
-    def remove_before(self, number: int | None, *, may_reuse: bool = True) -> tuple[list[Step], list[Step], list[int]]:
+    def remove_before(
+        self, number: int | None, *, may_reuse: bool = True
+    ) -> tuple[list[Action], list[Action], list[int]]:
         """Give up the segments below `number` (None: all but the newest); return (recycling, cleanup, their numbers).
 
         Recycling makes one of them the spare, and must precede the next group. Cleanup deletes the others at any later
@@ -362,8 +365,8 @@ class JournalWriter:
             return [], [], []
         removed = [segment for segment in self._segments if segment.number < limit]
         self._segments = [segment for segment in self._segments if segment.number >= limit]
-        recycling: list[Step] = []
-        cleanup: list[Step] = []
+        recycling: list[Action] = []
+        cleanup: list[Action] = []
         sync_names = partial(self._files.sync_directory, self._directory)
         for segment in removed:
             is_usual_size = self._segment_bytes // 2 <= segment.bytes <= self._segment_bytes * 2
@@ -379,7 +382,7 @@ class JournalWriter:
         if self._output is not None:
             self._output.close()
 
-    def _begin_segment(self, *, term: int, vote: str, first_index: int) -> list[Step]:
+    def _begin_segment(self, *, term: int, vote: str, first_index: int) -> list[Action]:
         header = SegmentHeader(
             number=self._segments[-1].number + 1 if self._segments else 1,
             node_id=self.node_id,
@@ -393,7 +396,7 @@ class JournalWriter:
         data = encode_segment_header(header)
         path = segment_path(self._directory, header.number)
         former, self._output = self._output, _Output()
-        steps: list[Step] = [] if former is None else [former.close]
+        steps: list[Action] = [] if former is None else [former.close]
         use_spare = self._spare_bytes > 0
         steps.append(partial(_create, self._files, self._directory, path, data, self._output, use_spare=use_spare))
         self._segments.append(Segment(header.number, path, max(len(data) + SECTOR_BYTES, self._spare_bytes)))

@@ -12,7 +12,7 @@ from falconq_cluster.raft.repair.room import SnapshotRoom
 from falconq_cluster.storage.files import FileSystem
 from falconq_cluster.storage.held import HELD
 
-Step = Callable[[], None]
+Action = Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class DamagedStore:
         """
         self.has_room = self.has_room or self.room.fits_beside()
 
-    def replacing(self, switch: Sequence[Step]) -> list[Step]:
+    def replacing(self, switch: Sequence[Action]) -> list[Action]:
         """The steps that make a snapshot the current store, with those that end the repair."""
         return [self._note, *switch, lambda: self.notes.finish(self.finding, self.generation, self.wall_ms())]
 
