@@ -407,7 +407,10 @@ def of_work_queue(retention: Retention) -> Retention:
 
 
 def retention_of_work_queue(given: dict[str, Any]) -> object:
-    """Returns the retention that a work queue would have after a request. Both are valid JSON values."""
+    """Returns the `retention` that a node reports for a work queue after a request has set it to `given`.
+
+    The argument and the result have the JSON form of the HTTP API, and the argument must be valid.
+    """
     if given.get("acked") is False:
         return given
     return _RETENTION.show(changed_retention(Retention(**given)))

@@ -85,9 +85,9 @@ A batch that costs more than this runs alone. Applying this much can take 10 ms 
 longest that a single publish waits behind batches.
 """
 MESSAGES_PER_UNIT, KEYED_MESSAGES_PER_UNIT = 10, 3
-"""This many messages of a batch cost one of the `IN_FLIGHT_UNITS`. A message with options costs a whole unit more.
+"""A batch counts toward `IN_FLIGHT_UNITS` with one unit for this many messages, and one for each message with options.
 
-The second number applies to a batch that has an idempotency key and is not atomic.
+`KEYED_MESSAGES_PER_UNIT` applies if the batch has an idempotency key and is not atomic, which takes longer to apply.
 """
 BYTES_PER_UNIT = 131_072
 """This much of a body is decoded in about 1 ms, which is one unit of the load gate."""

@@ -77,7 +77,7 @@ class LoggedDisks:
 
     @property
     def has_member_changes(self) -> bool:
-        """Whether an entry that the record may not include yet promotes a learner or drops a member."""
+        """Whether a log entry that may not be applied yet promotes a learner to a voter, or drops a member."""
         return any(not isinstance(change.operation, Form) for change in self._changes)
 
     def names_any(self, after: int) -> bool:
