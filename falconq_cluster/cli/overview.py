@@ -49,7 +49,7 @@ class Overview:
     silent_shards: Sequence[str] = ()
 
 
-class Watch:
+class ClusterSampler:
     """Takes repeated samples of a cluster."""
 
     def __init__(self, urls: str, credentials: Credentials, *, timeout_s: float) -> None:

@@ -74,7 +74,9 @@ class RpcServer:
         local = self._local
         if not await local.reach(call.position, local.clock.monotonic_ms() + POSITION_WAIT_MS):
             raise FalconQError("not_ready", f"{local.name} has not copied the directory up to {call.position} yet")
-        return await (self._watch(call, wait) if isinstance(call, calls.Watch) else self.handlers[type(call)](call))
+        return await (
+            self._watch(call, wait) if isinstance(call, calls.AwaitMessages) else self.handlers[type(call)](call)
+        )
 
     async def _announce(self, call: calls.Announce) -> None:
         if call.last >= self._local.directory.copy.seen:
@@ -248,7 +250,7 @@ class RpcServer:
         own = [name for name in names if not is_foreign(state, topic_of(name))]
         return calls.Queues(own, local.position, local.moved_position)
 
-    async def _watch(self, call: calls.Watch, wait: Wait | None) -> list[calls.Seen]:
+    async def _watch(self, call: calls.AwaitMessages, wait: Wait | None) -> list[calls.Seen]:
         deadline_ms = self._local.clock.monotonic_ms() + call.wait_ms + POSITION_WAIT_MS
         options = PullRequest(
             topic="",

@@ -33,7 +33,7 @@ from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.api.work_budget import WorkBudget
 from falconq_cluster.broker.delivery.planned_pulls import PullPlanner
-from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, Watch, ranges_of
+from falconq_cluster.broker.delivery.polls import ConsumePoll, ConsumerName, Done, LeasePoll, Poll, WorkWatch, ranges_of
 from falconq_cluster.broker.delivery.results import dealt_out, joined
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Deadlines, ProposalResult, error_of
@@ -358,9 +358,9 @@ class Dispatcher:
     def _propose(self, poll: Poll) -> None:
         """Proposes the pull, or holds it back while earlier pulls use up the limits on reads or on response bytes.
 
-        A `Watch` takes no messages, so it is finished here without a proposal.
+        A `WorkWatch` takes no messages, so it is finished here without a proposal.
         """
-        if isinstance(poll, Watch):
+        if isinstance(poll, WorkWatch):
             poll.found(self._engine.raft.applied_index)
             return
         count, poll.no_room = poll.request.count, None
@@ -602,7 +602,7 @@ class Dispatcher:
                 self.work.run(POLLS, self._propose, poll)
                 if lacked_room:
                     break  # If it gets a message, that change wakes the next one.
-                if (poll.done is not None and poll.no_room is None) or isinstance(poll, Watch):
+                if (poll.done is not None and poll.no_room is None) or isinstance(poll, WorkWatch):
                     free_count -= poll.request.count
 
     def _free_count(self, poll: Poll) -> int:

@@ -324,7 +324,7 @@ class LeasePoll(Poll):
             self._quota_count = 0
 
 
-class Watch(LeasePoll):
+class WorkWatch(LeasePoll):
     """Waits until a pull may get a message, but takes nothing itself.
 
     Its result never has messages, and its `reason` is None if some may be available. The caller must then pull at once,

@@ -17,7 +17,7 @@ from falconq_cluster.broker.api.deliveries import EMPTY, Deliveries
 from falconq_cluster.broker.api.pull_budget import PullBudget
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.polls import ConsumerName, Poll, Watch
+from falconq_cluster.broker.delivery.polls import ConsumerName, Poll, WorkWatch
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Pending
 from falconq_cluster.broker.room.fill import fill_of
@@ -80,7 +80,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._budget = PullBudget(options.count, options.bytes_max, node_bytes_max=engine.limits.pull_bytes_max)
         self._results: dict[ConsumerName, Deliveries | FalconQError] = {}
         """The result for each consumer since the topics were last watched."""
-        self._watches: list[Watch] = []
+        self._watches: list[WorkWatch] = []
         self._is_looking = False
         self._found: list[ConsumerName] = []
         """The consumers that may have messages and were not pulled from yet."""
@@ -129,9 +129,9 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         self._is_looking = False
         self._decide()
 
-    def _watch(self, consumer: ConsumerName, wait_ms: int) -> Watch:
+    def _watch(self, consumer: ConsumerName, wait_ms: int) -> WorkWatch:
         request = replace(self._request_for(consumer), wait_ms=wait_ms)
-        return Watch(self._engine, request, partial(self._seen, consumer), self._dispatcher.cancelled)
+        return WorkWatch(self._engine, request, partial(self._seen, consumer), self._dispatcher.cancelled)
 
     def _request_for(self, consumer: ConsumerName) -> PullRequest:
         if self._engine.topic_config(consumer[0]) is None:

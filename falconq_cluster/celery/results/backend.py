@@ -61,7 +61,7 @@ PROGRESS_S = 0.1
 """The longest pause between the polls for `on_message`."""
 
 Check = Callable[[Any], bool]
-Watch = tuple[dict[str, str], float]
+SeenStates = tuple[dict[str, str], float]
 """The versions of the states that a wait has seen, and how long its next request may wait for another."""
 
 
@@ -258,7 +258,7 @@ class ResultBackend(KeyValueStoreBackend):
         task_ids: Sequence[str],
         timeout_s: float,
         ready: Container[str] = states.READY_STATES,
-        watch: Watch | None = None,
+        watch: SeenStates | None = None,
     ) -> Metas:
         """Returns the results of those tasks that have ended. With a `watch`, it first waits for a new state."""
         keys = [self.get_key_for_task(each) for each in task_ids]
@@ -374,7 +374,7 @@ class ResultBackend(KeyValueStoreBackend):
                 time.sleep(max(min(polled_at + pause_s, until) - now, 0))
 
     def _poll(
-        self, task_ids: Sequence[str], timeout_s: float, ready: Container[str], watch: Watch | None = None
+        self, task_ids: Sequence[str], timeout_s: float, ready: Container[str], watch: SeenStates | None = None
     ) -> Metas:
         metas = {each: meta for each in task_ids if (meta := self._cache.get(each)) and meta["status"] in ready}
         unknown = [each for each in task_ids if each not in metas]

@@ -23,7 +23,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.text import printable
 
 if TYPE_CHECKING:
-    from falconq_cluster.cli.overview import Overview, Watch
+    from falconq_cluster.cli.overview import ClusterSampler, Overview
 
 ONCE_ROWS = 20
 FRAME_ROWS = 8
@@ -59,22 +59,22 @@ def top(
 
 
 async def _top(connection: Connection, every_s: float, *, is_once: bool) -> None:
-    from falconq_cluster.cli.overview import Watch
+    from falconq_cluster.cli.overview import ClusterSampler
     from falconq_cluster.client.connections.credentials import Credentials
 
     target = connection.located
     timeout_s = connection.timeout_s if is_once else max(every_s, FRAME_S_MIN)
-    watch = Watch(target.url, Credentials(target.token, target.ca_file), timeout_s=timeout_s)
+    sampler = ClusterSampler(target.url, Credentials(target.token, target.ca_file), timeout_s=timeout_s)
     try:
         if is_once:
-            echo(*(line for line, _ in frame(await watch.look(), row_count=ONCE_ROWS, width=terminal_width())))
+            echo(*(line for line, _ in frame(await sampler.look(), row_count=ONCE_ROWS, width=terminal_width())))
         else:
-            await _show(connection, watch, every_s)
+            await _show(connection, sampler, every_s)
     finally:
-        await watch.close()
+        await sampler.close()
 
 
-async def _show(connection: Connection, watch: Watch, every_s: float) -> None:
+async def _show(connection: Connection, sampler: ClusterSampler, every_s: float) -> None:
     """Draws frames until the user quits."""
     from rich.console import Console, Group
     from rich.live import Live
@@ -85,7 +85,7 @@ async def _show(connection: Connection, watch: Watch, every_s: float) -> None:
     with _quit_key() as has_quit, Live(console=console, screen=True, auto_refresh=False) as live:
         while not has_quit.is_set():
             lines: list[Text] = []
-            looking = asyncio.create_task(watch.look())
+            looking = asyncio.create_task(sampler.look())
             quitting = asyncio.create_task(has_quit.wait())
             await asyncio.wait((looking, quitting), return_when=asyncio.FIRST_COMPLETED)
             quitting.cancel()

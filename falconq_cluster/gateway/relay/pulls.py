@@ -1,11 +1,11 @@
 """A pull from topics in several shards.
 
-Each shard is first sent a `Watch`, which asks whether it has messages and leases nothing. Messages are then leased from
-one topic after another, each within the limits that remain, so a pull never leases more than it may return. A failing
+Each shard is first asked whether it has messages, with the call `AwaitMessages`. Messages are then leased from one
+topic after another, each within the limits that remain, so a pull never leases more than it may return. A failing
 shard blocks no other: its error is the response only if the others have no message by the end of the wait. A shard that
 is known to be failing is skipped.
 
-A `Watch` does not report messages that are already leased. So a retry with a `Pull-Id` first asks all shards for the
+That call does not report messages that are already leased. So a retry with a `Pull-Id` first asks all shards for the
 leases of its earlier try.
 """
 
@@ -41,7 +41,7 @@ from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 from falconq_cluster.shards.directory.inspection import shards_with_prefixes
 from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.transport.calls import Match, Seen, Watch
+from falconq_cluster.shards.transport.calls import AwaitMessages, Match, Seen
 from falconq_cluster.shards.transport.health import Health
 from falconq_cluster.shards.transport.peers import Peers
 
@@ -185,7 +185,9 @@ class ShardedPull:
 
     async def _find_first_try(self, pull_id: str, count: int) -> dict[Consumer, int]:
         """Returns, for each consumer, how many messages an earlier request with this `Pull-Id` has leased."""
-        watches = (Watch(consumers=tuple(group), wait_ms=0, pull_id=pull_id, count=count) for group in self._groups())
+        watches = (
+            AwaitMessages(consumers=tuple(group), wait_ms=0, pull_id=pull_id, count=count) for group in self._groups()
+        )
         results = await asyncio.gather(*map(self._call, watches))
         return {
             (each.topic, each.consumer): each.held_count for seen in results for each in seen or () if each.held_count
@@ -214,7 +216,7 @@ class ShardedPull:
 
     async def _watch_shard(self, consumers: Sequence[Consumer], wait_ms: int, found: set[Consumer]) -> bool:
         """Adds those consumers of one shard that may have messages to `found`. Returns whether the shard responded."""
-        seen = await self._call(Watch(consumers=tuple(consumers), wait_ms=wait_ms))
+        seen = await self._call(AwaitMessages(consumers=tuple(consumers), wait_ms=wait_ms))
         if seen is None:
             return False
         for each in seen:
@@ -224,7 +226,7 @@ class ShardedPull:
                 self._reasons[each.topic, each.consumer] = each.reason
         return True
 
-    async def _call(self, watch: Watch) -> list[Seen] | None:
+    async def _call(self, watch: AwaitMessages) -> list[Seen] | None:
         """Sends the watch to the home of its consumers. Returns None if that shard fails."""
         shard = self._homes[watch.consumers[0]]
         watch = replace(watch, worker=self._worker, position=self._local.position)

@@ -236,7 +236,7 @@ class Queues(msgspec.Struct, frozen=True):
     moved_position: int
 
 
-class Watch(_Call, frozen=True, kw_only=True):
+class AwaitMessages(_Call, frozen=True, kw_only=True, tag="Watch"):  # Earlier releases know it by this tag.
     """The receiver waits until a consumer may have messages, and takes none. The result is a list of `Seen`."""
 
     consumers: tuple[tuple[str, str], ...]
@@ -287,5 +287,15 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 Call = (
-    Follow | Announce | GetStatus | Reach | GetPage | GetFamilies | Examine | GetTarget | Match | GetQueues | Watch
+    Follow
+    | Announce
+    | GetStatus
+    | Reach
+    | GetPage
+    | GetFamilies
+    | Examine
+    | GetTarget
+    | Match
+    | GetQueues
+    | AwaitMessages
 ) | (Expect | GetRows | Fence | EndMove | FailMove | GetMoves | Join | ReportWaits)

@@ -133,8 +133,8 @@ class PendingRequest:
         if link is None:
             return
         if self._kind == Kind.CALL:
-            # Most `Watch` calls end by being cancelled. Asking for an early response keeps the connection, which is
-            # cheaper than opening a new one.
+            # Most `AwaitMessages` calls end by being cancelled. Asking for an early response keeps the connection,
+            # which is cheaper than opening a new one.
             link.cut_short()
         else:
             link.close()
