@@ -47,9 +47,11 @@ def main() -> None:
 
 
 def _run_with_client_alone(arguments: list[str]) -> int:
-    """Runs `worker`, and leaves the other commands to a whole installation, which this one may hide on the PATH."""
+    """Runs `worker` and `outbox`, and leaves the rest to a whole installation, which this may hide on the PATH."""
     if arguments[:1] == ["worker"]:
         return int(importlib.import_module("falconq_cluster.supervisor.command").main(arguments[1:]))
+    if arguments[:1] == ["outbox"]:
+        return int(importlib.import_module("falconq_cluster.outbox.command").main(arguments[1:]))
     if arguments == ["--version"]:
         sys.stdout.write(f"falconq {__version__} {installation.CLIENT_ALONE}\n")
         return 0
@@ -60,9 +62,11 @@ def _run_with_client_alone(arguments: list[str]) -> int:
     advice = f"for the other commands, {installation.HOW_TO_GET_THE_WHOLE}"
     if arguments == ["--help"]:
         sys.stdout.write(importlib.import_module("falconq_cluster.supervisor.command").parser().format_help())
-        sys.stdout.write(f"\nOnly the client is installed; {advice}.\n")
+        sys.stdout.write(f"\nOnly the client is installed, which also has 'falconq outbox'; {advice}.\n")
         return 0
-    sys.stderr.write(f"falconq: only the client is installed, which has 'falconq worker'; {advice}\n")
+    sys.stderr.write(
+        f"falconq: only the client is installed, which has 'falconq worker' and 'falconq outbox'; {advice}\n"
+    )
     return exit_codes.USAGE
 
 

@@ -24,6 +24,7 @@ COMMANDS = {
         "pull": ("consume", "pull"),
         "ack": ("consume", "ack"),
         "worker": ("worker", "worker"),
+        "outbox": ("outbox", "outbox"),
         "peek": ("consume", "peek"),
         "replay": ("consume", "replay"),
         "explain": ("job_show", "show_job"),

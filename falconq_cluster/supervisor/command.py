@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -32,6 +32,31 @@ class UsageError(Exception):
     """An option is wrong, and nothing was started. The text says why."""
 
 
+def check_log_level(log_level: str) -> None:
+    """Raises: UsageError."""
+    if log_level.lower() not in LEVELS:
+        raise UsageError(f"--log-level must be one of {', '.join(LEVELS)}, not {log_level!r}")
+
+
+@contextmanager
+def probes_at(
+    address: str | None,
+    is_live: Callable[[], bool],
+    is_ready: Callable[[], bool],
+    metrics: Callable[[], str | None] | None = None,
+) -> Iterator[None]:
+    """Serves the probes if `--health-address` was given. Raises: UsageError."""
+    from falconq_cluster.supervisor.probes import serving_probes  # noqa: PLC0415 (the help does not need it)
+
+    with ExitStack() as stack:
+        if address is not None:
+            try:
+                stack.enter_context(serving_probes(address, is_live, is_ready, metrics))
+            except (OSError, ValueError) as error:
+                raise UsageError(f"can't serve probes at --health-address {address}: {error}") from error
+        yield
+
+
 def run(
     names: Sequence[str],
     *,
@@ -49,11 +74,9 @@ def run(
     The children get this process's environment and module path, so a framework's own command can call this too.
     Such a command passes itself as `script`. Each child then runs it again, and it must call `startup.resume` there.
     """
-    from falconq_cluster.supervisor.probes import serving_probes  # noqa: PLC0415 (the help needs neither)
-    from falconq_cluster.supervisor.supervisor import Supervisor  # noqa: PLC0415
+    from falconq_cluster.supervisor.supervisor import Supervisor  # noqa: PLC0415 (the help does not need it)
 
-    if log_level.lower() not in LEVELS:
-        raise UsageError(f"--log-level must be one of {', '.join(LEVELS)}, not {log_level!r}")
+    check_log_level(log_level)
     for name in names:
         if not all(part.isidentifier() for side in name.partition(":")[::2] for part in side.split(".")):
             raise UsageError(f"{name!r} is not MODULE:NAME; for `billing` in shop/app.py, write shop.app:billing")
@@ -70,12 +93,7 @@ def run(
     names = tuple(dict.fromkeys(names))
     program = Program(names, str(directory), log_level.upper(), max_jobs, memory_bytes_max, script)
     supervisor = Supervisor(program, processes, reloads=reload)
-    with ExitStack() as stack:
-        if health_address is not None:
-            try:
-                stack.enter_context(serving_probes(health_address, supervisor.is_live, supervisor.is_ready))
-            except (OSError, ValueError) as error:
-                raise UsageError(f"can't serve probes at --health-address {health_address}: {error}") from error
+    with probes_at(health_address, supervisor.is_live, supervisor.is_ready):
         log_to_console(program.log_level)
         return supervisor.run()
 

@@ -1,4 +1,4 @@
-"""Serves the health probes of `falconq worker`, in threads of their own."""
+"""Serves the health probes of `falconq worker` and `falconq outbox`, in threads of their own."""
 
 from __future__ import annotations
 
@@ -16,20 +16,35 @@ REQUEST_S = 5.0
 
 
 @contextmanager
-def serving_probes(address: str, is_live: Callable[[], bool], is_ready: Callable[[], bool]) -> Iterator[None]:
-    """`/livez` responds with 200 while `is_live`, and `/readyz` while `is_ready`. Raises: OSError, ValueError."""
+def serving_probes(
+    address: str,
+    is_live: Callable[[], bool],
+    is_ready: Callable[[], bool],
+    metrics: Callable[[], str | None] | None = None,
+) -> Iterator[None]:
+    """`/livez` responds with 200 while `is_live`, and `/readyz` while `is_ready`. Raises: OSError, ValueError.
+
+    `metrics` returns the text of `/metrics` in Prometheus's format, or None if that can't be had at present.
+    """
     place = Address.parse(address)
 
     class Probe(BaseHTTPRequestHandler):
         timeout = REQUEST_S
 
         def do_GET(self) -> None:
-            if (check := {"/livez": is_live, "/readyz": is_ready}.get(self.path.partition("?")[0])) is None:
+            path, body = self.path.partition("?")[0], b""
+            if path == "/metrics" and metrics is not None:
+                body = (metrics() or "").encode()
+                self.send_response(HTTPStatus.OK if body else HTTPStatus.SERVICE_UNAVAILABLE)
+                self.send_header("Content-Type", "text/plain; version=0.0.4")
+            elif (check := {"/livez": is_live, "/readyz": is_ready}.get(path)) is None:
                 self.send_response(HTTPStatus.NOT_FOUND)
             else:
                 self.send_response(HTTPStatus.OK if check() else HTTPStatus.SERVICE_UNAVAILABLE)
-            self.send_header("Content-Length", "0")
+            self.send_header("Content-Length", str(len(body)))
             self.end_headers()
+            if self.command == "GET":
+                self.wfile.write(body)
 
         do_HEAD = do_GET  # noqa: N815
 

@@ -246,8 +246,8 @@ OUTSIDE = (
         name="django",
         about="Fresh Django projects, beside django-tasks-db",
         command=f"{PYTEST} tests/django_tasks/projects.py",
-        paths=("tests/django_tasks", "docs/clients/django.md", *product("tasks/django")),
-        packages=BASICS,
+        paths=("tests/django_tasks", "docs/clients/django.md", *product("tasks/django outbox")),
+        packages=(*BASICS, "postgresql"),
         after=("interpreters",),  # Both may fetch the same Python.
     ),
     Stage(
@@ -351,6 +351,18 @@ OWN = (
         "The Python client and the pytest plugin",
         cluster("client"),
         product("client supervisor testing declarations cli/commands/worker.py"),
+    ),
+    Stage(
+        name="outbox",
+        about="The outbox and its guide, with PostgreSQL and PgBouncer",
+        tests=cluster("outbox"),
+        paths=(
+            *product("outbox client/connections supervisor/command.py supervisor/probes.py cli/commands/outbox.py"),
+            *cluster("support/postgres.py support/outbox_relay.py"),
+            "docs/guides/outbox.md",
+        ),
+        packages=(*BASICS, "postgresql", "pgbouncer"),
+        tools=("node",),
     ),
     real("jobs", "Flows, outcomes and room", cluster("jobs"), product("machine broker gateway/routes/jobs")),
     real(

@@ -27,6 +27,7 @@ FIRST_PAGES = {
     "cancel": "guides/cancel",
     "progress": "guides/cancel",
     "django": "clients/django",
+    "outbox": "guides/outbox",
     "sentry": "clients/middleware",
     "backup": "operate/backup",
 }

@@ -33,7 +33,7 @@ PLAIN = str | int | float | bool
 async def describe() -> dict[str, Any]:
     async with running_gateway() as rig:
         openapi = document(rig.gateway.router.routes)
-    later = ("testing",) if (PACKAGE / "testing").is_dir() else ()
+    later = [name for name in ("testing", "outbox") if (PACKAGE / name).is_dir()]
     surface = {
         "release": falconq_cluster.__version__,
         "openapi": openapi,

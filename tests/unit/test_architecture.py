@@ -38,6 +38,7 @@ LAYERS = (
     "defaults",
     "config",
     "supervisor",
+    "outbox",
     "tasks",
     "celery",
     "storage",
@@ -76,7 +77,7 @@ LAYERS = (
 )
 PEERS = {"machine/room": "machine/operations"}
 """Packages that share another one's layer. Operations ask for room, and the answer depends on retention."""
-IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "testing")
+IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "outbox", "testing")
 """These packages run in a user's program."""
 IN_NODES = ("storage", "machine", "raft", "broker", "shards", "auth", "gateway", "sqs", "node", "assembly", "app")
 """These run in a node. All other parts are either commands, or helpers that both sides use."""
@@ -97,6 +98,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pydantic_settings": ("config",),
     "uvloop": ("app", "cli/bench/load"),
     "yaml": ("declarations/yaml_documents",),
+    "psycopg": ("outbox/table",),
     "watchfiles": ("supervisor/supervisor",),
     "cronsim": ("broker/schedules/cron",),
     "cryptography": ("cli/certificate_authority",),
@@ -157,6 +159,7 @@ CLOCK_READERS = (
     "cli/commands/publish",
     "cli/commands/shard_split",
     "supervisor",
+    "outbox/relay",
     "cli/bench/load",
     "dev",
     "testing",
@@ -165,7 +168,7 @@ CLOCK_READERS = (
     "storage/lock",
 )
 """`node/probe`, `storage/lock`, `supervisor`, `dev` and `testing` wait for other processes, `raft/disk_worker` times a
-job on another thread, `client`, `celery` and `cli` run in programs of others; all else asks the Clock."""
+job on another thread, `client`, `celery`, `outbox` and `cli` run in programs of others; all else asks the Clock."""
 ELSEWHERE = re.compile(r"/work/|/tmp/venv|/root/|/home/\w|\bTODO\b|\bFIXME\b|\bXXX\b")
 METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 

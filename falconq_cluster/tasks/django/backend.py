@@ -17,18 +17,20 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.crypto import get_random_string
 
-from falconq_cluster import environment
-from falconq_cluster.client import Client, JobInfo, Published, Topic
+from falconq_cluster import environment, outbox
+from falconq_cluster.client import Client, JobInfo, ProblemError, Published, Topic
 from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.messages import Beside
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
 from falconq_cluster.client.values import Duration
-from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.tasks.accepted import TaskClient, complete, running_task
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import BaseTaskBackend, InvalidTask, exceptions, signals
 from falconq_cluster.tasks.django.commits import after_commits, open_transactions, uncommitted_result
+from falconq_cluster.tasks.django.outbox import rows
 from falconq_cluster.tasks.django.results import Call, Result
 from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE, QUEUE_SETTINGS, Levels, ensure_queue
 
@@ -40,6 +42,8 @@ BANDS = (0, 1, 2, 5, 10, 20, 50, 100)
 LEVELS = (*(f"minus{band}" for band in BANDS[:0:-1]), *map(str, BANDS))
 LEVELS_S = 5.0
 """A process reads a topic's levels again after this long."""
+OUTBOX_LEVELS_TIMEOUT_S = 0.5
+"""With an outbox, an enqueue waits this long for the levels, and then does without the cluster."""
 DELAY_MAX = timedelta(days=365)
 ENVELOPE_BYTES = 256
 """The other fields of a publish take less than this."""
@@ -75,6 +79,7 @@ class Options:
     keep_outcome_ms: Duration = RETENTION
     max_attempts: int = 1
     enqueue_on_commit: bool | None = None
+    outbox_database: str | None = None
     body_bytes_max: int = 1 << 20
 
 
@@ -94,6 +99,8 @@ class Backend(BaseTaskBackend):
             raise ImproperlyConfigured(f"max_attempts of TASKS[{alias!r}] must be a whole number of at least 1")
         if not isinstance(self.config.enqueue_on_commit, bool | None):
             raise ImproperlyConfigured(f"enqueue_on_commit of TASKS[{alias!r}] must be True or False")
+        if not isinstance(self.config.outbox_database, str | None):
+            raise ImproperlyConfigured(f"outbox_database of TASKS[{alias!r}] must be a key of DATABASES")
 
     @property
     def client(self) -> Client:
@@ -115,7 +122,7 @@ class Backend(BaseTaskBackend):
         """Returns the topic and the consumer of a queue."""
         return Source(self.config.topic_prefix + queue_name, CONSUMER)
 
-    def ensure(self, queue_name: str) -> Topic:
+    def ensure(self, queue_name: str, client: Client | None = None) -> Topic:
         """Returns the queue's topic, which is created if it is missing."""
         settings = {
             "maxInFlight": QUEUE_SETTINGS["maxInFlight"],
@@ -123,7 +130,7 @@ class Backend(BaseTaskBackend):
             "retention": {"ms": RETENTION},
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
         }
-        return ensure_queue(self.client, self.source(queue_name), settings)
+        return ensure_queue(client or self.client, self.source(queue_name), settings)
 
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
@@ -134,19 +141,21 @@ class Backend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Result:
         """Returns once a majority of nodes has the task on disk, unless it waits for a commit. Raises: ProblemError.
 
-        Inside a task, it waits for as long as the cluster is full or down.
+        Inside a task, it waits for as long as the cluster is full or down. With an outbox, it only inserts a row.
         """
         self.validate_task(task)
         arguments, secret = results.as_json([args, kwargs]), get_random_string(results.SECRET_CHARS)
         databases = open_transactions() if self.config.enqueue_on_commit else []
         run_after, now = map(results.plain_time, (task.run_after, timezone.now()))
-        call = Call(
-            task.module_path, arguments[0], arguments[1], int(task.priority), run_after, now, secret, bool(databases)
-        )
-        if not databases:
+        is_keyed = bool(databases or self.config.outbox_database)
+        call = Call(task.module_path, arguments[0], arguments[1], int(task.priority), run_after, now, secret, is_keyed)
+        if not is_keyed:
             return self._announce(results.new_result(task, call, self._publish(task.queue_name, call).id))
         self._check_ahead(call)
         result = results.new_result(task, call, results.NO_JOB_ID)
+        if self.config.outbox_database:
+            rows.insert(self.config.outbox_database, secret, self._outbox_row(task.queue_name, call))
+            return self._announce(result)
         after_commits(databases, result, partial(self._publish_committed, result, call))
         return result
 
@@ -160,9 +169,30 @@ class Backend(BaseTaskBackend):
 
     def _levels(self, queue_name: str, *, is_outdated: bool) -> Levels:
         known, now = _known_levels(self.client, self.source(queue_name).topic), time.monotonic()
-        if is_outdated or now - known.read_at > LEVELS_S:
+        if is_outdated or not known.levels.names or now - known.read_at > LEVELS_S:
             known.levels, known.read_at = Levels.of(self.ensure(queue_name)), now
         return known.levels
+
+    def _outbox_row(self, queue_name: str, call: Call) -> tuple[str, str]:
+        """Returns the task's row. During an outage it uses the levels that it last read, or else the default level."""
+        topic = self.source(queue_name).topic
+        known, now = _known_levels(self.client, topic), time.monotonic()
+        if now - known.read_at > LEVELS_S:
+            try:
+                known.levels = Levels.of(self.ensure(queue_name, self.client.within(OUTBOX_LEVELS_TIMEOUT_S)))
+            except ProblemError as error:
+                if not is_transient(error):
+                    raise
+            known.read_at = now
+        return outbox.row(topic, msgspec.to_builtins(call), **self._publish_options(call, known.levels))
+
+    def _publish_options(self, call: Call, levels: Levels) -> Beside:
+        return {
+            "priority": _level(call.priority, levels) if levels.names else None,
+            "due_at": _due_at(call),
+            "keep_outcome_ms": self.config.keep_outcome_ms,
+            "unique_key": call.secret if call.is_keyed else None,
+        }
 
     def _announce(self, result: Result) -> Result:
         signals.task_enqueued.send(type(self), task_result=result)
@@ -185,15 +215,9 @@ class Backend(BaseTaskBackend):
         key = new_key()
 
         def publish(*, is_outdated: bool) -> Published:
-            return self.client.publish(
-                self.source(queue_name).topic,
-                msgspec.to_builtins(call),
-                priority=_level(call.priority, self._levels(queue_name, is_outdated=is_outdated)),
-                due_at=_due_at(call),
-                keep_outcome_ms=self.config.keep_outcome_ms,
-                unique_key=call.secret if call.is_keyed else None,
-                idempotency_key=key,
-            )
+            options = self._publish_options(call, self._levels(queue_name, is_outdated=is_outdated))
+            topic = self.source(queue_name).topic
+            return self.client.publish(topic, msgspec.to_builtins(call), idempotency_key=key, **options)
 
         def send() -> Published:
             try:
@@ -205,7 +229,19 @@ class Backend(BaseTaskBackend):
 
     def get_result(self, result_id: str) -> Result:
         """Raises: TaskResultDoesNotExist if the id is wrong or the result is no longer kept, and ProblemError."""
-        return uncommitted_result(result_id) or self._stored_result(result_id)
+        # The relay deletes a row only after its publish, so in this order no task is missed.
+        return uncommitted_result(result_id) or self._outbox_result(result_id) or self._stored_result(result_id)
+
+    def _outbox_result(self, result_id: str) -> Result | None:
+        """Returns the result of a task that is still in the outbox, or None."""
+        database, parts = self.config.outbox_database, results.RESULT_ID.fullmatch(str(result_id))
+        if not (database and parts and (found := rows.find(database, parts[4], self.source(parts[1]).topic))):
+            return None
+        call, error = found
+        result = results.new_result(call.load(parts[1], self.alias), call, results.NO_JOB_ID)
+        if error is not None:
+            results.show_refusal(result, error)
+        return result
 
     def _stored_result(self, result_id: str) -> Result:
         missing = exceptions.TaskResultDoesNotExist(result_id)

@@ -29,7 +29,7 @@ SECRET_CHARS = 12
 RESULT_ID = re.compile(rf"({QUEUE_NAME.pattern})-([0-9]{{1,14}})-([0-9]{{1,5}})-([A-Za-z0-9]{{{SECRET_CHARS}}})")
 """A result's id has its queue, the two numbers of its job's id, and its secret. Django allows 63 characters."""
 NO_JOB_ID = "0.0"
-"""The placeholder for the job id in the result id of a task that waits for a commit.
+"""The placeholder for the job id in the result id of a task that waits for a commit or in the outbox.
 
 No job has this id. Such a task's job is looked up by its unique key, which is the result's secret.
 """
@@ -158,6 +158,12 @@ def result_of(task: Any, call: Call, job: JobInfo) -> Result:
     """Returns the result that a lookup shows."""
     _show(result := new_result(task, call, job.job_id), job)
     return result
+
+
+def show_refusal(result: Result, error: str) -> None:
+    """Makes the result that of a task whose row in the outbox the cluster has refused."""
+    refusal = base.TaskError(exception_class_path=_NO_EXCEPTION, traceback=f"{_NO_EXCEPTION}: {error}\n")
+    update(result, status=Status.FAILED, errors=[refusal])
 
 
 def _show(result: Result, job: JobInfo) -> None:

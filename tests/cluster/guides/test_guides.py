@@ -35,9 +35,10 @@ TESTED_ELSEWHERE = (
     "clients/celery.md",
     "clients/celery-results.md",
     "clients/celery-beat.md",
+    "guides/outbox.md",
 )
 """`.ci/run tutorial` runs the first two with pytest, and tests/clients/workers the third. `.ci/run django` and
-`make applications` run the next two, and tests/cluster/tasks has Celery's workers."""
+`make applications` run the next two, and tests/cluster/tasks has Celery's workers. `.ci/run outbox` runs the last."""
 EXAMPLE = re.compile(r"^```(python|ts|sh)$", re.MULTILINE)
 GUIDES = [
     page

@@ -1,0 +1,61 @@
+"""The outbox's rows, its chains, and the checks of its command. tests/cluster/outbox has the rest."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+
+from falconq_cluster import outbox
+from falconq_cluster.outbox import command
+from falconq_cluster.outbox.relay import chains
+from falconq_cluster.outbox.table import Row
+
+
+def test_a_row_is_the_body_of_a_publish_in_the_current_trace():
+    with TracerProvider().get_tracer("shop").start_as_current_span("order") as span:
+        topic, body = outbox.row("invoices", {"order": 17}, partition_key=4, delay_ms="2s")
+    fields = json.loads(body)
+    assert f"{span.get_span_context().trace_id:032x}" in fields.pop("headers")["traceparent"]
+    assert (topic, fields) == ("invoices", {"message": {"order": 17}, "partitionKey": "4", "delayMs": 2000})
+
+
+def test_only_rows_with_the_same_topic_and_key_wait_for_each_other():
+    keyed = [outbox.row("a", 0, **option) for option in ({"partition_key": "k"}, {"partition": 0}, {"unique_key": "u"})]
+    alone = [outbox.row("b", 0, partition_key="k"), *[outbox.row("a", 0), ("a", "no JSON")] * 2]
+    rows = [Row(number, f"key{number}", *each) for number, each in enumerate([*keyed, *keyed, *alone])]
+    assert [[row.id for row in chain] for chain in chains(rows)] == [[0, 3], [1, 4], [2, 5], [6], [7], [8], [9], [10]]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "complaint"),
+    [
+        ([], {"DATABASE_URL": ""}, "DATABASE_URL must be set"),
+        ([], {"DATABASE_URL": "mysql://root:hidden@127.0.0.1/shop"}, "DATABASE_URL must be set"),
+        ([], {"FALCONQ_URL": ""}, "FALCONQ_URL is not set"),
+        (["--concurrency", "0"], {}, "--concurrency must be at least 1"),
+        (["--timeout-s", "nan"], {}, "--timeout-s must be above 0"),
+        (["--log-level", "loud"], {}, "--log-level must be one of"),
+        (["--health-address", "nonsense"], {}, "can't serve probes"),
+    ],
+)
+def test_the_command_names_a_mistake_before_it_connects(arguments, variables, complaint, monkeypatch, capsys, tmp_path):
+    sound = {"DATABASE_URL": f"host={tmp_path}", "FALCONQ_URL": "http://127.0.0.1:1"}
+    for name, value in (sound | variables).items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(SystemExit, match="2"):
+        command.main(arguments)
+    assert complaint in (printed := capsys.readouterr().err)
+    assert "hidden" not in printed
+
+
+def test_the_command_says_how_to_get_psycopg(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+    for name in ("relay", "table"):
+        monkeypatch.delitem(sys.modules, f"falconq_cluster.outbox.{name}")
+        monkeypatch.delattr(outbox, name)
+    with pytest.raises(SystemExit, match="2"):
+        command.main([])
+    assert "pip install 'psycopg[binary]'" in capsys.readouterr().err
