@@ -12,7 +12,21 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import check, compare, dashboard, fairness, flows, growth, moves, outcomes, shards, timed, unique, workers
+from bench import (
+    check,
+    compare,
+    dashboard,
+    fairness,
+    flows,
+    growth,
+    moves,
+    outbox,
+    outcomes,
+    shards,
+    timed,
+    unique,
+    workers,
+)
 from bench.cost import run as cost
 from bench.falconq import ROOT, FalconQ, export
 from bench.overload import run as overload
@@ -75,6 +89,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "outcomes": lambda options: "\n".join(outcomes.measure(options.rounds, options.seconds)),
     "unique": lambda options: asyncio.run(unique.measure(options.scale)),
     "flows": lambda options: asyncio.run(flows.measure(options.scale)),
+    "outbox": lambda options: "\n".join(outbox.measure(options.rounds, options.seconds, options.scale)),
     "moves": lambda options: "\n".join(moves.measure(options.only)),
     "shards": lambda options: "\n".join(shards.measure(options.rounds, 2 * options.seconds)),
     "timed": lambda options: asyncio.run(timed.measure(options.only)),
@@ -100,7 +115,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, help=f"turns of each server; default {compare.ROUNDS} for speed, else 3")
     of_stalls = parser.add_argument_group("stalls")
     of_stalls.add_argument(
-        "--scale", type=float, default=1, help="share of the full size, also for unique and flows; default 1"
+        "--scale", type=float, default=1, help="share of the full size, also for unique, flows and outbox; default 1"
     )
     of_stalls.add_argument(
         "--states", nargs="+", choices=stalls.STATES, default=list(stalls.STATES), help="default: all"
@@ -119,7 +134,7 @@ def main() -> None:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:
         parser.error("valgrind is needed to count instructions.")
-    if has_turns and shutil.which("wrk") is None:
+    if has_turns and options.benchmark != "outbox" and shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     raise_limit()
