@@ -94,7 +94,7 @@ def test_the_tests_of_the_testing_page_pass_also_under_xdist_and_leave_nothing(w
     environment = activated(wheel.parent, wheel)
     for setup, flags in ((install, ""), ("pip install pytest-xdist\n", "-n 2")):
         command = f"{setup}TMPDIR={temporary} pytest -q -W error --basetemp=base {flags}"
-        assert "9 passed" in shell(command, tmp_path, environment)
+        assert "10 passed" in shell(command, tmp_path, environment)
         assert not list(temporary.iterdir())
 
 

@@ -63,6 +63,7 @@ from falconq_cluster.broker.jobs.selections import Selections
 from falconq_cluster.broker.jobs.steps import StepLookups
 from falconq_cluster.broker.jobs.waits import JobWaits
 from falconq_cluster.broker.limits import keeps_too_long
+from falconq_cluster.broker.listings import present_end
 from falconq_cluster.broker.messages import Messages
 from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
@@ -126,6 +127,7 @@ class Broker:
         self._loop = loop
         search = Search(engine, self._waits, asyncio.Lock())
         self._messages = Messages(engine, self._waits, search)
+        self.delayed_messages, self.list_end = self._messages.delayed, partial(present_end, engine)
         self.job_waits = JobWaits(engine)
         self._lookups = Lookups(engine, self._waits, search, self.job_waits, self.responses, self.confirm_read)
         self.steps = StepLookups(engine, self._waits, self._lookups, self.confirm_read)
@@ -560,10 +562,6 @@ class Broker:
         result = await self._waits.propose(redrive_operation(request), request.deadline_ms)
         queue = dead_letter_queue_of(self._engine.views().state, request.topic)
         return redrive_info(accepted(result, Redriven), result.index, None if queue is None else queue.name)
-
-    def delayed_messages(self, topic: str, after: MessageId | None, limit: int) -> tuple[Sequence[JobLookup], bool]:
-        """Reads one page of the topic's delayed messages on this node."""
-        return self._messages.delayed(topic, after, limit)
 
     unfit = property(attrgetter("_raft.unfit"))
     """Why this node can't serve clients, or None if it can (P30).

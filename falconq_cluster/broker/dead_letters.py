@@ -26,6 +26,7 @@ from falconq_cluster.broker.dead_letter_queues import (
 )
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
+from falconq_cluster.broker.listings import is_beyond
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven, RedriveToFailed
 from falconq_cluster.machine.format.records import read_headers
@@ -122,7 +123,11 @@ def _topic_page(views: Views, name: str, request: DeadLettersRequest, bytes_max:
             letters.append(_letter(message, dead_topic.config.levels))
             if len(letters) == request.limit:
                 break
-    has_more = last is not None and views.peek(name, partition=None, offset=last[0], count=1, after_partition=last[1])
+    has_more = last is not None and any(
+        not is_beyond(following.id, request.end)
+        for number in range(dead_topic.config.partitions)
+        for following in views.peek(name, partition=number, offset=last[0], count=1, after_partition=last[1])
+    )
     return letters, last if has_more else None, read_count
 
 
@@ -143,7 +148,7 @@ def _queue_page(views: Views, queue: TopicState, request: DeadLettersRequest, by
 
 
 def _is_wanted(request: DeadLettersRequest, message: DeliveredMessage) -> bool:
-    if request.wanted.key not in (None, message.key):
+    if request.wanted.key not in (None, message.key) or is_beyond(message.id, request.end):
         return False
     if request.consumer is None and request.origin is None and not request.wanted.error:
         return True

@@ -17,6 +17,7 @@ from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import delayed_report, not_found, report
 from falconq_cluster.broker.jobs.search import Search
+from falconq_cluster.broker.listings import is_beyond
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError, detached, quoted
@@ -127,13 +128,15 @@ class Messages:
             raise FalconQError("message_not_found", f"topic {topic!r} knows no job with the key {quoted(unique_key)}")
         return [MessageId(*each) for each in found]
 
-    def delayed(self, topic: str, after: MessageId | None, limit: int) -> tuple[list[JobLookup], bool]:
+    def delayed(self, topic: str, after: MessageId | None, limit: int, end: int | None) -> tuple[list[JobLookup], bool]:
         """One page of the topic's delayed messages, and whether more follow. Raises: topic_not_found."""
         views, bytes_left = self._engine.views(), self._engine.limits.pull_bytes_max
         known_topic(views, topic)
         start = (0, 0) if after is None else (after.log_index, after.number + 1)
         page: list[JobLookup] = []
         for view in views.messages.delayed_from(topic, *start):
+            if is_beyond(view.message.id, end):
+                break
             if len(page) == limit or bytes_left <= 0:
                 return page, True
             page.append(delayed_report(self._engine, topic, view))

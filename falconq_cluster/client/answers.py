@@ -123,6 +123,8 @@ class Message(_WithBody, frozen=True):
     """The last progress that an earlier delivery has reported, or None."""
     crashes: Crashes | None = None
     """What is known of processes that have ended during its earlier deliveries. Only a worker's jobs have this."""
+    is_last_try: bool = False
+    """Whether a failure of this delivery uses up the topic's `maxDeliveries`, so that it becomes a dead letter."""
 
     @property
     def job_id(self) -> str:

@@ -32,7 +32,7 @@ from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.spread import Spread, SpreadProducer
-from falconq_cluster.client.values import Duration, Key, milliseconds, seconds
+from falconq_cluster.client.values import Duration, Key, filter_key, milliseconds, seconds
 from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.job import Body
@@ -191,16 +191,18 @@ class Client(BaseClient[Transport]):
         consumer: str | None = None,
         status: str | None = None,
         *,
+        partition_key: Key | None = None,
         key: Key | None = None,
         error: str | None = None,
     ) -> Generator[ListedJob, None, None]:
         """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed`, `dead` or `acked`.
 
-        `key` selects those of one partition key, and `error` those whose error contains this text. Only jobs with
-        `keep_outcome_ms` are listed as `acked`, the last published first.
+        `partition_key`, whose earlier name is `key`, selects those of one key, and `error` those whose error contains
+        this text. Only jobs with `keep_outcome_ms` are listed as `acked`, the last published first. Jobs that are
+        published or die during the listing are left out, so a loop may retry each job that it gets.
         `jobs(topic, status="dead")` means the topic's only consumer, as for `worker`.
         """
-        status, after = of_jobs.required_status(status), None
+        status, key, after = of_jobs.required_status(status), filter_key(partition_key, key), None
         if consumer is None:
             consumer = self.ask(only_consumer(topic))
         while True:

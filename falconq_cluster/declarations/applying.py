@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ import msgspec
 
 from falconq_cluster.client.calls import consumers, schedules, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask
-from falconq_cluster.client.errors import Forbidden
+from falconq_cluster.client.errors import Forbidden, ScheduleNotFound
 from falconq_cluster.declarations.changes import Change, changes_of, schedule_body
 from falconq_cluster.declarations.permissions import denial
 from falconq_cluster.declarations.queue_declarations import TAGS, attributes_of
@@ -79,7 +80,8 @@ def make(ask: Ask, changes: list[Change], warn: Warn) -> None:
             if wanted.queue is not None:
                 ask(sqs_queues.put_queue(wanted.topic, attributes_of(settings), settings.get(TAGS)))
             elif wanted.schedule is not None and each.is_deletion:
-                ask(schedules.delete_schedule(wanted.topic, wanted.schedule))
+                with suppress(ScheduleNotFound):  # Several processes may apply the same declaration at once.
+                    ask(schedules.delete_schedule(wanted.topic, wanted.schedule))
             elif wanted.schedule is not None:
                 ask(schedules.declare(wanted.topic, wanted.schedule, schedule_body(ask, wanted)))
             elif wanted.consumer is None:

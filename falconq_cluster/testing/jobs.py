@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -25,6 +26,8 @@ from falconq_cluster.client.workers.decoding import job_decoder
 from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 
+log = logging.getLogger("falconq.client")
+
 IDLE_S, _PAUSE_MS = 3.0, 20
 _read_message = messages_reader(Message, None)
 
@@ -37,6 +40,7 @@ def make_job(
     unique_key: Key | None = None,
     priority: str = "low",
     delivery_count: int = 1,
+    is_last_try: bool = False,
     message_id: str | None = None,
     message_type: Any = None,
     progress: Any = None,
@@ -62,6 +66,7 @@ def make_job(
         "partitionID": 0,
         "timestamp": rfc3339(now),
         "deliveryCount": delivery_count,
+        "isLastTry": is_last_try,
         "lease": Lease(secrets.token_hex(8), str(rfc3339(now + timedelta(milliseconds=LEASE_MS)))),
     }
     delivery["progress"] = Progress("", progress).progress
@@ -93,18 +98,21 @@ def _read(
     return page
 
 
-def drain_flow(client: Client, topic: str, job_id: str, *workers: Worker[Any]) -> FlowProgress:
+def drain_flow(client: Client, topic: str, job_id: str, *workers: Worker[Any], idle_s: float = IDLE_S) -> FlowProgress:
     """Drains the workers in turn until the kept job and all its steps have ended, and returns their counts.
 
-    A final job is due a moment after its last step, so a single `drain` may miss it. This also returns once no worker
-    has had anything to do for three seconds, as when a step waits for its retry.
+    A final job is due a moment after its last step, so a single `drain` may miss it. If no worker has had anything to
+    do for `idle_s`, as when a step waits for its retry, this logs a warning and returns, so check `ended`.
     """
-    idle_until = time.monotonic() + IDLE_S
+    idle_until = time.monotonic() + idle_s
     while True:
         if sum(each.drain() for each in workers):
-            idle_until = time.monotonic() + IDLE_S
+            idle_until = time.monotonic() + idle_s
         progress = client.flow_progress(topic, job_id, wait_ms=_PAUSE_MS)
-        if progress.ended or time.monotonic() >= idle_until:
+        if progress.ended:
+            return progress
+        if time.monotonic() >= idle_until:
+            log.warning("The flow of job %s has not ended, but no worker has had a job for %g s.", job_id, idle_s)
             return progress
 
 

@@ -1259,7 +1259,7 @@ def test_settle_acknowledges_jobs_whatever_their_results(script, client, topic):
     const published = await client.publishBatch(topic, [...results, 0].map((_, message) => ({ message, ...KEEP })));
     const [last, ...leases] = (await client.pull(topic, "c", { max: 400 })).map(({ lease }) => lease.id);
     const complete = results.map((result, index) => ({ id: leases[index], result }));
-    const invalid = { complete: [{ id: leases[0], result: 1 }], nack: [{ id: last, delayMs: -1 }] };
+    const invalid = { complete: [{ id: leases[0], result: 1 }], nack: [{ id: last, delayMs: 1e12 }] };
     await assert.rejects(client.settle(topic, "c", invalid), { code: "bad_request" });
     assert.deepEqual(await client.settle(topic, "c", { complete, ack: [last] }), { ok: published.length, failed: [] });
     for (const [index, { id }] of published.slice(1).entries()) {
@@ -1422,6 +1422,43 @@ def test_a_node_of_0_4_0_takes_durations_with_units_and_its_jobs_have_a_job_id(s
         script(text, url=node.url, topic="old")
     finally:
         node.kill()
+
+
+def test_a_queue_needs_no_consumers_name_and_takes_computed_values(script, topic):
+    text = """
+    assert.equal((await client.putConsumer(topic, { leaseMs: 60_000.5 })).leaseMs, 60_001);
+    await client.putTopic(topic, { maxDeliveries: 1 });
+    assert.equal((await client.publish(topic, "late", { delayMs: -2000.5, partitionKey: "a" })).dueAt, null);
+    assert.ok((await client.publish(topic, "jittered", { delayMs: 3_600_000.5 })).dueAt);
+    const [job] = await client.pull(topic);
+    assert.equal(job.isLastTry, true);
+    await client.settle(topic, { reject: [{ id: job.lease.id }] });
+    for (const [partitionKey, count] of [["a", 1], ["b", 0]]) {
+      assert.equal((await all(client.jobs(topic, { status: "dead", partitionKey }))).length, count);
+      assert.equal((await all(client.deadLetters(topic, { partitionKey }))).length, count);
+    }
+    assert.equal((await client.consumer(topic)).consumer, "default");
+    """
+    script(text, topic=f"{topic}-nameless")
+
+
+def test_a_loop_that_retries_each_dead_job_ends_although_all_die_again(script):
+    script("""
+    await client.publishBatch(topic, Array.from({ length: 150 }, (_, message) => ({ message })));
+    const rejectAll = async () => {
+      for (let jobs; (jobs = await client.pull(topic, { max: 400 })).length > 0; )
+        await client.settle(topic, { reject: jobs.map(({ lease }) => ({ id: lease.id })) });
+    };
+    await rejectAll();
+    while ((await client.topic(topic)).deadLetters < 150);
+    let count = 0;
+    for await (const job of client.jobs(topic, { status: "dead" })) {
+      assert.ok(++count <= 150);
+      await client.retryJobs(topic, [job.id]);
+      if (count % 50 === 0) await rejectAll();
+    }
+    assert.equal(count, 150);
+    """)
 
 
 def test_topics_and_rates_are_set_and_durations_take_units(script):

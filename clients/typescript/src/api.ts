@@ -418,6 +418,8 @@ export interface components {
             lease: components["schemas"]["LeaseAnswer"] | null;
             /** @description `true` if the publisher gave `keepOutcomeMs`, so that `complete` can store a result; else absent. */
             keepsOutcome?: boolean;
+            /** @description `true` if a failure of this delivery uses up the topic's `maxDeliveries`; else absent. */
+            isLastTry?: boolean;
             /** @description The last progress that an earlier delivery has reported, from which to resume; else absent. */
             progress?: unknown;
             /** @description Present for a worker with `isolates=true` in `Worker-Info`, if a process has ended during the job. */

@@ -16,7 +16,7 @@ import {
   withAllPages,
 } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
-import { DEFAULT_CONSUMER, findConsumer, hasCode } from "./only-consumer.js";
+import { DEFAULT_CONSUMER, findConsumer, hasCode, UNNAMED } from "./only-consumer.js";
 import { settleInParts } from "./settling.js";
 import { type Call, type ClientOptions, newPullId, Transport } from "./transport.js";
 import type {
@@ -155,11 +155,10 @@ export class Client {
   }
 
   /** Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends. */
-  async pull<T = unknown>(
-    topic: string,
-    consumer: string,
-    options: WithUnits<PullOptions> = {},
-  ): Promise<Delivery<T>[]> {
+  pull<T = unknown>(topic: string, options?: WithUnits<PullOptions>): Promise<Delivery<T>[]>;
+  pull<T = unknown>(topic: string, consumer: string, options?: WithUnits<PullOptions>): Promise<Delivery<T>[]>;
+  async pull<T>(topic: string, ...given: OfConsumer<[WithUnits<PullOptions>?]>): Promise<Delivery<T>[]> {
+    const [consumer, options = {}] = withValidConsumer(given);
     return (await this.#pull<T>(topic, consumer, inMilliseconds(options) as PullOptions)).deliveries;
   }
 
@@ -170,12 +169,15 @@ export class Client {
    * With `progress` or `extend`, `cancelled` lists the leases whose jobs were cancelled. Stop and release those.
    * Results that don't fit into one request are sent in several, and one that is refused becomes a `resultError`.
    */
-  async settle(
+  settle(topic: string, given: SettlementWithUnits, options?: WithUnits<CallOptions>): Promise<Settled>;
+  settle(
     topic: string,
     consumer: string,
     given: SettlementWithUnits,
-    options: WithUnits<CallOptions> = {},
-  ): Promise<Settled> {
+    options?: WithUnits<CallOptions>,
+  ): Promise<Settled>;
+  async settle(topic: string, ...rest: OfConsumer<[SettlementWithUnits, WithUnits<CallOptions>?]>): Promise<Settled> {
+    const [consumer, given, options = {}] = withValidConsumer(rest);
     const inEach = (list: unknown) => (Array.isArray(list) ? list.map(inMilliseconds) : list);
     const { nack, extend } = given ?? {};
     const settlement = (
@@ -222,7 +224,7 @@ export class Client {
   worker<T>(topic: string, ...given: OfConsumer<[Handler<T>, WithUnits<WorkerOptions>?]>): Worker<T> {
     const [consumer, handler, options = {}] = withConsumer(given);
     const headers = identityHeader(options.name);
-    consumerPath(topic, consumer ?? DEFAULT_CONSUMER); // This throws for a name that is not valid.
+    consumerPath(topic, consumer); // This throws for a name that is not valid.
     const source: Source<T> = {
       topic,
       consumer,
@@ -328,7 +330,10 @@ export class Client {
     );
   }
 
-  /** Yields the jobs with a status, of the named consumer or else the only one. `timeoutMs` applies to each page. */
+  /**
+   * Yields the jobs with a status, of the named consumer or else the only one. `timeoutMs` applies to each page.
+   * Jobs that are published or die during the listing are left out, so a loop may retry each job that it gets.
+   */
   jobs(topic: string, filter: WithUnits<JobFilter>): AsyncIterable<ListedJob>;
   jobs(topic: string, consumer: string, filter: WithUnits<JobFilter>): AsyncIterable<ListedJob>;
   async *jobs(topic: string, ...given: OfConsumer<[WithUnits<JobFilter>]>): AsyncIterable<ListedJob> {
@@ -448,7 +453,7 @@ export class Client {
     topic: string,
     ...given: OfConsumer<[ConsumerSettings?, WithUnits<CallOptions>?]>
   ): Promise<Consumer> {
-    const [named, settings = {}, options = {}] = withConsumer(given);
+    const [named, settings = {}, options = {}] = withValidConsumer(given);
     const json = toJson(settingsInMilliseconds(settings));
     const orNone = (error: unknown) => (hasCode(error, "topic_not_found") ? undefined : Promise.reject(error));
     const consumer = named ?? (await findConsumer(this.#transport, topic, options).catch(orNone)) ?? DEFAULT_CONSUMER;
@@ -465,7 +470,7 @@ export class Client {
 
   /** Deletes the consumer and its position. */
   async deleteConsumer(topic: string, consumer: string, options: WithUnits<CallOptions> = {}): Promise<void> {
-    await this.#delete(consumerPath(topic, consumer), "consumer_not_found", options);
+    await this.#delete(consumerPath(topic, segment(consumer)), "consumer_not_found", options);
   }
 
   /** Creates or replaces a schedule, which publishes the message by `cron` or `everyMs`. A repetition changes nothing. */
@@ -585,10 +590,12 @@ export class Client {
     topic: string,
     path: string,
     field: string,
-    options: WithUnits<CallOptions>,
+    options: WithUnits<CallOptions> & { partitionKey?: string },
     complete?: (item: T) => void,
   ): AsyncGenerator<T> {
-    const { timeoutMs, signal, ...filter } = options;
+    // Nodes before 0.7.0 know the partition key only as `key`.
+    const { timeoutMs, signal, partitionKey, ...others } = options;
+    const filter = partitionKey === undefined ? others : { ...others, key: partitionKey };
     let after: string | undefined;
     do {
       const call = { path: path + query({ ...filter, after, ...FRESH }), timeoutMs, signal };
@@ -645,7 +652,12 @@ export class Client {
     }
   }
 
-  async #pull<T>(topic: string, consumer: string, options: PullOptions, extras?: PullExtras): Promise<Pulled<T>> {
+  async #pull<T>(
+    topic: string,
+    consumer: string | undefined,
+    options: PullOptions,
+    extras?: PullExtras,
+  ): Promise<Pulled<T>> {
     const { timeoutMs, signal, ...fields } = options;
     const path = `${consumerPath(topic, consumer)}/pull`;
     const call = {
@@ -687,6 +699,13 @@ function withConsumer<Rest extends unknown[]>(given: OfConsumer<Rest>): [string 
   return (typeof given[0] === "string" ? given : [undefined, ...given]) as [string | undefined, ...Rest];
 }
 
+/** Refuses what is neither a name nor an object, such as a variable that was meant to hold a name and is undefined. */
+function withValidConsumer<Rest extends unknown[]>(given: OfConsumer<Rest>): [string | undefined, ...Rest] {
+  const [first] = given;
+  if (given.length > 0 && first !== UNNAMED && (typeof first !== "object" || first === null)) segment(first as string);
+  return withConsumer(given);
+}
+
 /** Returns a handler of errors that says what to do if a node lacks a route of release 0.5.0. */
 function tooOld(action: string, release = "0.5.0"): (cause: unknown) => never {
   return (cause) => {
@@ -712,6 +731,8 @@ function schedulePath(topic: string, name: string): string {
   return `${topicPath(topic)}/schedules/${segment(name)}`;
 }
 
-function consumerPath(topic: string, consumer: string): string {
-  return `${topicPath(topic)}/consumers/${segment(consumer)}`;
+/** Without a name, the node chooses the topic's only consumer. */
+function consumerPath(topic: string, consumer: string | undefined): string {
+  const isNamed = consumer !== undefined && consumer !== UNNAMED;
+  return `${topicPath(topic)}/consumers/${isNamed ? segment(consumer) : UNNAMED}`;
 }

@@ -18,7 +18,8 @@ const MS_PER_UNIT = new Map(UNITS.flatMap(([names, ms]) => names.split(" ").map(
 const PART = /(\d+(?:\.\d*)?|\.\d+)\s*([a-z]+)\s*/g;
 
 export function milliseconds(duration: Duration): number {
-  if (typeof duration !== "string") return duration;
+  // A fraction is rounded up, so that a short duration does not become 0.
+  if (typeof duration !== "string") return typeof duration === "number" ? Math.ceil(duration) : duration;
   const text = duration.trim().toLowerCase();
   let sum = 0;
   for (const [, count, unit = ""] of text.matchAll(PART)) sum += Number(count) * (MS_PER_UNIT.get(unit) ?? Number.NaN);
@@ -36,19 +37,24 @@ export function readRetryAfter(header: string): number | undefined {
   return Number.isNaN(ms) ? undefined : Math.max(ms - Date.now(), 0);
 }
 
-/** Converts the texts among the options that end with `Ms`. Without one, it returns the same object. */
+/**
+ * Converts the options that end with `Ms` to whole milliseconds, or returns the same object if they are that already.
+ * A delay that has just passed, such as a deadline minus now, becomes 0.
+ */
 export function inMilliseconds<T>(options: T): T {
   let converted = options;
   for (const name in options) {
     const value = options[name];
-    if (typeof value === "string" && name.endsWith("Ms")) converted = { ...converted, [name]: milliseconds(value) };
+    if (!name.endsWith("Ms") || !(typeof value === "string" || Number.isFinite(value))) continue;
+    const ms = Math.max(milliseconds(value as Duration), name === "delayMs" ? 0 : Number.NEGATIVE_INFINITY);
+    if (ms !== value) converted = { ...converted, [name]: ms };
   }
   return converted;
 }
 
 /** Converts the durations in settings at any depth, since nodes before 0.5.0 read no units. They judge other texts. */
 export function settingsInMilliseconds(value: unknown, isDuration = false): unknown {
-  if (typeof value === "string" && isDuration) {
+  if ((typeof value === "string" || typeof value === "number") && isDuration) {
     try {
       return milliseconds(value);
     } catch {

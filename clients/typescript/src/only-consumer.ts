@@ -11,7 +11,7 @@ import type { Call, Transport } from "./transport.js";
 
 export const DEFAULT_CONSUMER = "default";
 /** Stands for the only consumer in a path. */
-const UNNAMED = "-";
+export const UNNAMED = "-";
 const SHOWN_NAMES_MAX = 10;
 
 /**

@@ -117,6 +117,8 @@ export interface JobFilter extends CallOptions {
   /** Only jobs with `keepOutcomeMs` are listed as `acked`. */
   status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "acked";
   /** Only jobs with this partition key. */
+  partitionKey?: string;
+  /** The earlier name of `partitionKey`. */
   key?: string;
   /** Only jobs whose last error contains this text. */
   error?: string;
@@ -126,6 +128,8 @@ export interface DeadLetterFilter extends CallOptions {
   /** Only those that this consumer has failed. */
   consumer?: string;
   /** Only those with this partition key. */
+  partitionKey?: string;
+  /** The earlier name of `partitionKey`. */
   key?: string;
   /** Only those whose error or reason contains this text. */
   error?: string;

@@ -27,6 +27,8 @@ class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True):
     consumer: str | None = None
     origin: str | None = None
     """If given, only the dead letters of this consumer, and only those that came from this topic, are listed."""
+    end: int | None = None
+    """Where the list ends, as `broker/listings.py` describes it."""
 
     @property
     def is_filtered(self) -> bool:

@@ -62,6 +62,8 @@ class DeliveredSlice(msgspec.Struct, frozen=True, gc=False):
 
     This is set only for a worker that runs a job alone when the job is suspected of causing crashes.
     """
+    is_last_try: bool = False
+    """Whether a failure of these deliveries makes dead letters of the messages."""
 
 
 class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -25,6 +25,8 @@ class JobsRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     wanted: JobFilter
     start: ListPosition
     limit: int
+    end: int | None = None
+    """Where the list ends, as `broker/listings.py` describes it."""
 
 
 class JobPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):

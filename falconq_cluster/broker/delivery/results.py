@@ -19,6 +19,7 @@ from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.deliver import Leased, LeasedRange, Pulled
 from falconq_cluster.machine.commands.topics import TopicSet
+from falconq_cluster.machine.delivery.crashes import is_last_try
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import skip_records
 from falconq_cluster.machine.format.rows import TopicRow
@@ -65,8 +66,8 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
     name = request.topic
     if result is None:
         return Deliveries(topic=name, consumer=request.consumer, index=index, reason=_why_empty(views, request))
-    levels = known_config(views, name).levels
-    ranges = [found.messages for found in result.ranges]
+    config = known_config(views, name)
+    levels, ranges = config.levels, [found.messages for found in result.ranges]
     slices = [
         DeliveredSlice(
             stored, levels[stored.level], found.delivery_count, result.nonce, result.expires_ms, found.first_ms
@@ -78,6 +79,8 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
     kept, progress = views.kept_offsets(name, ranges), views.progress(name, request.consumer, again) if again else {}
     if kept or progress:
         slices = [part for each in slices for part in _marked(each, kept.get(each.stored.partition, ()), progress)]
+    if config.deliveries_max and any(found.delivery_count >= config.deliveries_max for found in result.ranges):
+        slices = [_with_last_try(each, views.state.topics[name].consumers.get(request.consumer)) for each in slices]
     if again and request.is_isolating:
         slices = [_with_crashes(each, views.state.topics[name].consumers[request.consumer]) for each in slices]
     return Deliveries(
@@ -89,6 +92,11 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
         ordering=_ordering(views, name, request.consumer),
         first_number=result.first_number,
     )
+
+
+def _with_last_try(delivered: DeliveredSlice, consumer: ConsumerState | None) -> DeliveredSlice:
+    held = None if consumer is None else consumer.in_flight.get(delivered.stored.partition, delivered.stored.offset)
+    return replace(delivered, is_last_try=held is not None and is_last_try(held.row))
 
 
 def _with_crashes(delivered: DeliveredSlice, consumer: ConsumerState) -> DeliveredSlice:

@@ -11,9 +11,10 @@ from falconq_cluster.broker.api.workers import ConnectedWorker, RunningJob
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.consumers import known_consumer
 from falconq_cluster.broker.engine import BrokerEngine
+from falconq_cluster.broker.listings import is_beyond
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import TAG_BYTES
-from falconq_cluster.machine.views.job_lists import JobFilter, JobListStep, ListedJob, ListPosition
+from falconq_cluster.machine.views.job_lists import DELAYED_PARTS, JobFilter, JobListStep, ListedJob, ListPosition
 from falconq_cluster.machine.views.keys import EXAMINED_MAX, KEYS_SHOWN_MAX, KeysView, with_pauses, with_returned
 from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
 from falconq_cluster.machine.views.succeeded_jobs import SucceededJobsStep
@@ -60,7 +61,9 @@ class JobLists:
             kind = SucceededJobsStep if request.status == "acked" else JobListStep
             step = kind(job_views, topic, consumer, request.status, request.wanted)
             following = step.run(following, request.limit - len(jobs), bytes_left)
-            jobs += step.jobs
+            jobs += (job for job in step.jobs if not is_beyond(job.message.id, request.end))
+            if following and step.jobs and kind is JobListStep:
+                following = _past_later_jobs(following, step.jobs[-1], request.end)
             bytes_left, scanned_count = bytes_left - step.size_bytes, scanned_count + step.scanned_count
         return JobPage(
             jobs=jobs,
@@ -128,3 +131,12 @@ class JobLists:
     def id_at(self, topic: str, partition: int, offset: int) -> str | None:
         """Returns the id of the retained message at this position, or None."""
         return self._engine.views().consumers.id_at(topic, partition, offset)
+
+
+def _past_later_jobs(position: ListPosition, last: ListedJob, end: int | None) -> ListPosition | None:
+    """Skips the rest of a level's partition, or of the delayed messages, once a job there is beyond the list's end."""
+    if len(position) == DELAYED_PARTS:
+        return None if is_beyond(str(position[0]), end) else position
+    level, partition, _ = position
+    is_there = (last.message.level, last.message.partition) == (level, partition)
+    return (level, partition + 1, 0) if is_there and is_beyond(last.message.id, end) else position

@@ -52,6 +52,10 @@ STEP_JOBS = 10
 """Other work runs after this many jobs were read, because each may need the read of a large record batch."""
 STEP_TOPICS = 5000
 OVERLOADED = "overloaded"
+_UNKNOWN_JOB = (
+    "the job never existed, or has ended and is no longer known; if it is listed as dead, as after a restore of its "
+    "topic, redrive its dead letter with 'falconq dlq redrive'"
+)
 _NO_LETTER = (
     "the job is dead, and its id leads to no dead letter; if it died before cluster version 10, redrive its dead "
     "letter instead, as 'falconq dlq redrive TOPIC ID --to failed' does"
@@ -328,7 +332,7 @@ class _Action:
         states: dict[MessageId, JobState] = {}
         async for job, view in self._views(self.ids, consumer):
             if view is None:
-                self.fail(job, "message_not_found", "the job never existed, or has ended and is no longer known")
+                self.fail(job, "message_not_found", _UNKNOWN_JOB)
             elif status not in (None, view.together.status):
                 self.fail(job, WRONG_STATE, f"the job's status is {view.together.status}, not {status}")
             else:

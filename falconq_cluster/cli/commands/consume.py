@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -19,6 +20,7 @@ from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of, consum
 from falconq_cluster.cli.options import AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
+from falconq_cluster.cli.stored_messages import stored_messages
 from falconq_cluster.declarations.values import parse_position
 from falconq_cluster.text import decode
 
@@ -273,17 +275,11 @@ def replay(
         falconq replay orders > orders.jsonl
         falconq replay orders --partition 2 --from 2026-01-31T12:00:00Z
     """
-    left = count or sys.maxsize
     with connection.client() as client:
-        following = _replay_start(start)
-        while left:
-            page = client.replay(topic, start=following, count=min(PAGE, left), partition=partition)
-            for message in page.messages:
-                _print(message, is_full=as_json)
-            left -= len(page.messages)
-            if page.following is None:
-                return
-            following = str(page.following)
+        page_count = min(PAGE, count or PAGE)
+        found = stored_messages(client, topic, partition, page_count=page_count, start=_replay_start(start))
+        for message in islice(found, count):
+            _print(message, is_full=as_json)
 
 
 def _replay_start(typed: str | None) -> str | None:

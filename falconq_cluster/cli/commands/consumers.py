@@ -261,7 +261,9 @@ def seek(
     show(found, as_json=as_json, text=text)
 
 
-OnlyKey = Annotated[str | None, typer.Option("--key", metavar="KEY", help="Only the messages of this partition key.")]
+OnlyKey = Annotated[
+    str | None, typer.Option("--key", "--partition-key", metavar="KEY", help="Only the messages of this partition key.")
+]
 
 
 @app.command()

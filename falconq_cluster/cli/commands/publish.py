@@ -209,7 +209,8 @@ def publish(
         str | None, typer.Option(metavar="LEVEL", help="Name or number of the priority level. Defaults to the topic's.")
     ] = None,
     key: Annotated[
-        str | None, typer.Option(help="Partition key. Messages with the same key go to the same partition.")
+        str | None,
+        typer.Option("--key", "--partition-key", help="Messages with the same key go to the same partition."),
     ] = None,
     header: Annotated[
         list[str] | None, typer.Option("--header", "-H", metavar="NAME=VALUE", help="Add a header. Can be repeated.")

@@ -107,7 +107,9 @@ def set_schedule(
         bool, typer.Option("--skip-if-unsettled", help="Skip a run while the previous message is unsettled.")
     ] = False,
     priority: Annotated[str | None, typer.Option(metavar="LEVEL", help="Priority, by name or number.")] = None,
-    key: Annotated[str | None, typer.Option("--key", metavar="KEY", help="Key of the messages.")] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", "--partition-key", metavar="KEY", help="Key of the messages.")
+    ] = None,
     header: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="A header of the messages.")] = None,
     ttl_s: Annotated[float | None, duration_option("--ttl", "Time to live of each message.", least=0.001)] = None,
     keep_outcome_s: Annotated[

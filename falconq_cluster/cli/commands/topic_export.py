@@ -22,6 +22,7 @@ import typer
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, counted, show, stop, warn
+from falconq_cluster.cli.stored_messages import stored_messages
 from falconq_cluster.errors import EXIT_DISK
 
 if TYPE_CHECKING:
@@ -187,7 +188,8 @@ def _write_messages(
                 later.write(_line(msgspec.structs.replace(entry, due_at=delayed.due_at)))
                 later_count += 1
         # Merging by time keeps the order of a key whose partition changed when partitions were added.
-        partitions = [_stored(client, topic.name, partition) for partition in range(topic.settings["partitions"])]
+        numbers = range(topic.settings["partitions"])
+        partitions = [stored_messages(client, topic.name, number, page_count=PAGE) for number in numbers]
         for message in heapq.merge(*partitions, key=lambda each: each.timestamp):
             if message.id in delayed_ids:
                 continue
@@ -215,16 +217,6 @@ def _delayed(client: Client, topic: str) -> Iterator[_Delayed]:
         yield from page.messages
         if (after := page.next) is None:
             return
-
-
-def _stored(client: Client, topic: str, partition: int) -> Iterator[Message]:
-    start = None
-    while True:
-        page = client.replay(topic, start=start, count=PAGE, partition=partition)
-        yield from page.messages
-        if page.following is None:
-            return
-        start = str(page.following)
 
 
 def _look_up(client: Client, topic: str, message_id: str, unsettled_by: str | None = None) -> JobInfo | None:

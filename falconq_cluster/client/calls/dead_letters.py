@@ -10,7 +10,7 @@ from falconq_cluster.client.answers import Answer, Changed, DeadLetter, Redriven
 from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_messages
 from falconq_cluster.client.calls.jobs import changes
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.values import Key, key_text
+from falconq_cluster.client.values import Key, filter_key
 
 
 class DeadLetterPage(Answer, frozen=True):
@@ -33,6 +33,7 @@ def dead_letters(
     topic: str,
     *,
     consumer: str | None = None,
+    partition_key: Key | None = None,
     key: Key | None = None,
     error: str | None = None,
     after: str | None = None,
@@ -41,10 +42,12 @@ def dead_letters(
 ) -> Call[DeadLetterPage]:
     """Returns a page of the topic's dead letters, with their reasons.
 
-    `consumer` and `key` select those of one consumer or partition key, and `error` those whose error or reason
-    contains this text. A page may then be empty although more follow.
+    `consumer` and `partition_key`, whose earlier name is `key`, select those of one consumer or key, and `error` those
+    whose error or reason contains this text. A page may then be empty although more follow. Later pages leave out the
+    jobs that have died since the first.
     """
-    query = {"consumer": consumer, "key": key_text(key), "error": error, "after": after, "max": count}
+    key = filter_key(partition_key, key)
+    query = {"consumer": consumer, "key": key, "error": error, "after": after, "max": count}
     target = path("v1", "topics", topic, "dead-letters", **query, consistency="linearizable" if fresh else None)
     return Call("GET", target, _read_page)
 

@@ -36,7 +36,7 @@ from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.reserve import headers_of_publish
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
-from falconq_cluster.client.values import Duration, Key, Moment, key_text, milliseconds, rfc3339
+from falconq_cluster.client.values import Duration, Key, Moment, delay_in_ms, key_text, milliseconds, rfc3339
 
 log = logging.getLogger("falconq.client")
 T = TypeVar("T")
@@ -119,7 +119,7 @@ def encode_message(new: NewMessage) -> bytes:
     if new.partition_key is not None and not isinstance(new.partition_key, str):
         new = replace(new, partition_key=key_text(new.partition_key))
     if not (new.delay_ms is None and new.ttl_ms is None and new.due_at is None and new.expires_at is None):
-        delay_ms, ttl_ms = milliseconds(new.delay_ms), milliseconds(new.ttl_ms)
+        delay_ms, ttl_ms = delay_in_ms(new.delay_ms), milliseconds(new.ttl_ms)
         new = replace(
             new, delay_ms=delay_ms, ttl_ms=ttl_ms, due_at=rfc3339(new.due_at), expires_at=rfc3339(new.expires_at)
         )
@@ -210,6 +210,8 @@ def publish_bytes(
     """Like `publish_batch`, but the bytes are sent and stored without base64. `Message.data` returns them."""
     # The length of an array or a memoryview counts items, which need not be bytes.
     payloads = [each if isinstance(each, bytes) else bytes(memoryview(each)) for each in listed(payloads, "payloads")]
+    if not payloads:
+        return publish_batch(topic, [])
     return _Batch(topic).call(
         path("v1", "topics", topic, "messages:batch", priority=priority, atomic=atomic or None),
         b"".join(_BINARY_RECORD.pack(1 + len(each), _NO_KEY, _NO_HEADERS) + each for each in payloads),
@@ -364,7 +366,7 @@ def change_message(
     due_at: Moment | None = None,
 ) -> Call[dict[str, Any]]:
     """Changes the priority or the due time of a message that has not been delivered yet."""
-    change = body(priority=priority, delayMs=milliseconds(delay_ms), dueAt=rfc3339(due_at))
+    change = body(priority=priority, delayMs=delay_in_ms(delay_ms), dueAt=rfc3339(due_at))
     target = path("v1", "topics", topic, "messages", message_id)
     return Call("PATCH", target, reads(dict[str, Any]), change, JSON)
 

@@ -19,7 +19,7 @@ from falconq_cluster.client.errors import CLASSES, BadRequest, BodyTooLarge, Pro
 from falconq_cluster.client.results import encode_result
 from falconq_cluster.client.tracebacks import TRACEBACK_BYTES_MAX, describe, traceback_of
 from falconq_cluster.client.typed.encoding import checked, encode_json
-from falconq_cluster.client.values import Duration, milliseconds
+from falconq_cluster.client.values import Duration, delay_in_ms, milliseconds
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class Nack(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """Where it went wrong, of which the last 1,000 bytes are kept. By default it is taken from an exception."""
 
     def __post_init__(self) -> None:
-        force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
+        force_setattr(self, "delay_ms", delay_in_ms(self.delay_ms))
         error, traceback = self.error, self.traceback
         if isinstance(error, BaseException):
             traceback = traceback or traceback_of(error)
@@ -112,7 +112,7 @@ class Postponement(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tr
     """Why the message is postponed. Lookups show the first 200 characters."""
 
     def __post_init__(self) -> None:
-        force_setattr(self, "delay_ms", milliseconds(self.delay_ms))
+        force_setattr(self, "delay_ms", delay_in_ms(self.delay_ms))
         checked_scope(self.pause)
         if self.reason is not None:
             force_setattr(self, "reason", str(self.reason)[:_POSTPONED_FOR_CHARS_MAX].encode(errors="replace").decode())

@@ -5,13 +5,14 @@ A message that does not fit can never succeed, so it becomes a dead letter at on
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, get_args, get_origin
 
 from msgspec.structs import force_setattr
 
 from falconq_cluster.client.typed.decoders import Misfit, decoder_of
-from falconq_cluster.client.typed.records import name_of
+from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.outcomes import RejectMessage
 
@@ -30,6 +31,17 @@ def job_decoder(kind: Any) -> DecodeJob:
             raise RejectMessage(f"the message is not a valid {name_of(kind)}: {error}") from error
 
     return decode_job
+
+
+def expected_model(handler: Callable[..., Any]) -> Any:
+    """Returns the `Email` of a handler that is annotated to take a `Job[Email]`, or a list of those, or else None."""
+    try:
+        kind = next(iter(inspect.signature(handler, eval_str=True).parameters.values())).annotation
+    except Exception:  # noqa: BLE001 (an annotation is the application's code, and may name what was never imported)
+        return None
+    if get_origin(kind) in (list, Sequence):
+        kind = get_args(kind)[0]
+    return get_args(kind)[0] if get_origin(kind) is Job and any(map(is_record, members(get_args(kind)[0]))) else None
 
 
 def decoding(handle: Callable[[Job], Any], decode: DecodeJob, *, is_async: bool) -> Callable[[Job], Any]:

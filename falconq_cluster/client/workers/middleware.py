@@ -22,7 +22,7 @@ from typing import Any
 
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
-from falconq_cluster.client.workers.decoding import decoding, decoding_batches, job_decoder
+from falconq_cluster.client.workers.decoding import decoding, decoding_batches, expected_model, job_decoder
 from falconq_cluster.client.workers.job import Job, Work
 
 Handle = Callable[[Job], Any]
@@ -64,6 +64,9 @@ class Handling:
         if (before := self._handlers.get(member, handler)) != handler:
             names = (getattr(each, "__qualname__", each) for each in (handler, before))
             log.warning("The handler %s replaces %s, which will not be called: a message has one handler.", *names)
+        if self._decode is None and (expected := expected_model(handler)) is not None:
+            text = "The handler %s expects a Job[%s], but gets plain JSON. Give its worker message_type=%s."
+            log.warning(text, getattr(handler, "__qualname__", handler), name_of(expected), name_of(expected))
         self._handlers[member] = handler
         if member is None:
             self.takes_batches = takes_batches

@@ -20,6 +20,7 @@ from falconq_cluster.gateway.parsing.bodies import decode_struct, decode_whole_f
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.raw import read_times
+from falconq_cluster.gateway.parsing.units import plain_fields
 from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
 from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, read_headers, write_headers
 from falconq_cluster.machine.format.sqs_messages import SYSTEM_HEADERS
@@ -48,6 +49,7 @@ _PAIR_QUOTES = 4
 _FIELD_OF_ERROR = re.compile(r"`\$\.(\w+)")
 _UNKNOWN_FIELD = re.compile(r"unknown field `(.*)`$", re.DOTALL)
 _MISSING_FIELD = re.compile(r"missing required field `(\w+)`")
+_IS_FLOAT_OR_TEXT = re.compile("got `(float|str)`")
 _KEY = re.compile(IDEMPOTENCY_KEY.pattern, re.ASCII)
 _STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
 _NAME_AND_COLON = re.compile(rb"[ \t\r\n]*(" + _STRING + rb")[ \t\r\n]*:[ \t\r\n]*", re.DOTALL)
@@ -294,16 +296,17 @@ def read_publish(data: bytes, *, depth_max: int) -> PublishBody:
 
 
 def _decode(data: bytes) -> PublishBody:
-    """Accepts `600000.0` for an integer, and leaves the numbers inside the message as they are."""
+    """Accepts `600000.0` for an integer and `"10m"` for a duration, and leaves the message as it is."""
     try:
         return _publish_decoder.decode(data)
     except msgspec.ValidationError as error:
-        if "got `float`" not in str(error) or not data.lstrip().startswith(b"{"):
+        if not _IS_FLOAT_OR_TEXT.search(str(error)) or not data.lstrip().startswith(b"{"):
             raise
     fields = _fields_decoder.decode(data)
     for name in _INTEGER_FIELDS & fields.keys():
-        if len(fields[name]) <= QUOTED_CHARS_MAX:
-            fields[name] = msgspec.Raw(msgspec.json.encode(decode_whole_floats(fields[name])))
+        if len(raw := fields[name]) <= QUOTED_CHARS_MAX:
+            value = plain_fields({name: raw}).get(name, decode_whole_floats(raw))
+            fields[name] = msgspec.Raw(msgspec.json.encode(value))
     return _publish_decoder.decode(msgspec.json.encode(fields))
 
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 from urllib.parse import parse_qsl
 
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import NUMBER_MAX, Choice, Name, Number, Parameter, Time
 from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.units import parse_duration_ms, parse_number
 
 QUERY_PARAMETERS_MAX = 20
 
@@ -30,6 +32,8 @@ class Query:
     def __init__(self, text: str, known: Sequence[Parameter]) -> None:
         self._known = known
         self._values: dict[str, str] = {}
+        self.given: Sequence[tuple[str, str]] = ()
+        """The names as the request has spelled them, with their values."""
         if not text:
             return
         try:
@@ -37,7 +41,7 @@ class Query:
         except ValueError as error:
             message = f"the query string has more than {QUERY_PARAMETERS_MAX} parameters or isn't UTF-8"
             raise FalconQError("bad_request", message) from error
-        names = [parameter.name for parameter in known]
+        names, self.given = [parameter.name for parameter in known], pairs
         for given, value in pairs:
             name = given if given in names else _name_of_alias(given, known)
             if name in self._values:
@@ -132,7 +136,11 @@ def read_time_ms(text: str, name: str, *, shown_value: str | None = None) -> int
 def read_number(value: str, parameter: Number) -> int:
     """Returns a whole number within the parameter's bounds. Raises: bad_request."""
     name, least, most = parameter.name, parameter.least, parameter.most
-    if _DIGITS.fullmatch(value) is None or not least <= int(value) <= most:
+    number = int(value) if _DIGITS.fullmatch(value) else None
+    if number is None and name.endswith("Ms") and parse_number(value) is None:
+        with suppress(ValueError):
+            number = parse_duration_ms(value)
+    if number is None or not least <= number <= most:
         limits = f"from {least} to {most}" if most < NUMBER_MAX else f"of at least {least}"
         raise bad_field(name, f"'{name}' is {quoted(value)}; it must be a whole number {limits}")
-    return int(value)
+    return number

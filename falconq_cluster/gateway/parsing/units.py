@@ -1,4 +1,4 @@
-"""Lets the settings of topics, consumers and schedules have units, such as "2m", "10GB" or "5/s".
+"""Lets the durations in all bodies, and the sizes and rates in settings, have units, such as "2m", "10GB" or "5/s".
 
 They are replaced before a body is validated, so all responses have only the plain form.
 """
@@ -21,9 +21,14 @@ UNITS_TEXT = "A duration, size or rate may also be a string with a unit, such as
 _GROUPS = frozenset({"retention", "retry", "scheduler", "quotas", "rate", "ratePerKey"})
 _BY_LEVEL = frozenset({"overdueAfterMs", "maxWaitMs"})
 
+_LISTS_OF_LEASES = frozenset({"nack", "postpone", "extend"})
+_ITEMS_MAX = 1000
+"""A longer list is refused anyway, so no time is spent on its units."""
+
 _TEXT = {"type": "string", "pattern": "[A-Za-z]"}
 
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_list: Callable[[msgspec.Raw], list[Any]] = msgspec.json.Decoder(list[dict[str, msgspec.Raw] | str]).decode
 
 
 def without_units(data: bytes) -> bytes:
@@ -31,14 +36,25 @@ def without_units(data: bytes) -> bytes:
     text = body_text(data)
     try:
         fields = _decode_fields(text)
-        given = {name: json.loads(bytes(raw)) for name, raw in fields.items() if _has_units(name)}
-        plain = {name: _plain(name, name, value) for name, value in given.items()}
-        if plain == given:
+        if not (plain := plain_fields(fields)):
             return data
         refuse_repeats(text)
         return msgspec.json.encode({**fields, **plain})
     except (ValueError, OverflowError, RecursionError, msgspec.MsgspecError):
         return data
+
+
+def plain_fields(fields: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
+    """Returns those fields that have units, with plain numbers. Raises: bad_request, and errors of malformed JSON."""
+    found: dict[str, Any] = {}
+    for name, raw in fields.items():
+        if name in _LISTS_OF_LEASES and len(items := _decode_list(raw)) <= _ITEMS_MAX:
+            plain = [plain_fields(each) if isinstance(each, dict) else {} for each in items]
+            if any(plain):
+                found[name] = [each | own if own else each for each, own in zip(items, plain, strict=True)]
+        elif _has_units(name) and (value := _plain(name, name, given := json.loads(bytes(raw)))) != given:
+            found[name] = value
+    return found
 
 
 def _plain(path: str, name: str, value: object) -> object:

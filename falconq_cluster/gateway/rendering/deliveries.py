@@ -28,6 +28,7 @@ _MESSAGE = (
 """The JSON of one message. It is filled twice: with what consecutive messages share, then with each one's values."""
 _LEASE = b',"lease":{"id":"%d.%%d.%%b","expiresAt":"%b"}'
 _KEPT = b',"keepsOutcome":true'
+_LAST_TRY = b',"isLastTry":true'
 _PROGRESS = b',"progress":'
 _CRASHES = b',"crashes":{"lostCount":%d,"count":%d,"mustRunAlone":%b}'
 _KEY = b',"partitionKey":'
@@ -47,6 +48,8 @@ def json_messages(deliveries: Deliveries, *, shows_leases: bool, shows_consumer:
         own = _PROGRESS + each.progress + names if each.progress else names
         if (crashes := each.crashes) is not None:
             own += _CRASHES % (crashes.lost_count, crashes.count, b"true" if crashes.is_suspect else b"false")
+        if each.is_last_try:
+            own += _LAST_TRY
         texts += _json_objects(each, _KEPT + own if each.keeps_outcome else own, shows_leases=shows_leases)
     return texts
 

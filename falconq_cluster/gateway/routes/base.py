@@ -6,6 +6,7 @@ refused. Parameters are validated before anything waits, and the read itself hap
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -31,6 +32,7 @@ from falconq_cluster.gateway.parsing.units import without_units
 from falconq_cluster.gateway.ports import NodeStatus, QueueManager
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
 
+_NO_BODY = re.compile(rb"(\s*\{\s*\}\s*)?")
 READ = ("GET", "HEAD")
 Shape = TypeVar("Shape", bound=msgspec.Struct)
 
@@ -121,18 +123,24 @@ class Routes(ABC):
             check_token(request)
 
 
-async def read_json(request: Request, shape: type[Shape], depth_max: int, *, has_units: bool = False) -> Shape:
+async def read_json(request: Request, shape: type[Shape], depth_max: int) -> Shape:
     """Decodes and validates the request's body. An empty one counts as `{}`. Raises: FalconQError."""
     assert request.operation.body is not None
     if data := await request.body():
         check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
-        data = without_units(data) if has_units else data
-    return read_body(data or b"{}", shape, depth_max=depth_max, example=request.operation.body.hint)
+    example = request.operation.body.hint
+    try:
+        return read_body(data or b"{}", shape, depth_max=depth_max, example=example)
+    except FalconQError:
+        # Units are looked for only now, so that pulls and acks with plain numbers don't pay for them.
+        if (plain := without_units(data)) is data:
+            raise
+    return read_body(plain, shape, depth_max=depth_max, example=example)
 
 
 async def refuse_body(request: Request) -> None:
-    """Raises: bad_request unless the body is empty."""
-    if await request.body():
+    """Raises: bad_request unless the body is empty, or is `{}`, which many HTTP clients send with every POST."""
+    if _NO_BODY.fullmatch(await request.body()) is None:
         raise bad_field("body", f"{request.method} {request.route.pattern} takes no body; send an empty one")
 
 
@@ -146,7 +154,8 @@ def prefers(request: Request, preference: str) -> bool:
 
 def next_page(request: Request, limit: int, after: str | None, *filters: Parameter) -> dict[str, str]:
     """Returns the `Link` header for the next page with the same filters, or no header if `after` is None."""
-    kept = {each.name: text for each in filters if (text := request.parameters.text(each)) is not None}
+    names = {name for each in filters for name in (each.name, each.alias)}
+    kept = {name: text for name, text in request.parameters.given if name in names}
     return {} if after is None else link_to(request, {**kept, "max": limit, "after": after})
 
 

@@ -8,7 +8,7 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import Response
-from falconq_cluster.errors import FalconQError, bad_field, quoted
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MESSAGE_ID_PATTERN,
@@ -21,6 +21,7 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.parsing.page_tokens import bad_token, read_token, token_of, token_pattern
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page
 from falconq_cluster.gateway.routes.jobs.by_id import ExplainedMessageAnswer, read_message_id, shown_message
@@ -36,7 +37,7 @@ class DelayedPage(msgspec.Struct, frozen=True):
 
 
 MAX = Number(name="max", text="Maximum number of messages in the response.", least=1, most=500, default=100)
-AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^{MESSAGE_ID_PATTERN}$")
+AFTER = Text(name="after", text="`next` of the previous page.", pattern=token_pattern(MESSAGE_ID_PATTERN))
 LIST = HttpOperation(
     id="listDelayedMessages",
     summary="List the delayed messages of a topic",
@@ -58,14 +59,14 @@ class DelayedRoutes(Routes):
 
     async def listed(self, request: Request) -> Response:
         topic, query = request.topic, request.parameters
-        limit, text = query.number_or_default(MAX), query.text(AFTER)
+        limit, (text, end) = query.number_or_default(MAX), read_token(query.text(AFTER), MESSAGE_ID_PATTERN)
         try:
             after = None if text is None else read_message_id(text)
         except FalconQError:
-            detail = f"parameter 'after' is {quoted(text or '')}; copy it from 'next' of the previous page"
-            raise bad_field("after", detail) from None
+            raise bad_token(text or "") from None
         async with self._large_read(request, limit):
-            page, has_more = self._service.delayed_messages(topic, after, limit)
-            following = page[-1].id if has_more else None
+            end = end or self._service.list_end()
+            page, has_more = self._service.delayed_messages(topic, after, limit, end)
+            following = token_of(page[-1].id if has_more else None, end)
             body = encode(DelayedPage([shown_message(each) for each in page], following))
         return Response(body, headers=next_page(request, limit, following))

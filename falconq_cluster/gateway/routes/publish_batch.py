@@ -13,6 +13,7 @@ a batch's two later waits: for CPU time to parse it (the load gate), and for ear
 from __future__ import annotations
 
 import asyncio
+import re
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
@@ -69,6 +70,7 @@ from falconq_cluster.gateway.routes.publish import (
     traced_batch,
 )
 
+_EMPTY_ARRAY = re.compile(rb"\s*\[\s*\]\s*")
 BATCH_MESSAGES_MAX = 10_000
 ATOMIC_MESSAGES_MAX = 1_000
 """The most messages in an atomic batch. Making one operation of this many takes 5 ms of a single loop iteration."""
@@ -138,7 +140,6 @@ BATCH = HttpOperation(
             JSON: {
                 "type": "array",
                 "items": reference(PublishBody),
-                "minItems": 1,
                 "maxItems": BATCH_MESSAGES_MAX,
             },
             NDJSON: {"type": "string"},
@@ -188,6 +189,8 @@ class BatchRoutes(Routes):
         self._service.check_room(0, request.caller)
         _check_form(request, kind, query)
         body = await request.body()
+        if kind == JSON and _EMPTY_ARRAY.fullmatch(body):
+            return Response(answers.join_results({}))
         self._service.check_room(len(body), request.caller)
         await self._wait_min_index(request)
         async with self._admitted.passed(min(len(body), ADMITTED_BYTES // 2), deadline_ms=self._queue_until(request)):

@@ -1,6 +1,7 @@
 """`Client.apply` takes the same input as `falconq apply`, also before each test, and can declare a schedule set."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -8,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
+from falconq_cluster.client import Client
 from falconq_cluster.client.schedule_sets import all_schedules
 
 FILE = """
@@ -114,3 +116,16 @@ class TestWithADeclaration:
     def test_each_test_starts_with_it(self, falconq_client, turn):
         assert falconq_client.apply(MAPPING, dry_run=True) == []
         falconq_client.put_consumer("hooks", "sender", {"leaseMs": 100 * len(turn)})
+
+
+def test_several_processes_can_apply_one_declaration_at_once(falconq_url):
+    def declaration(number):
+        schedules = {f"run-{number}": {"everyMs": "1h", "message": 1}}
+        consumer = {"ordering": "key", "start": "latest"}
+        topic = {"workQueue": True, "consumer": consumer, "schedules": schedules}
+        return {"scheduleSet": "app", "topics": {f"t{number}": topic}, "queues": {f"q{number}": {"DelaySeconds": 1}}}
+
+    with Client(falconq_url) as client, ThreadPoolExecutor(4) as threads:
+        for number in range(5):
+            list(threads.map(client.apply, [declaration(number)] * 4))
+        assert [len(client.schedules(f"t{number}")) for number in range(5)] == [0, 0, 0, 0, 1]

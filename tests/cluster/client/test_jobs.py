@@ -192,7 +192,7 @@ def test_a_settlement_that_is_refused_for_its_results_is_sent_in_parts(client, t
     client.settle(topic, "c", ack=[lost])
     complete = list(map(Completion, leases, results))
     with pytest.raises(BadRequest, match="delayMs"):
-        client.settle(topic, "c", complete=[Completion(leases[0], 1)], nack=[Nack(nacked, -1)])
+        client.settle(topic, "c", complete=[Completion(leases[0], 1)], nack=[Nack(nacked, 10**12)])
     settled = client.settle(topic, "c", complete=complete, ack=[lost], nack=[Nack(nacked)])
     assert (settled.ok, [each.id for each in settled.failed]) == (len(results) + 1, [lost])
     jobs = [client.wait(topic, each, timeout_s=0) for each in ids]

@@ -61,7 +61,7 @@ async def a_long_job_keeps_its_lease(script: str, client: AsyncClient, cluster: 
     node = next(iter(cluster.nodes.values()))
     await run("bash", "-c", f"export NODE={node.url}\n{quick}true", folder=folder, cluster=cluster)
     assert '"message":"holiday.mp4"' in (folder / "encoded.json").read_text()
-    assert is_done(await client.consumer("videos", "encoder"))
+    assert is_done(await client.consumer("videos"))
 
 
 async def a_large_message_is_a_file(program: str, tidy: str, cluster: Cluster, folder: Path) -> None:
@@ -125,6 +125,6 @@ async def each_order_has_one_invoice(program: str, client: AsyncClient, cluster:
     leader.kill()
     await asyncio.gather(*workers)
     async with asyncio.timeout(DEADLINE_SECONDS):
-        while not is_done(await client.consumer("checkouts", "invoicing")):  # They ended while there was no leader.
+        while not is_done(await client.consumer("checkouts")):  # They ended while there was no leader.
             await run(sys.executable, "-c", quick, folder=folder, cluster=cluster)
     assert sorted(invoice["order"] for invoice in await stored(client, "invoices")) == [*range(ORDERS)]

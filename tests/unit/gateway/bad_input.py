@@ -141,7 +141,7 @@ CASES = [
     get(f"{CONSUME}?consumerID=%FF", "query string has more than"),
     get(f"{CONSUME}?{'&'.join(f'p{number}=1' for number in range(21))}", "more than 20 parameters"),
     get("/topic/-t/consume?consumerID=c", "topic is '-t'"),
-    Case("POST", f"{CONSUME}?consumerID=c", 400, "parameters from the query", b"{}"),
+    Case("POST", f"{CONSUME}?consumerID=c", 400, "takes no body", b'{"max": 5}'),
     get(f"{CONSUME}?consumerID=c", "not HEAD", method="HEAD", status=405, code="method_not_allowed"),
     get(f"{CONSUME}?consumerID=c", "not DELETE", method="DELETE", status=405, code="method_not_allowed"),
     get(PUBLISH, "answers POST, not GET", status=405, code="method_not_allowed"),

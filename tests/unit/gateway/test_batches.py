@@ -76,7 +76,6 @@ async def test_a_key_of_the_batch_gives_each_message_its_own():
         (b"{}", JSON, 400, "not a JSON array"),
         (b"[1", JSON, 400, "not a JSON array"),
         (b"[" * 200_000, JSON, 400, "not a JSON array"),
-        (b"[]", JSON, 400, "1 to 10000"),
         (b"\n \n", NDJSON, 400, "1 to 10000"),
         (b"1\n" * 10_001, NDJSON, 400, "1 to 10000"),
         (b"[1]", JSON | {"FalconQ-Key": "k"}, 400, "is for raw bodies"),

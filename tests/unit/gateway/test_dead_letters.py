@@ -74,7 +74,7 @@ async def test_a_page_says_where_the_next_one_begins(rig: Rig) -> None:
     assert headers["Link"] == f'<{PATH}?max=1&after={shown["next"]}>; rel="next"'
     assert (await ask(rig, "GET", f"{PATH}?after={shown['next']}"))[1]["deadLetters"] == [second]
     await ask(rig, "GET", f"{PATH}?max=5&after=4-1")
-    assert rig.service.requests[-1] == DeadLettersRequest(topic="orders", after=(4, 1), limit=5, may_read=ANY)
+    assert rig.service.requests[-1] == DeadLettersRequest(topic="orders", after=(4, 1), limit=5, may_read=ANY, end=ANY)
 
 
 @pytest.mark.parametrize("after", ["", "4", "4-", "-1", "a-b", "4-1-1", "1" * 19 + "-1"])

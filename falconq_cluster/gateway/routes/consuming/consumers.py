@@ -46,7 +46,7 @@ from falconq_cluster.gateway.parsing.topic_warnings import warnings_of_consumers
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
-from falconq_cluster.gateway.routes.base import READ, Routes, next_page, read_json, refuse_body
+from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, PauseFor, Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
@@ -320,7 +320,7 @@ class ConsumerRoutes(Routes):
                 return _response(request, await self._service.consumer(topic, consumer))
 
     async def _set(self, request: Request, topic: str, consumer: str, *, is_change: bool) -> Response:
-        body = await read_json(request, ConsumerBody, self._limits.json_depth_max, has_units=True)
+        body = await self._read_body(request, ConsumerBody)
         given = read_consumer_settings(body)
         await self._wait_min_index(request)
         if not is_change:
@@ -348,7 +348,7 @@ class ConsumerRoutes(Routes):
         return _response(request, await self._service.seek_consumer(asked))
 
     async def _pause(self, request: Request) -> Response:
-        body = await read_json(request, PauseBody, self._limits.json_depth_max, has_units=True)
+        body = await self._read_body(request, PauseBody)
         if body.for_ms is None and (body.partition_key is not None or body.reason):
             raise bad_field("forMs", "a pause with a key or a reason needs 'forMs', which is at most a week")
         return await self._set_pause(request, body.partition_key, body.for_ms, body.reason or "", is_paused=True)

@@ -53,7 +53,7 @@ from falconq_cluster.gateway.rendering.formats import (
     render,
 )
 from falconq_cluster.gateway.rendering.shapes import BatchAnswer, MessageAnswer
-from falconq_cluster.gateway.routes.base import Backend, Routes, prefers, read_json
+from falconq_cluster.gateway.routes.base import Backend, Routes, prefers, read_json, refuse_body
 from falconq_cluster.gateway.routes.basic import BATCH, MAX, read_count
 from falconq_cluster.gateway.routes.consuming.ack import (
     LEASES_MAX,
@@ -134,6 +134,10 @@ class DeliveryAnswer(MessageAnswer, frozen=True):
     keeps_outcome: Annotated[
         bool | msgspec.UnsetType,
         describe("`true` if the publisher gave `keepOutcomeMs`, so that `complete` can store a result; else absent."),
+    ] = msgspec.UNSET
+    is_last_try: Annotated[
+        bool | msgspec.UnsetType,
+        describe("`true` if a failure of this delivery uses up the topic's `maxDeliveries`; else absent."),
     ] = msgspec.UNSET
     progress: Annotated[
         msgspec.Raw | msgspec.UnsetType,
@@ -372,8 +376,8 @@ class PullRoutes(Routes):
         partition = query.number(PARTITION)
         pull = self._request(request, topic, consumer, count, query.number_or_default(self._wait))
         attempt, worker = read_attempt(query.text(ATTEMPT), query.text(WORKER))
-        if request.method == "POST" and await request.body():
-            raise bad_field("body", "consume takes its parameters from the query; send an empty body")
+        if request.method == "POST":
+            await refuse_body(request)
         await self._wait_min_index(request)
         pull = replace(pull, is_consume=True, partition=partition, attempt=attempt, worker=worker)
         return render(await self._service.pull(pull), form, batch_envelope, headers=NO_STORE)
@@ -479,9 +483,9 @@ class PullRoutes(Routes):
 
 
 def _fits_compact(taken: Deliveries) -> bool:
-    """Whether the compact form fits. It has no place for `ordering`, `keepsOutcome`, `progress` and `crashes`."""
+    """Whether the compact form fits. It has no place for the fields that most deliveries lack."""
     return taken.ordering is None and not any(
-        each.keeps_outcome or each.progress or each.crashes for each in taken.slices
+        each.keeps_outcome or each.progress or each.crashes or each.is_last_try for each in taken.slices
     )
 
 

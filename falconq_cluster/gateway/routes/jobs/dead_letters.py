@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Literal
 
@@ -11,13 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.dead_letters import (
-    DeadLetter,
-    DeadLetterPage,
-    DeadLettersRequest,
-    RedriveInfo,
-    RedriveRequest,
-)
+from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult
 from falconq_cluster.broker.api.response import JSON, Response
 from falconq_cluster.errors import FalconQError, bad_field
@@ -38,6 +31,7 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.parsing.page_tokens import token_pattern
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
@@ -45,15 +39,14 @@ from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.gateway.routes.jobs.selections import (
     ERROR,
     KEY,
-    PAGE_TOKEN,
+    LETTER_POSITION,
     ActionAnswer,
     FailedJobAnswer,
     Ids,
     Scanned,
     action_response,
     page_token,
-    read_filter,
-    read_page_token,
+    read_letters_request,
     selection_of,
     shown_failures,
 )
@@ -65,7 +58,7 @@ REDRIVEN_MAX = 2**31 - 1
 REDRIVEN = "dead letters redriven"
 
 MAX = Number(name="max", text="Maximum number of dead letters in the response.", least=1, most=1000, default=100)
-AFTER = Text(name="after", text="`next` of the previous page.", pattern=f"^(?:{PAGE_TOKEN.pattern})$")
+AFTER = Text(name="after", text="`next` of the previous page.", pattern=token_pattern(LETTER_POSITION))
 CONSUMER = Name(name="consumer", text="Show only those that this consumer could not process.")
 _TO = "`all` delivers a dead letter to all consumers of its topic, and `failed` only to the one that failed."
 TO = Choice(name="to", text=_TO, choices=("all", "failed"))
@@ -245,20 +238,12 @@ class DeadLetterRoutes(Routes):
 
     async def listed(self, request: Request) -> Response:
         """Returns one page of dead letters, with a link to the next page."""
-        topic, query = request.topic, request.parameters
-        after, is_in_queue = read_page_token(query.text(AFTER))
-        asked = DeadLettersRequest(
-            topic=topic,
-            after=after,
-            limit=query.number_or_default(MAX),
-            is_in_queue=is_in_queue,
-            may_read=partial(request.caller.may, Role.CONSUME),
-            wanted=read_filter(request),
-            consumer=query.name(CONSUMER),
-        )
+        query = request.parameters
+        asked = read_letters_request(request, query.text(AFTER), query.number_or_default(MAX), query.name(CONSUMER))
         async with self._large_read(request, asked.limit):
+            asked = replace(asked, end=asked.end or self._service.list_end())
             page = await self._service.dead_letters(asked)
-            shown_page = _shown_page(page)
+            shown_page = _shown_page(page, asked.end)
             body = encode(shown_page)
         headers = next_page(request, asked.limit, shown_page.following, CONSUMER, KEY, ERROR)
         return Response(body, index=page.index, headers=headers)
@@ -365,12 +350,12 @@ def _of_one(result: ActionResult) -> ActionResult:
     return result
 
 
-def _shown_page(page: DeadLetterPage) -> DeadLetterPageAnswer:
+def _shown_page(page: DeadLetterPage, end: int | None) -> DeadLetterPageAnswer:
     return DeadLetterPageAnswer(
         topic=page.topic,
         dead_letter_topic=page.dead_letter_topic,
         dead_letters=[_shown(each, page) for each in page.letters],
-        following=page_token(page),
+        following=page_token(page, end),
         dead_letter_queue=page.dead_letter_queue,
         redrive_failure=page.redrive_failure,
         scanned=page.scanned_count,

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from functools import partial
 from typing import Annotated, Literal, cast, get_args
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
-from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, DeadLettersRequest
+from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX, JobPage, JobsRequest
 from falconq_cluster.broker.api.response import JSON, Response
 from falconq_cluster.broker.jobs.lists import WORKERS_LISTED_MAX
 from falconq_cluster.broker.jobs.workers import CONNECTED_MS
-from falconq_cluster.errors import bad_field, quoted
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MIN_INDEX,
@@ -29,6 +29,7 @@ from falconq_cluster.gateway.declarations import (
     describe,
 )
 from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import duration_ms, shown_time
 from falconq_cluster.gateway.rendering.shapes import Headers
@@ -43,15 +44,15 @@ from falconq_cluster.gateway.routes.jobs.selections import (
     action_response,
     page_token,
     read_filter,
-    read_page_token,
+    read_letters_request,
     selection_of,
 )
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, job_id_of
-from falconq_cluster.machine.views.job_lists import ListedJob, ListPosition, LiveStatus
+from falconq_cluster.machine.views.job_lists import ListedJob, LiveStatus
 from falconq_cluster.times import rfc3339
 
 ListedStatus = Literal["running", "retrying", "waiting", "delayed", "dead", "acked"]
-_POSITION = re.compile(r"[0-9]{1,18}(_[0-9]{1,18}){1,2}", re.ASCII)
+_POSITION = "[0-9]{1,18}(_[0-9]{1,18}){1,2}"
 
 STATUS = Choice(
     name="status", text="The jobs to list.", choices=get_args(ListedStatus), is_required=True, example="retrying"
@@ -170,7 +171,8 @@ _action = partial(
 LIST = _read(
     id="listJobs",
     summary="List the jobs of a consumer by their status",
-    text="A page examines a bounded number of messages, so follow `next` until it is null. Dead jobs are listed the "
+    text="A page examines a bounded number of messages, so follow `next` until it is null. Later "
+    "pages leave out what was published or has died since the first. Dead jobs are listed the "
     "oldest first, and `acked` ones, of which only those with `keepOutcomeMs` are known, the last published first. "
     "The others are listed by level, the most urgent first, and then by partition and offset.",
     parameters=(STATUS, KEY, ERROR, MAX, AFTER, CONSISTENCY),
@@ -231,38 +233,32 @@ class JobRoutes(Routes):
         status, limit = query.choice(STATUS), query.number_or_default(MAX)
         if status == "dead":
             return await self._dead(request, limit)
+        position, end = read_token(query.text(AFTER), _POSITION)
         asked = JobsRequest(
             topic=request.topic,
             consumer=request.variable("consumer"),
             status=cast("LiveStatus", status),
             wanted=read_filter(request),
-            start=_read_position(query.text(AFTER)),
+            start=() if position is None else tuple(map(int, position.split("_"))),
             limit=limit,
         )
         async with self._large_read(request, limit):
-            page = await self._service.jobs.page(asked)
-            following = None if page.following is None else "_".join(map(str, page.following))
+            end = end or self._service.list_end()
+            page = await self._service.jobs.page(replace(asked, end=end))
+            following = None if page.following is None else token_of("_".join(map(str, page.following)), end)
             jobs = [self._shown(asked, page, each) for each in page.jobs]
             return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
 
     async def _dead(self, request: Request, limit: int) -> Response:
         topic, consumer = request.topic, request.variable("consumer")
-        after, is_in_queue = read_page_token(request.parameters.text(AFTER))
-        asked = DeadLettersRequest(
-            topic=topic,
-            after=after,
-            limit=limit,
-            is_in_queue=is_in_queue,
-            may_read=partial(request.caller.may, Role.CONSUME),
-            wanted=read_filter(request),
-            consumer=consumer,
-            origin=topic,
-        )
+        asked = read_letters_request(request, request.parameters.text(AFTER), limit, consumer)
         async with self._large_read(request, limit):
             await self._service.jobs.check_exists(topic, consumer)
-            page = await self._service.dead_letters(asked)
+            end = asked.end or self._service.list_end()
+            page = await self._service.dead_letters(replace(asked, origin=topic, end=end))
             jobs = [_shown_dead(each, page) for each in page.letters]
-            return _page_response(request, limit, JobPageAnswer(jobs, page_token(page), page.scanned_count), page.index)
+            shown = JobPageAnswer(jobs, page_token(page, end), page.scanned_count)
+            return _page_response(request, limit, shown, page.index)
 
     def _shown(self, asked: JobsRequest, page: JobPage, job: ListedJob) -> ListedJobAnswer:
         message, state = job.message, job.state
@@ -328,13 +324,6 @@ class JobRoutes(Routes):
                 for each in found
             ]
             return Response(encode(WorkersAnswer(workers, total)))
-
-
-def _read_position(text: str | None) -> ListPosition:
-    """Raises: bad_request."""
-    if text is not None and not _POSITION.fullmatch(text):
-        raise bad_field("after", f"parameter 'after' is {quoted(text)}; copy it from 'next' of the previous page")
-    return () if text is None else tuple(map(int, text.split("_")))
 
 
 def _page_response(request: Request, limit: int, page: JobPageAnswer, index: int) -> Response:

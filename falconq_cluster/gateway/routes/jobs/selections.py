@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Annotated
 
 import msgspec
 
-from falconq_cluster.broker.api.dead_letters import DeadLetterPage
+from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX, ActionResult, Selection
 from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.api.response import Response
@@ -17,18 +17,19 @@ from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import MESSAGE_ID_PATTERN, Text, describe
 from falconq_cluster.gateway.http.moves import check_may_return
 from falconq_cluster.gateway.http.routing import Request
+from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.ports import QueueManager
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.machine.views.job_lists import JobFilter
 
-PAGE_TOKEN = re.compile("([0-9]{1,18})-([0-9]{1,9})(q)?|q")
-"""The form of `after` in a list of dead letters: `offset-partition`.
+LETTER_POSITION = "(?:([0-9]{1,18})-([0-9]{1,9})(q)?|q)"
+"""The form of a position in a list of dead letters: `offset-partition`.
 
 The suffix `q` marks a position in the SQS dead-letter queue, and `q` alone means the start of that queue.
 """
 
-KEY = Text(name="key", text="Show only messages with exactly this partition key.")
+KEY = Text(name="partitionKey", alias="key", text="Show only messages with exactly this partition key.")
 ERROR = Text(
     name="error",
     text="Show only those whose last error or reason contains this, in upper or lower case.",
@@ -92,24 +93,27 @@ def action_response(result: ActionResult) -> Response:
     return Response(encode(ActionAnswer(result.count, shown_failures(result))), index=result.index)
 
 
-def read_page_token(value: str | None) -> tuple[tuple[int, int], bool]:
-    """Parses a page token into (offset, partition), and whether that is in the SQS dead-letter queue.
+def read_letters_request(request: Request, after: str | None, limit: int, consumer: str | None) -> DeadLettersRequest:
+    """Returns the request for a page of dead letters. Raises: bad_request."""
+    position, end = read_token(after, LETTER_POSITION)
+    offset, _, partition = (position or "").removesuffix("q").partition("-")
+    return DeadLettersRequest(
+        topic=request.topic,
+        after=(int(offset), int(partition)) if offset else (0, -1),
+        limit=limit,
+        is_in_queue=position is not None and position.endswith("q"),
+        may_read=partial(request.caller.may, Role.CONSUME),
+        wanted=read_filter(request),
+        consumer=consumer,
+        end=end,
+    )
 
-    Raises: bad_request.
-    """
-    if value is None or value == "q":
-        return (0, -1), value is not None
-    found = PAGE_TOKEN.fullmatch(value)
-    if found is None:
-        raise bad_field("after", f"parameter 'after' is {quoted(value)}; copy it from 'next' of the previous page")
-    return (int(found[1]), int(found[2])), bool(found[3])
 
-
-def page_token(page: DeadLetterPage) -> str | None:
+def page_token(page: DeadLetterPage, end: int | None) -> str | None:
     if page.following is None:
         return None
     offset, partition = page.following
-    return ("" if partition < 0 else f"{offset}-{partition}") + ("q" if page.follows_in_queue else "")
+    return token_of(("" if partition < 0 else f"{offset}-{partition}") + ("q" if page.follows_in_queue else ""), end)
 
 
 def selection_of(request: Request, queues: QueueManager, ids: Sequence[str]) -> Selection:

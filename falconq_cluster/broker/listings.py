@@ -1,0 +1,23 @@
+"""Makes a paged list of messages end where it ended when its first page was read.
+
+A reader can extend the list that it follows, as when it retries dead jobs that die again. So each page's token carries
+the list's end, which is the first part of the highest id at that time, and messages with later ids are left out.
+"""
+
+from __future__ import annotations
+
+from falconq_cluster.broker.engine import BrokerEngine
+
+_LAST_VERSION_WITHOUT_ENDS = 12
+"""In a cluster of this version, a member may have release 0.6.0, which refuses a token with an end."""
+
+
+def present_end(engine: BrokerEngine) -> int | None:
+    """Returns the end of a list that begins now, or None during an upgrade from a release that knows no ends."""
+    if engine.views().version <= _LAST_VERSION_WITHOUT_ENDS and engine.raft.awaited_upgrades():
+        return None
+    return engine.machine.id_index
+
+
+def is_beyond(message_id: str, end: int | None) -> bool:
+    return end is not None and int(message_id.partition(".")[0]) > end
