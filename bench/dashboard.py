@@ -32,7 +32,7 @@ def sample(node: Watched) -> list[float]:
 async def refresh(node: Watched) -> list[float]:
     """Returns the CPU clock after each loop iteration that serves the overview's requests."""
     marks = [time.thread_time()]
-    requests = asyncio.gather(*map(node.get, ("activity", "consumers?max=6", "topics?max=4")))
+    requests = asyncio.gather(*map(node.get, ("activity", "topics?max=10&consumers=3&hide=dead_letter_topics")))
     while not requests.done():
         await asyncio.sleep(0)
         marks.append(time.thread_time())

@@ -497,7 +497,7 @@ class Sampler:
             self._see_pulls(consumer, state, has_delivered=delivered > 0)
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
         consumer.failed_count = state.failed_count
-        shown.backlog, shown.in_flight = backlog, in_flight
+        shown.backlog, shown.in_flight, shown.returned = backlog, in_flight, held - in_flight
         shown.rates = consumer.meter.add(counts, self._times[-1], self._times[0])
         if dead_lettered and self._is_counting:
             consumer.deaths = with_recent(consumer.deaths, self._times[-1], dead_lettered)

@@ -71,10 +71,9 @@ async def run_shop(http: Http, url: str, seconds: int) -> None:
         held[:] = [each["lease"]["id"] for each in pulled.body["deliveries"]] if pulled.status == 200 else []
 
     leases: dict[tuple[str, str], list[str]] = {name: [] for name in WORKERS}
-    await http.call("POST", f"{url}/emails/messages:batch", json=[{"message": "reminder", "delayMs": 10**8}] * 240)
     for topic in PUBLISHED:
-        await http.call("PUT", f"{url}/{topic}")
-    await http.call("PUT", f"{url}/orders/consumers/analytics")
+        await http.call("PUT", f"{url}/{topic}", json={"workQueue": topic != "orders"})
+    await http.call("POST", f"{url}/emails/messages:batch", json=[{"message": "reminder", "delayMs": 10**8}] * 240)
     loop = asyncio.get_running_loop()
     start = loop.time()
     for step in range(2 * seconds + 120):
@@ -123,12 +122,12 @@ async def run_flow(http: Http, url: str) -> str:
 async def take_pictures(http: Http, url: str) -> None:
     async with launched() as browser:
         async with visiting(browser) as page:
-            await page.set_viewport_size({"width": 1440, "height": 1096})
+            await page.set_viewport_size({"width": 1440, "height": 900})
             await opened(page, url)
             await page.screenshot(path=PICTURES / "dashboard-light.png")
         async with visiting(browser, scheme="dark") as page:
             await page.set_viewport_size({"width": 1280, "height": 720})
-            await opened(page, url, "#/topics/webhooks/consumers/partner-api/retrying?key=acme")
+            await opened(page, url, "#/topics/webhooks/retrying?key=acme")
             await page.get_by_role("button", name="Select all that match").click()
             await page.get_by_text("selected: all that match").wait_for()
             await page.screenshot(path=PICTURES / "dashboard-dark.png")

@@ -151,29 +151,32 @@ async def act(page: Page, button: str, **values: str) -> None:
 async def test_the_overview_has_totals_of_all_topics_the_worst_first_and_a_history(page: Page, shop: Shop) -> None:
     await opened(page, shop.url)
     assert await page.locator(".chart polyline").count() == 4, "the history is there when the page opens"
-    for name, value in (("Dead letters", "52"), ("Backlog", "9,028"), ("Delayed", "30"), ("Stored", "9,132")):
+    for name, value in (("Dead", "52"), ("Backlog", "9,028"), ("Delayed", "30"), ("Stored", "9,132")):
         await expect(tile(page, name)).to_have_text(value)
     await expect(page.locator(".legend dt")).to_have_text(["Published", "Delivered", "Acknowledged", "Backlog"])
-    worst = page.locator("section[aria-label^=Consumers] tbody tr")
+    worst = page.locator("section[aria-label^=Topics] tbody tr")
 
     # The two that have rejected jobs come before the large backlog only for as long as they count as failing.
     async def has_the_order_of_the_node() -> bool:
-        topics = [each["topic"] for each in (await shop.call("GET", "cluster/consumers?max=6"))["consumers"]]
+        topics = [
+            each["topic"]
+            for each in (await shop.call("GET", "cluster/topics?max=10&hide=dead_letter_topics"))["topics"]
+        ]
         assert set(topics[:3]) == {"webhooks", LONG, "orders"}
         return await worst.locator("th a:first-child").all_inner_texts() == topics
 
-    await until("the page shows the consumers in the order of the node", has_the_order_of_the_node)
-    await expect(worst.filter(has_text="webhooks")).to_contain_text(re.compile("senderNo workers8,960.*never"))
-    last_pull = worst.filter(has_text="billing").locator("[data-label='Last pull']")
-    await expect(last_pull).to_have_text(re.compile("just now|ago"))
-    await tile(page, "Dead letters").click()
+    await until("the page shows the topics in the order of the node", has_the_order_of_the_node)
+    await expect(worst.filter(has_text="webhooks")).to_contain_text(
+        re.compile("^webhooksNo workers8,960.*not at this rate")
+    )
+    await tile(page, "Dead").click()
     await expect(names(page)).to_contain_text(["orders", LONG, "empty-000"])
 
 
 async def test_lists_are_filtered_sorted_and_paged_and_the_address_keeps_that(page: Page, shop: Shop) -> None:
     await opened(page, shop.url, "#/topics")
-    await expect(page.locator(".pager")).to_contain_text("1–25 of 500")
-    await expect(names(page).first).to_have_text("webhooks")
+    await expect(page.locator(".pager")).to_contain_text("1–25 of 498")
+    assert set((await names(page).all_inner_texts())[:3]) == {"webhooks", LONG, "orders"}
     await page.get_by_role("searchbox").press_sequentially("EMPTY-4")
     await expect(page.get_by_role("heading", level=2)).to_have_text("95 topics")
     await expect(page.get_by_role("searchbox")).to_be_focused()
@@ -186,11 +189,12 @@ async def test_lists_are_filtered_sorted_and_paged_and_the_address_keeps_that(pa
     await expect(names(page)).to_have_text(EMPTY[:469:-1])
     await expect(page.get_by_role("searchbox")).to_have_value("EMPTY-4")
 
-    await page.get_by_role("navigation").get_by_role("link", name="Consumers").click()
-    await expect(page.get_by_role("heading", level=2)).to_have_text("33 consumers")
-    await page.get_by_role("searchbox").fill("sender")
+    await page.get_by_role("searchbox").fill("hook")
     await page.get_by_label("Status").select_option("needs_attention")
-    await expect(names(page)).to_have_text(["webhooks/sender"])
+    await expect(names(page)).to_have_text(["webhooks"])
+    await page.get_by_role("searchbox").fill("orders")
+    await page.get_by_label("Status").select_option("all")
+    await expect(names(page)).to_have_text(["orders.dead", "orders"])
 
 
 async def test_every_page_fits_long_names_and_ten_priorities_and_axe_finds_nothing(page: Page, shop: Shop) -> None:
@@ -199,19 +203,16 @@ async def test_every_page_fits_long_names_and_ten_priorities_and_axe_finds_nothi
     found = []
     for view, part in (
         ("", "section[aria-label^=Topics]"),
-        ("topics?filter=long", "h2:text('2 topics')"),
-        ("consumers?filter=long", "h2:text('1 consumer')"),
+        ("topics?filter=long&status=all", "h2:text('2 topics')"),
         ("cluster", "section[aria-label=Elections]"),
         ("nodes/n1", "section[aria-label=Storage]"),
         ("tokens", "h1:text('Tokens')"),
-        (f"topics/{LONG}", "section[aria-label=Consumers]"),
-        (f"topics/{LONG}/partitions", "section[aria-label=Offsets]"),
+        (f"topics/{LONG}.dead", "section[aria-label=Consumers]"),
         (f"topics/{LONG}/settings", "form.settings"),
         (f"topics/{LONG}/messages/{message}", "section[aria-label=Content]"),
         (f"topics/{LONG}/messages?partition=0", "section[aria-label=Messages]"),
-        (f"topics/{LONG}/dead-letters", "section[aria-label='Dead letters']"),
-        (f"topics/{LONG}/consumers/{LONG}/dead", "section[aria-label='Dead jobs']"),
-        (f"topics/{LONG}/consumers/{LONG}", "section[aria-label=Leases]"),
+        (f"topics/{LONG}/dead", "section[aria-label='Dead jobs']"),
+        (f"topics/{LONG}", "section[aria-label=Leases]"),
     ):
         await opened(page, shop.url, f"#/{view}")
         await page.wait_for_selector(part)
@@ -252,6 +253,7 @@ async def test_messages_show_headers_and_stored_bytes_page_by_page(page: Page, s
     await expect(page.locator("main")).to_contain_text("There are no messages here.")
 
     await opened(page, shop.url, "#/topics/orders/delayed")
+    previews = page.locator("[data-label=Message]")
     await expect(previews).to_have_text([str(number) for number in range(25)])
     await page.get_by_role("link", name="Next").click()
     await expect(previews).to_have_text([str(number) for number in range(25, 30)])
@@ -284,9 +286,10 @@ async def test_a_topic_is_created_configured_purged_and_deleted(page: Page, shop
     await page.get_by_role("button", name="Save changes").click()
     await expect(page.locator("form.settings .error")).to_contain_text("Somebody else has changed")
 
-    await page.get_by_role("link", name="Partitions").click()
+    await page.get_by_role("link", name="Messages").click()
     await act(page, "Publish", message=BODY, priority="urgent")
     await expect(page.locator("[data-label='Next offset']", has_text="1")).to_have_count(1)
+    await page.get_by_role("link", name="Settings").click()
     await act(page, "Purge", confirmation="scrotch")
     await expect(page.locator("dialog .error")).to_contain_text("nothing was changed")
     await page.keyboard.press("Escape")
@@ -367,10 +370,12 @@ async def test_delayed_jobs_are_hastened_or_cancelled_and_failures_are_reported(
     await act(page, "Run now")
     await expect(names(page)).to_have_text(ids[1:])
 
+    await shop.call("PUT", f"topics/{scratch}/consumers/second")
     await opened(page, shop.url, f"#/topics/{scratch}/delayed")
-    await page.locator("summary").first.click()
-    await act(page, f"Run now: {ids[1]}")
-    await expect(page.locator(".preview code")).to_have_text(["2", "3"])
+    await expect(page.get_by_text("In the order of publishing")).to_be_visible()
+    await page.get_by_label(f"Select {ids[1]}").check()
+    await act(page, "Run now")
+    await expect(names(page)).to_have_text(ids[2:])
     await page.get_by_label("This page").check()
     await shop.call("DELETE", f"topics/{scratch}/messages/{ids[3]}")
     await act(page, "Cancel jobs")
@@ -429,7 +434,7 @@ async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_pause
     await expect(notice).to_contain_text(re.compile(r"acme.*in 2 h.*429 from <b>the CRM</b>"))
     await expect(notice).to_contain_text(re.compile(r"birch.*upkeep"))
     await expect(page.locator(".title .badge")).to_have_text("Rate limit or pause")
-    await opened(page, shop.url, f"#/consumers?filter={scratch}")
+    await opened(page, shop.url, f"#/topics?filter={scratch}")
     await expect(page.locator("td.status .badge")).to_have_text("Rate limit or pause")
     await opened(page, shop.url, f"#/{path}")
     caught_up = page.locator(".tile", has_text="Caught up")
@@ -445,7 +450,7 @@ async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_pause
 
     await shop.call("POST", f"{path}/ack", {"nack": [{"id": pulled[0]["lease"]["id"], "delayMs": 10**7}]})
     await shop.call("POST", f"{path}/pause", {"forMs": 10**7, "reason": "migration"})
-    await expect(notice).to_contain_text(re.compile(r"consumer.*in 2 h.*migration"))
+    await expect(notice).to_contain_text(re.compile(r"queue.*in 2 h.*migration"))
     await expect(caught_up).to_contain_text("not yet")
     await opened(page, shop.url, f"#/topics/{scratch}/messages/{pulled[0]['id']}")
     await page.get_by_role("button", name="Retry now").click()
@@ -469,7 +474,7 @@ async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with
         await page.get_by_label("This page").check()
         await page.locator(".selection").get_by_role("button", name="Delete").click()
         await page.click("dialog[open] button.primary")
-        await expect(page.locator("dialog h2")).to_have_text("Deleted 1 of 2 dead letters")
+        await expect(page.locator("dialog h2")).to_have_text("Deleted 1 of 2 dead jobs")
     finally:
         await shop.call("DELETE", f"topics/{other}")
 
@@ -489,7 +494,7 @@ async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, sho
     await expect(page.locator(".title")).to_contain_text("Long job")
     await expect(page.locator(".notice")).to_contain_text("unusually long")
     await act(page, "Edit rates", **{"ratePerKey.messages": "5", "ratePerKey.per": "1m"})
-    await expect(page.get_by_role("region", name="Settings")).to_contain_text("Rate of each key5 in 1 min")
+    await expect(page.get_by_role("region", name="Delivery")).to_contain_text("Rate of each key5 in 1 min")
     await page.get_by_role("region", name="Leases").get_by_role("link", name=job["id"]).click()
     await page.get_by_role("link", name="Show all consumers").click()
     billing, shipping = (page.get_by_role("region", name=f"Consumer {name}") for name in leases)
@@ -499,7 +504,7 @@ async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, sho
     await act(page, "Give up", reason="it hangs")
     await expect(shipping).to_contain_text("Reasonit hangs")
     await act(page, "Retry now")
-    await expect(shipping).to_contain_text("Redrives1")
+    await expect(shipping).to_contain_text("Retried when dead1 time")
     await expect(page.locator(".card .badge")).to_have_text(["Succeeded", "Waiting"])
     await act(page, "Cancel job")
     await expect(page.locator(".card .badge")).to_have_text(["Succeeded", "Cancelled"])
@@ -528,7 +533,7 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
         await page.screenshot(path=tmp_path / f"{name}.png", full_page=True)
 
     title, steps = page.locator(".title .badge"), page.get_by_role("region", name="Steps")
-    content, own = page.get_by_role("region", name="Content"), page.get_by_role("region", name="Consumer worker")
+    content, own = page.get_by_role("region", name="Content"), page.get_by_role("region", name="Status")
     listed = page.get_by_role("region", name="jobs")
     job, lease = await publish("acme"), await take(uploads)
     await work(uploads, "ack", progress=[{"id": lease, "progress": 0}])
@@ -594,11 +599,13 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     await expect(title).to_have_text("Succeeded")
     await expect(steps.locator("[data-label='Result or error']").last).to_have_text('"sent"')
 
-    await opened(page, shop.url, f"#/topics/{uploads}")
+    await opened(page, shop.url, f"#/topics/{uploads}/settings")
     await expect(page.locator(".title")).to_contain_text(re.compile(r"outcomes \d"))
     await picture("topic")
     await act(page, "Delete outcomes", confirmation=uploads)
     await expect(page.locator(".title")).not_to_contain_text("outcomes")
+    await page.get_by_role("link", name="Succeeded").click()
+    await expect(listed).to_contain_text("No job with a kept outcome has succeeded.")
 
 
 async def test_a_stranger_watches_a_flow_retries_its_dead_step_and_cancels_another_flow(
@@ -682,7 +689,7 @@ async def test_a_job_that_a_seek_has_passed_is_abandoned(page: Page, shop: Shop,
     await expect(page.locator("main .badge")).to_have_text(["Abandoned", "Abandoned"])
 
 
-async def test_dead_letters_are_filtered_and_deleted_or_redriven_to_the_consumer_that_failed(
+async def test_dead_jobs_are_filtered_and_deleted_or_retried_by_the_consumer_that_failed(
     page: Page, shop: Shop, scratch: str
 ) -> None:
     for key in ("acme", "globex"):
@@ -690,38 +697,38 @@ async def test_dead_letters_are_filtered_and_deleted_or_redriven_to_the_consumer
     await shop.reject(scratch, "shipping", 6)
     await shop.call("PUT", f"topics/{scratch}/consumers/billing", {"start": "latest"})
     await opened(page, shop.url, f"#/topics/{scratch}/consumers/shipping")
-    await expect(page.locator(".title")).to_contain_text("New dead letters")
+    await expect(page.locator(".title")).to_contain_text("New dead jobs")
 
-    await opened(page, shop.url, f"#/topics/{scratch}/dead-letters?key=acme")
-    await expect(page.locator("summary")).to_contain_text(["acme"] * 3)
-    await expect(page.get_by_role("button", name=re.compile("Purge|Delete topic|Redrive all"))).to_have_count(0)
+    await opened(page, shop.url, f"#/topics/{scratch}/dead?key=acme")
+    await expect(page.locator("[data-label=Key]")).to_contain_text(["acme"] * 3)
+    await expect(page.get_by_role("button", name=re.compile("Purge|Delete topic|Retry all"))).to_have_count(0)
     await page.get_by_label("This page").check()
-    await act(page, "Redrive")
-    await expect(page.locator("#toast")).to_have_text("Redrove 3 dead letters.")
+    await act(page, "Retry now")
+    await expect(page.locator("#toast")).to_have_text("Retried 3 jobs.")
     await page.get_by_label("Key").fill("")
     await page.get_by_label("Error contains").fill("reason 1")
-    await expect(page.locator("summary")).to_have_count(1)
+    await expect(names(page)).to_have_count(1)
     await page.get_by_role("button", name="Select all that match").click()
     await act(page, "Delete")
-    await expect(page.locator("#toast")).to_have_text("Deleted 1 dead letter.")
+    await expect(page.locator("#toast")).to_have_text("Deleted 1 dead job.")
     await page.get_by_label("Error contains").fill("")
-    await act(page, "Delete all dead letters", confirmation=scratch)
-    await expect(page.locator("#toast")).to_have_text("Deleted 2 dead letters.")
+    await act(page, "Delete all", confirmation=scratch)
+    await expect(page.locator("#toast")).to_have_text("Deleted 2 dead jobs.")
     for name, expected in (("billing", []), ("shipping", ["acme"] * 3)):
         jobs = await shop.call("GET", f"topics/{scratch}/consumers/{name}/jobs?status=waiting")
         assert [job["partitionKey"] for job in jobs["jobs"]] == expected
 
 
-async def test_dead_letters_are_redriven_and_a_consumer_is_operated(page: Page, shop: Shop, scratch: str) -> None:
+async def test_dead_jobs_are_retried_and_a_queue_is_operated(page: Page, shop: Shop, scratch: str) -> None:
     await shop.publish(scratch, 3)
     await shop.reject(scratch, "worker", 3)
     await opened(page, shop.url, f"#/topics/{scratch}/dead-letters")
-    await page.locator("summary", has_text="reason 1").click()
-    await act(page, "Redrive:")
-    await expect(page.locator(".preview .badge")).to_have_text(["reason 0", "reason 2"])
-    await expect(page.locator(".tabs .badge")).to_have_text("2")
-    await act(page, "Redrive all")
-    await expect(page.locator("main")).to_contain_text("There are no dead letters.")
+    await page.locator("tr", has_text="reason 1").get_by_role("checkbox").check()
+    await act(page, "Retry now")
+    await expect(page.locator("[data-label='Last error']")).to_have_text(["reason 0", "reason 2"])
+    await expect(page.locator(".tabs .badge.bad")).to_have_text("2")
+    await act(page, "Retry all")
+    await expect(page.locator("main")).to_contain_text("No job is dead.")
 
     consumer = f"#/topics/{scratch}/consumers/worker"
     [held] = (await shop.call("POST", f"topics/{scratch}/consumers/worker/pull", {"leaseMs": 600_000}))["deliveries"]
@@ -736,12 +743,12 @@ async def test_dead_letters_are_redriven_and_a_consumer_is_operated(page: Page, 
     await act(page, "Seek", to="offset", offset="2")
     await expect(page.locator("section[aria-label^=Undelivered] [data-label=Messages]")).to_have_text(["0", "4"])
     await opened(page, shop.url, f"#/topics/{scratch}/messages/{held['id']}")
-    await expect(page.locator("main")).to_contain_text("The consumer is paused. 1 message will be delivered first.")
+    await expect(page.locator("main")).to_contain_text("Deliveries are paused. 1 message will be delivered first.")
     await opened(page, shop.url, consumer)
     await act(page, "Resume")
-    await expect(page.locator("#toast")).to_have_text("Resumed worker.")
+    await expect(page.locator("#toast")).to_have_text("Resumed scratch.")
     await act(page, "Delete consumer")
-    await expect(page.locator("main")).to_contain_text("There are no consumers yet.")
+    await expect(page.locator("main")).to_contain_text("No worker has asked for this topic's jobs yet.")
 
 
 async def test_a_token_sees_and_does_only_what_its_roles_allow(browser: Browser, page: Page, shop: Shop) -> None:
@@ -840,7 +847,7 @@ async def test_a_cluster_shows_workers_on_other_nodes_a_new_leader_and_outlives_
             url = f"http://{watched.settings['admin_address']}"
             for path in ("jobs", "jobs/consumers/idle"):
                 await http.call("PUT", f"{url}/v1/topics/{path}")
-            await opened(page, url, "#/consumers")
+            await opened(page, url, "#/topics")
             await expect(page.locator("[data-label=Status]")).to_have_text("No workers")
             pull = http.call("POST", f"{other.url}/v1/topics/jobs/consumers/idle/pull", json={"waitMs": 20_000})
             waiting = asyncio.create_task(pull)

@@ -71,9 +71,8 @@ async def test_a_stranger_finds_why_a_customers_jobs_fail_and_retries_just_those
         await opened(page, visit.url)
         if is_secured:
             await page.get_by_role("link", name="Shards").click()
-            await page.locator("tr[data-key=shard-1]").get_by_role("link", name="1 consumer").click()
-        await page.get_by_role("link", name="sender").click()
-        await page.get_by_role("link", name=re.compile(r"^Retrying ?2,400$")).click()
+            await page.locator("tr[data-key=shard-1]").get_by_role("link", name="1 topic").click()
+        await page.get_by_role("link", name="2,400 retrying in webhooks").click()
 
         # The first page is made short and the second is held back, so that there is a search to stop.
         may_go_on = asyncio.Event()

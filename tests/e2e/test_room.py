@@ -8,7 +8,7 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from tests.cluster.support.clients import Http
-from tests.cluster.support.full_pipeline import CONSUMER, SOURCE, TARGET, dead_letters, full_pipeline
+from tests.cluster.support.full_pipeline import SOURCE, TARGET, dead_letters, full_pipeline
 from tests.cluster.support.harness import Cluster
 from tests.e2e.browser import browsing, findings, opened, shared_loop
 
@@ -50,13 +50,15 @@ async def save(page):
 async def test_a_waiting_forward_leads_to_the_limit_to_raise(page, cluster):
     async with full_pipeline(cluster.http, cluster["n1"].url):
         await opened(page, cluster["n1"].url)
-        consumer = page.locator(f"tr[data-key='{SOURCE} {CONSUMER}']")
+        consumer = page.locator(f"tr[data-key='{SOURCE}']")
         await expect(consumer).to_contain_text("Waiting for room")
-        await page.locator(".tile[data-key='Need attention']", has_text="1 topic").click()
-        await expect(page.locator("tbody .badge")).to_have_text(["Work queue", "Full"])
-        await expect(page.locator("[data-label='Fill level']")).to_have_text("125%")
+        await page.locator(".tile[data-key='Need attention']", has_text="of 2 topics").click()
+        await expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
+        target = page.locator(f"tr[data-key='{TARGET}']")
+        await expect(target.locator(".badge")).to_have_text(["No workers", "Full"])
+        await expect(target.locator("[data-label='Fill level']")).to_have_text("125%")
         found = await findings(page)
-        await opened(page, cluster["n1"].url, f"#/topics/{SOURCE}/consumers/{CONSUMER}")
+        await opened(page, cluster["n1"].url, f"#/topics/{SOURCE}")
         notice = page.locator("main .notice")
         await expect(notice).to_contain_text(f"for room in {TARGET}.")
         await expect(notice).to_contain_text(f"The last refusal was: topic '{TARGET}' is full: it holds 5 messages")
@@ -77,10 +79,10 @@ async def test_lost_dead_letters_show_on_their_topic(page, cluster):
     await dead_letters(cluster.http, cluster["n1"].url, "mails", 5)
     await call(cluster, "PATCH", "mails.dead", {"retention": {"messages": 2}})
     await opened(page, cluster["n1"].url, "#/topics?filter=mails")
-    await expect(page.locator("tr[data-key='mails'] [data-label='Dead letters'] small")).to_have_text("3 lost")
+    await expect(page.locator("tr[data-key='mails'] [data-label=Dead] small")).to_have_text("3 lost")
     await expect(page.locator("tr[data-key='mails.dead']")).to_contain_text("Lost messages")
     await opened(page, cluster["n1"].url, "#/topics/mails/dead-letters")
-    await expect(page.locator(".title")).to_contain_text("3 dead letters lost")
+    await expect(page.locator(".title")).to_contain_text("3 dead jobs lost")
     await page.locator("main .notice").get_by_role("link", name="mails.dead").click()
     await expect(page.locator("main .notice")).to_contain_text("Retention has dropped 3 messages")
 

@@ -42,6 +42,30 @@ def rates(counts: Any) -> tuple[float, float, float]:
     return counts["publishRate"], counts["deliveryRate"], counts["ackRate"]
 
 
+async def test_topics_are_listed_with_their_worst_consumers_and_without_dead_letter_topics(node: Watched) -> None:
+    async def listed(query: str) -> list[str]:
+        return [row["topic"] for row in (await node.get(f"topics?{query}"))["topics"]]
+
+    node.put("abandoned", 50)
+    node.subscribe("abandoned")
+    node.put("idle", 1)
+    node.wait(2)
+    node.put("failing", 10)
+    node.work("failing", 6, SettleKind.REJECT)
+    node.work("failing", 1, SettleKind.NACK)
+    node.subscribe("failing", "a")
+    node.subscribe("failing", "z")
+    node.wait()
+    assert await listed("sort=name&order=asc") == ["abandoned", "failing", "failing.dead", "idle"]
+    assert await listed("hide=dead_letter_topics") == ["failing", "abandoned", "idle"]
+    assert await listed("status=unhealthy") == ["failing", "abandoned"]
+    assert (await listed("status=failing"), await listed("status=needs_attention")) == (["failing"], [])
+    assert (await node.get("activity"))["totals"]["unhealthyTopics"] == 2
+    [row] = (await node.get("topics?topic=failing&consumers=2"))["topics"]
+    worst = [(each["consumer"], each["backlog"], each["returned"]) for each in row["worstConsumers"]]
+    assert worst == [("c", 4, 1), ("a", 10, 0)]
+
+
 async def test_rates_count_dead_letters_as_delivered_but_not_as_acknowledged_or_published(node: Watched) -> None:
     for _ in range(40):
         node.put("t", 10)
@@ -203,6 +227,10 @@ async def test_a_token_learns_nothing_of_other_topics_and_of_consumers_only_with
     assert report["roles"]["consume"] == ["own*"]
     topics = await node.get("topics?sort=backlog", "app-1")
     assert [(row["topic"], row["totals"]["backlog"]) for row in topics["topics"]] == [("own", 5), ("sent", 0)]
+    topics = await node.get("topics?sort=backlog&consumers=1", "app-1")
+    assert [len(row["worstConsumers"]) for row in topics["topics"]] == [1, 0]
+    status = topics["topics"][0]["worstConsumers"][0]["status"]
+    assert [row["topic"] for row in (await node.get(f"topics?status={status}", "app-1"))["topics"]] == ["own"]
     assert (topics["total"], (await node.get("consumers", "app-1"))["total"]) == (2, 1)
     missing = await node.get("activity?topic=missing", "app-1")
     for query in ("topic=secret", "topic=secret&consumer=c", "topic=sent&consumer=c"):

@@ -98,6 +98,8 @@ class ConsumerActivity(Series):
 
     status: Status = "no_workers"
     attention: tuple[Attention, ...] = ()
+    returned: int = 0
+    """The part of the backlog that waits for a redelivery."""
     deliverable: int = 0
     """The part of the backlog that a worker could take now."""
     new_dead_letters: int = 0

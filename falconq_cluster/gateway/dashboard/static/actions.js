@@ -6,7 +6,7 @@ import { make, toast } from "./dom.js";
 import { count } from "./format.js";
 import { NAME, checkbox, exactDuration, field, fieldRow, input, onConflict, post, randomKey, readDuration, remove, textOf } from "./forms.js";
 import { JOB_ACTIONS } from "./job_actions.js";
-import { href } from "./route.js";
+import { href, nameOf } from "./route.js";
 import { SCHEDULE_ACTIONS } from "./schedule_actions.js";
 import { changedSettings, loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
@@ -132,7 +132,7 @@ const ACTIONS = {
     label: "Edit rates",
     confirmation: "Save",
     role: "manage",
-    title: ({ consumer }) => `Rates of ${consumer}`,
+    title: (target) => `Rates of ${nameOf(target)}`,
     text: "A rate limits all its workers together, and counts retries too.",
     prepare: async (target) => ({ known: await request(consumerPath(target)) }),
     fields: ({ known }) => Object.keys(RATES).map((name) => rateFields(name, known[name])),
@@ -141,16 +141,16 @@ const ACTIONS = {
       const changed = rates.filter(([name, rate]) => JSON.stringify(rate) !== JSON.stringify(target.known[name]));
       if (!changed.length) return "Nothing was changed.";
       await request(consumerPath(target), { method: "PATCH", body: Object.fromEntries(changed) });
-      return `Saved the rates of ${target.consumer}.`;
+      return `Saved the rates of ${nameOf(target)}.`;
     },
   },
   pause: {
     label: "Pause",
     role: "manage",
-    title: ({ consumer }) => `Pause ${consumer}?`,
+    title: (target) => `Pause ${nameOf(target)}?`,
     text: "Its workers receive no messages until you resume it, or until the time is over. They can still acknowledge what they hold.",
     fields: () => [input("forMs", "Length, if it should end by itself", { placeholder: "1h" })],
-    run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs } : undefined).then(() => `Paused ${target.consumer}.`),
+    run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs } : undefined).then(() => `Paused ${nameOf(target)}.`),
   },
   pauseKey: {
     label: "Pause",
@@ -170,14 +170,14 @@ const ACTIONS = {
   resume: {
     label: "Resume",
     role: "manage",
-    title: ({ consumer }) => `Resume ${consumer}?`,
+    title: (target) => `Resume ${nameOf(target)}?`,
     text: "Its workers receive messages again.",
-    run: (target) => post(consumerPath(target, "resume")).then(() => `Resumed ${target.consumer}.`),
+    run: (target) => post(consumerPath(target, "resume")).then(() => `Resumed ${nameOf(target)}.`),
   },
   seek: {
     label: "Seek",
     role: "manage",
-    title: ({ consumer }) => `Seek ${consumer}`,
+    title: (target) => `Seek ${nameOf(target)}`,
     text: "All its leases end. It then receives everything from the new position on, even what it has acknowledged.",
     fields: () => [
       field("Position", select({ name: "to" }, [["earliest", "Earliest message"], ["latest", "Latest: only new messages"], ["time", "A time"], ["offset", "An offset"]], "")),
@@ -188,19 +188,19 @@ const ACTIONS = {
       if ({ time, offset }[to] === "") throw new Error(`Enter the ${to}`);
       const position = { time: { time: new Date(time).toJSON() }, offset: { offset: Number(offset) } }[to] ?? to;
       await post(consumerPath(target, "seek"), { to: position });
-      return `Moved ${target.consumer} to the new position.`;
+      return `Moved ${nameOf(target)} to the new position.`;
     },
   },
   deleteConsumer: {
     label: "Delete consumer",
     role: "manage",
     tone: "danger",
-    title: ({ consumer }) => `Delete ${consumer}?`,
+    title: ({ topic, consumer, sole }) => (sole ? `Delete the consumer of ${topic}?` : `Delete ${consumer}?`),
     text: "Its position and its leases are lost. A worker that pulls again may create it anew.",
     async run(target) {
       await remove(consumerPath(target));
       location.hash = href("topics", target.topic);
-      return `Deleted consumer ${target.consumer}.`;
+      return "Deleted the consumer.";
     },
   },
   transferLeadership: {
@@ -232,7 +232,8 @@ function asJson(text) {
   }
 }
 
-const dataAttributes = (values) => Object.fromEntries(Object.entries(values).map(([key, value]) => [`data-${key}`, value]));
+// An attribute that is merely present would read as an empty text, which counts as false.
+const dataAttributes = (values) => Object.fromEntries(Object.entries(values).map(([key, value]) => [`data-${key}`, value === true ? "yes" : value]));
 
 export function mayRun(action, topic) {
   const [{ role, anyRole }, has] = [ACTIONS[action], (each) => store.may(each, topic)];

@@ -1,32 +1,30 @@
-// The page of one consumer: its rates, backlog, settings, workers and leases, and a tab for each state of its jobs.
+// The overview of a queue, or of one consumer among several: its rates, backlog, settings, workers and leases.
 
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { activityCharts } from "./charts.js";
 import { make } from "./dom.js";
-import { count, dateTime, duration, fromNow, number, rate } from "./format.js";
+import { ago, count, dateTime, duration, fromNow, number, rate } from "./format.js";
 import { pauseText } from "./job_status.js";
-import { JOB_LISTS, jobsCard, readJobs } from "./jobs.js";
-import { catchUp, lastPull, statusBadges } from "./lists.js";
+import { catchUp } from "./lists.js";
+import { priorityTable } from "./partitions.js";
 import { waitText } from "./room.js";
-import { consumerHref, href, jobHref } from "./route.js";
-import { priorityTable } from "./topic.js";
-import { badge, card, columns, dimZero, empty, facts, link, muted, pageTitle, table, tile, tiles, userText, workerName } from "./widgets.js";
+import { jobHref, tabHref } from "./route.js";
+import { card, columns, dimZero, empty, facts, link, muted, table, tile, tiles, time, userText, workerName } from "./widgets.js";
 
 const ERROR_FILTER_CHARS = 100;
 const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
 const PAUSES_SHOWN = 5;
-const COUNTED_MAX = 25;
 const DEFAULT_EXPIRY_MS = 7 * 864e5;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
-  no_workers: "No worker has pulled from this consumer in the last minute, on any node. Start one, or delete the consumer.",
+  no_workers: "No worker has asked for its jobs in the last minute, on any node. Start one.",
   stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
   falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
-  paused: "The consumer is paused, so its workers receive nothing.",
+  paused: "It is paused, so its workers receive nothing.",
   rate_limited: "Messages arrive faster than its delivery rates and the pauses of its keys allow, so more workers would not help.",
 };
 
@@ -38,68 +36,20 @@ function expiry({ workQueue }, { expireAfterMs }) {
   return workQueue ? `${duration(expireAfterMs)}, once its jobs are finished` : duration(expireAfterMs);
 }
 
-const listOf = (path) => (Object.hasOwn(JOB_LISTS, path[4]) ? path[4] : null);
-
-// Returns the counts that the node keeps anyway. Succeeded jobs have none, and dead ones only that of the whole topic.
-// The returned jobs are retrying, postponed or released, so a list that fits on one page has the last word.
-function tabCounts(info, state, consumerCount, [retrying, delayed]) {
-  const listed = (page, otherwise) => (page?.jobs && !page.next ? page.jobs.length : otherwise);
-  const counted = (total, tone, prefix = "") => total > 0 && badge(prefix + number(total), tone);
-  return {
-    running: counted(state.inFlight, "info"),
-    retrying: counted(listed(retrying, state.returned), "warn"),
-    waiting: counted(Object.values(state.lag).reduce((sum, lag) => sum + lag, 0)),
-    delayed: counted(listed(delayed, info.stored.delayed)),
-    dead: counted(info.deadLetters, "bad", consumerCount === 1 ? "" : "up to "),
-  };
-}
-
-export const consumerPage = {
-  load({ path, query }, previous) {
-    const [, topic, , consumer] = path;
-    const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, ...part), parameters);
-    const readOverview = () =>
-      Promise.all([own(["leases"]), own(["keys"], { max: KEYS_SHOWN }), own(["workers"]), get("v1/cluster/activity", { topic, consumer })]);
-    const state = own([]);
-    const readReturned = ({ returned }) => Promise.all((returned ? ["retrying", "delayed"] : []).map((status) => own(["jobs"], { status, max: COUNTED_MAX })));
-    return Promise.all([
-      get(topicPath(topic)),
-      state,
-      get("v1/cluster/consumers", { topic, consumer }),
-      listOf(path) ? (previous?.[3].renew() ?? readJobs({ topic, consumer }, listOf(path), query)) : readOverview(),
-      get("v1/cluster/consumers", { topic, max: 1 }),
-      state.then(readReturned),
-    ]);
+export const consumerTab = {
+  title: "Overview",
+  load({ owner: { topic, consumer } }) {
+    const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, part), parameters);
+    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer })]);
   },
-
-  view([info, state, rows, data, all, returned], { path, query }) {
-    const [, topic, , consumer] = path;
-    const [owner, current] = [{ topic, consumer }, listOf(path)];
-    const trail = [["Topics", href("topics")], [topic, href("topics", topic)]];
-    const failed = [info, state, rows].find((response) => response.error);
-    if (failed) return [pageTitle(consumer, { trail }), empty(failed.error)];
-    const [row] = rows.consumers;
-    // Above a list of jobs, "Delete consumer" would stand beside the actions on the selection.
-    const actions = [state.paused || state.pause ? "resume" : "pause", ...(current ? [] : ["editRates", "seek", "deleteConsumer"])].map((name) => actionButton(name, owner));
-    const filter = { key: query.key, error: query.error };
-    const counts = filter.key || filter.error ? {} : tabCounts(info, state, all.total, returned);
-    const tabs = [
-      link(consumerHref(owner), "Overview", { "aria-current": !current && "page" }),
-      Object.entries(JOB_LISTS).map(([status, { title }]) => link(consumerHref(owner, status, filter), [title, counts[status]], { "aria-current": status === current && "page" })),
-    ];
-    return [
-      pageTitle(consumer, { trail, notes: row && statusBadges(row), actions }),
-      make("nav", { class: "tabs", "aria-label": "Jobs of the consumer" }, tabs),
-      current ? jobsCard(data, info, owner, current, query) : overview(owner, info, state, row, data),
-    ];
-  },
+  view: overview,
 };
 
 function advice(owner, row) {
   const texts = {
-    dead_letters: () => [`It has made ${count(row.newDeadLetters, "dead letter")} in the last 15 minutes. `, link(consumerHref(owner, "dead"), "Show the dead jobs")],
-    long_job: () => [`A job has been running for ${duration(row.oldestJob?.runningMs)}, which is unusually long. `, link(consumerHref(owner, "running"), "Show the running jobs")],
-    failing: () => [ADVICE.failing, " ", link(consumerHref(owner, "retrying"), "Show the jobs that wait for a retry")],
+    dead_letters: () => [`${count(row.newDeadLetters, "job")} died in the last 15 minutes. `, link(tabHref(owner, "dead"), "Show the dead jobs")],
+    long_job: () => [`A job has been running for ${duration(row.oldestJob?.runningMs)}, which is unusually long. `, link(tabHref(owner, "running"), "Show the running jobs")],
+    failing: () => [ADVICE.failing, " ", link(tabHref(owner, "retrying"), "Show the jobs that wait for a retry")],
     behind: () => row.status !== "failing" && ADVICE[row.status],
     held_back: () => "Its backlog grows, but waits for the limits or the order of its keys, so more workers would not help.",
   };
@@ -108,16 +58,16 @@ function advice(owner, row) {
   return lines.length > 0 && make("div", { class: "notice warn" }, lines.map((line) => make("p", {}, line)));
 }
 
-function pausesNotice(pauses) {
+function pausesNotice(owner, pauses) {
   const line = ({ partitionKey: key, until, reason }) => {
-    const subject = key === null ? "The consumer" : ["The key ", make("strong", {}, userText(key))];
+    const subject = key === null ? (owner.sole ? "The queue" : "The consumer") : ["The key ", make("strong", {}, userText(key))];
     return make("p", {}, subject, ` is paused, and resumes ${fromNow(until)}`, reason ? [": ", userText(reason)] : ".");
   };
   const more = pauses.length > PAUSES_SHOWN && make("p", {}, "More keys are paused. See the list of keys below.");
   return pauses.length > 0 && make("div", { class: "notice", role: "note", "aria-label": "Pauses" }, pauses.slice(0, PAUSES_SHOWN).map(line), more);
 }
 
-function overview(owner, info, state, row, [leases, keys, workers, activity]) {
+function overview([leases, keys, workers, activity], { owner, info, state, row }) {
   const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
   const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
   const maxInFlight = state.maxInFlight ?? info.maxInFlight;
@@ -134,15 +84,15 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
     ["Created", dateTime(state.createdAt)],
   ];
   return [
-    pausesNotice(pauses),
+    pausesNotice(owner, pauses),
     row && advice(owner, row),
     row &&
       tiles(
-        tile("Backlog", number(row.backlog), `${row.deliverable ? "up to " : ""}${number(row.deliverable)} can be taken now`, { address: consumerHref(owner, 2 * state.returned > row.backlog ? "retrying" : "waiting") }),
-        tile("In flight", number(row.inFlight), `of at most ${number(maxInFlight)}`, { address: consumerHref(owner, "running") }),
-        tile("Returned", number(state.returned), "retrying or postponed", { address: consumerHref(owner, "retrying") }),
+        tile("Backlog", number(row.backlog), `${row.deliverable ? "up to " : ""}${number(row.deliverable)} can be taken now`, { address: tabHref(owner, 2 * state.returned > row.backlog ? "retrying" : "waiting") }),
+        tile("Running", number(row.inFlight), `of at most ${number(maxInFlight)}`, { address: tabHref(owner, "running") }),
+        tile("Retrying", number(state.returned), "failed or postponed", { address: tabHref(owner, "retrying") }),
         tile("Failures", `${rate(row.failureRate)}/s`, state.failed ? `over 30 s; ${number(state.failed)} in all` : "over the last 30 s", { tone: row.status === "failing" ? "bad" : "" }),
-        tile("Last pull", lastPull(row), "on any node"),
+        tile("Last pull", row.lastPullAt ? time(row.lastPullAt, ago) : "never", "on any node"),
         waitsForPause && row.catchUpMs === null
           ? tile("Caught up", "not yet", "while a pause lasts")
           : tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),
@@ -152,7 +102,7 @@ function overview(owner, info, state, row, [leases, keys, workers, activity]) {
     workersCard(owner, workers),
     columns(
       card("Undelivered by priority", muted("Most urgent first"), priorityTable(info.levels, "Messages", (level) => state.lag[level] ?? 0, "backlog", oldest, lost)),
-      card("Settings", null, facts(settings)),
+      card("Delivery", ["editRates", "seek", "deleteConsumer"].map((name) => actionButton(name, owner)), facts(settings)),
     ),
     keys.byKey ? keysCard(owner, keys, state.ordering) : null,
     leasesCard(owner, leases),
@@ -164,7 +114,7 @@ const jobCell = (owner, id) => (id ? link(jobHref(owner, id), id) : muted("–")
 function errorsCard(owner, errors) {
   const similar = ({ error }) => {
     const filter = { error: [...error].slice(0, ERROR_FILTER_CHARS).join("") };
-    return [link(consumerHref(owner, "retrying", filter), "retrying"), muted(" · "), link(consumerHref(owner, "dead", filter), "dead")];
+    return [link(tabHref(owner, "retrying", filter), "retrying"), muted(" · "), link(tabHref(owner, "dead", filter), "dead")];
   };
   const shown = [
     { title: "Error", class: "text", cell: (row) => userText(row.error) },
@@ -193,14 +143,14 @@ function keysCard(owner, { keys: waiting, pauses = [], unsorted, exact: isExact 
   const idle = pauses.filter((pause) => !waiting.some((row) => row.partitionKey === pause.partitionKey));
   const keys = [...waiting, ...idle.map((pause) => ({ partitionKey: pause.partitionKey, waiting: 0, retrying: 0, inFlight: null, pause }))];
   const keyLink = ({ partitionKey: key, waiting, retrying }) =>
-    key === null ? muted("No key") : link(consumerHref(owner, retrying > waiting ? "retrying" : "waiting", { key }), userText(key), { class: "name", title: key });
+    key === null ? muted("No key") : link(tabHref(owner, retrying > waiting ? "retrying" : "waiting", { key }), userText(key), { class: "name", title: key });
   const name = (row) => (ordering === "partition" ? `Partition ${row.partitionID}` : keyLink(row));
   const shown = [
     { title: "Key", class: "first", cell: name },
     { title: "Waiting", class: "n", cell: (row) => dimZero(row.waiting) },
     { title: "Retrying", class: "n", cell: (row) => dimZero(row.retrying) },
     ...(keys.some((row) => row.postponed) ? [{ title: "Postponed", class: "n", cell: (row) => dimZero(row.postponed ?? 0) }] : []),
-    ...(keys.some((row) => row.inFlight !== null) ? [{ title: "In flight", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
+    ...(keys.some((row) => row.inFlight !== null) ? [{ title: "Running", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
     { title: "Oldest published", class: "n", cell: (row) => (row.oldestAt ? dateTime(row.oldestAt) : muted("–")) },
     { title: "Waits for", class: "text", cell: (row) => (row.pause ? pauseText(row.pause) : WAITS_FOR[row.waitsFor]) },
     { title: "Actions", class: "n", cell: ({ partitionKey: key, pause }) => key !== null && actionButton(pause ? "resumeKey" : "pauseKey", { ...owner, key }) },

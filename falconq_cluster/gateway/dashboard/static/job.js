@@ -1,13 +1,13 @@
 // The page of one job: its steps, what has become of it for each consumer, and its message.
 
 import { actionButton, mayRun } from "./actions.js";
-import { get, search, topicPath } from "./api.js";
+import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
-import { dateTime, duration, exact } from "./format.js";
+import { count, dateTime, duration, exact } from "./format.js";
 import { actionsFor, explanation, possibleIn, statusBadge } from "./job_status.js";
 import { details } from "./messages.js";
 import { progressBar } from "./progress.js";
-import { consumerHref, href, hrefWith, jobHref } from "./route.js";
+import { href, hrefWith, jobHref, tabHref } from "./route.js";
 import { flowCard, jointBadge, readFlow, stepLink, stepsCard } from "./steps.js";
 import { store } from "./store.js";
 import { card, cursorOf, cursorPager, empty, facts, link, muted, pageTitle, time, userText, workerName } from "./widgets.js";
@@ -24,18 +24,17 @@ function forwardedLinks({ topic, ids }) {
 }
 
 function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
-  const owner = { topic, consumer: job.consumer };
-  const [letter, isRunning] = [job.deadLetter, job.status === "running"];
+  const owner = { topic, consumer: job.consumer, sole: consumer?.sole };
+  const [isRunning, isNamed] = [job.status === "running", consumer && !consumer.sole];
   const rows = [
-    Number.isInteger(job.tries) && [job.redrives > 0 ? "Tries since its redrive" : "Tries", job.tries],
+    Number.isInteger(job.tries) && [job.redrives > 0 ? "Tries since it was dead" : "Tries", job.tries],
     job.nextTryAt && ["Next try", time(job.nextTryAt)],
     (isRunning || job.worker) && ["Worker", workerName(job.worker)],
     job.startedAt && (isRunning ? ["Running for", `${duration(job.runningMs)}, since ${dateTime(job.startedAt)}`] : ["Last started", time(job.startedAt)]),
     job.endedAt && ["Ended", time(job.endedAt)],
     Number.isInteger(job.durationMs) && ["Duration", duration(job.durationMs)],
     job.reason && ["Reason", job.reason === "maxDeliveries" ? "It has used up maxDeliveries." : userText(job.reason)],
-    letter && ["Dead letter", link(href("topics", topic, "dead-letters") + search({ consumer: job.consumer, key: partitionKey }), `${letter.id} in ${letter.topic}`)],
-    job.redrives > 0 && ["Redrives", job.redrives],
+    job.redrives > 0 && ["Retried when dead", count(job.redrives, "time")],
     job.forwarded && ["Forwarded", forwardedLinks(job.forwarded)],
     job.finalJob && ["Final job", stepLink(job.finalJob)],
   ];
@@ -54,17 +53,17 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
       "div",
       { class: "actions" },
       actions.map((action) => actionButton(action, { ...owner, id, status: job.status })),
-      hasSiblings && link(consumerHref(owner, job.status, { key: partitionKey }), `All ${job.status} jobs of this key`, { class: "button" }),
+      hasSiblings && link(tabHref(owner, job.status, { key: partitionKey }), `All ${job.status} jobs of this key`, { class: "button" }),
     ),
   ];
-  const aside = [statusBadge(job), consumer && link(consumerHref(owner), "Open consumer")];
-  return card(consumer ? `Consumer ${job.consumer}` : "Status", aside, make("div", { class: "details" }, make("div", {}, story), facts(rows)));
+  const aside = [statusBadge(job), isNamed && link(tabHref(owner), "Open consumer")];
+  return card(isNamed ? `Consumer ${job.consumer}` : "Status", aside, make("div", { class: "details" }, make("div", {}, story), facts(rows)));
 }
 
 function content(job) {
   if (!store.may("consume", job.topic)) return empty("The message, its errors and its consumers are shown only to tokens with the role consume.");
   const kept = job.keepOutcomeMs && ["Outcome kept for", duration(job.keepOutcomeMs)];
-  return details(job, [job.jobId !== job.id && ["Job ID", job.jobId], job.uniqueKey && ["Unique key", job.uniqueKey], kept], []);
+  return details({ ...job, id: job.jobId }, [job.uniqueKey && ["Unique key", job.uniqueKey], kept], []);
 }
 
 // Links name a job by the id of its publish. `query.message` is its latest message, in case that id no longer leads there.
@@ -86,13 +85,13 @@ export const jobPage = {
     ]),
 
   view([{ job, flow }, info, settings, activity], { path: [, topic, , id], query }) {
-    const trail = [["Topics", href("topics")], [topic, href("topics", topic, "messages")]];
+    const trail = [["Topics", href("topics")], [topic, href("topics", topic)]];
     const others = query.consumer && (settings.consumers?.length > 1 || !job.status) && link(hrefWith({ consumer: "" }), "Show all consumers");
     // A job has an `error` of its own, so only a missing status tells that the request failed.
     if (!job.status) return [pageTitle(`Job ${id}`, { trail, notes: others || null }), empty(job.error)];
     const consumerOf = (name) => {
       const [own, row] = [settings, activity].map((page) => page.consumers?.find((each) => each.consumer === name));
-      return { ...row, paused: own?.paused, isFull: row?.inFlight >= (own?.maxInFlight ?? info.maxInFlight) };
+      return { ...row, sole: Boolean(own) && settings.consumers.length === 1, paused: own?.paused, isFull: row?.inFlight >= (own?.maxInFlight ?? info.maxInFlight) };
     };
     // A message that no consumer has received is changed for all of them, so its buttons are above their cards.
     const isUntouched = statesOf(job).every(({ status, tries }) => ["delayed", "waiting", "skipped"].includes(status) && !tries) && !job.ended;
@@ -102,14 +101,14 @@ export const jobPage = {
     const notes = [
       flow ? [jointBadge(flow), !flow.progress.error && muted("over all its steps")] : statusBadge(job),
       job.forwardedBy && make("p", {}, muted("Forwarded by "), stepLink(job.forwardedBy)),
-      isRedrive && make("p", {}, muted("A redrive of job "), link(jobHref({ topic, consumer: query.consumer }, job.jobId), job.jobId)),
+      isRedrive && make("p", {}, muted("A retry of job "), link(jobHref({ topic, consumer: query.consumer }, job.jobId), job.jobId)),
       others || null,
     ];
     return [
-      pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => action && actionButton(action, { topic, id: job.id })) }),
+      pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => action && actionButton(action, { topic, id: job.id, sole: settings.consumers?.length === 1 })) }),
       flow && [flowCard(flow, job), stepsCard(flow.listed, query)],
       job.consumers.length ? job.consumers.map((each) => stateCard(each, job, consumerOf(each.consumer), isShared ? [] : possibleIn(info, actionsFor(each)))) : stateCard(job, job, null, []),
-      !job.consumers.length && settings.consumers?.length === 0 && make("p", { class: "notice" }, "The topic has no consumers yet."),
+      !job.consumers.length && settings.consumers?.length === 0 && make("p", { class: "notice" }, "No worker has asked for this topic's jobs yet."),
       cursorPager(job.next),
       card("Content", null, content(job)),
     ];

@@ -1,10 +1,10 @@
-// The actions on jobs and dead letters. Most take either one id or the selection, and report what they left undone.
+// The actions on jobs. Most take either one id or the selection, and report what they left undone.
 
-import { NoResponse, Problem, explain, request, search, topicPath } from "./api.js";
+import { NoResponse, Problem, explain, request, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
 import { field, input, post, remove, textOf } from "./forms.js";
-import { selectedIds } from "./listing.js";
+import { selection } from "./listing.js";
 import { select } from "./widgets.js";
 
 const IDS_PER_REQUEST = 400;
@@ -46,14 +46,14 @@ function report(summary, failed, unsentCount) {
 
 // Makes an action that sends its ids in batches. Closing the dialog stops it after the current batch.
 function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST, ...action }) {
-  const subject = ({ id, ids }) => (id ? `${noun} ${id}` : count(ids.length, noun));
+  const subject = ({ id, chosen }) => (id ? `${noun} ${id}` : count(chosen.size, noun));
   return {
     role: "manage",
     ...action,
-    prepare: ({ id }) => ({ ids: id ? [id] : selectedIds() }),
+    prepare: ({ id }) => ({ chosen: id ? new Map([[id, id]]) : selection() }),
     title: (target) => question(subject(target)),
     async run(target, values, form) {
-      const { ids } = target;
+      const ids = [...target.chosen.keys()];
       const [bar, text] = [make("progress", { max: ids.length, value: 0, "aria-label": "Progress" }), make("span")];
       form.querySelector(".error").before(make("p", { class: "searching" }, bar, text));
       const failed = [];
@@ -68,7 +68,8 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
       }
       const verb = textOf(done, target);
       if (doneCount === ids.length) return `${verb} ${subject(target)}.`;
-      return report(`${verb} ${exact(doneCount)} of ${count(ids.length, noun)}`, failed, ids.length - sentCount);
+      const named = failed.map((each) => ({ ...each, id: target.chosen.get(each.id) }));
+      return report(`${verb} ${exact(doneCount)} of ${count(ids.length, noun)}`, named, ids.length - sentCount);
     },
   };
 }
@@ -76,28 +77,23 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
 const jobsPath = ({ topic, consumer }, verb) => topicPath(topic, "consumers", consumer, "jobs", verb);
 const retry = (target, ids) => post(jobsPath(target, "retry"), { ids, status: target.status });
 const redrivePath = (topic) => `${topicPath(topic)}/dead-letters:redrive`;
-const receivers = () =>
-  field("Deliver to", select({ name: "to" }, [["failed", "Only the consumer that failed"], ["all", "Every consumer, also those that succeeded"]], "failed"));
+const receivers = ({ sole }) =>
+  !sole && field("Deliver to", select({ name: "to" }, [["failed", "Only the consumer that failed"], ["all", "Every consumer, also those that succeeded"]], "failed"));
 const HASTEN = { label: "Run now", question: (jobs) => `Run ${jobs} now?`, done: "Ended the delay of" };
 const CANCEL = { dismissal: "Keep", tone: "danger", question: (jobs) => `Cancel ${jobs}?` };
 const cancelLabel = ({ id }) => (id ? "Cancel job" : "Cancel jobs");
 
-const PAUSES_HOLD = "A job still waits for a pause of its key or consumer to end.";
+const PAUSES_HOLD = "A job still waits for any pause to end.";
+const LIMITS_HOLD = `Rates still hold. ${PAUSES_HOLD} A dead job goes behind the later jobs of its key.`;
+const RETRY = { label: "Retry now", tone: "primary", question: (jobs) => `Retry ${jobs} now?`, done: "Retried" };
 
 export const JOB_ACTIONS = {
-  retryJobs: onIds({
-    label: "Retry now",
-    tone: "primary",
-    question: (jobs) => `Retry ${jobs} now?`,
-    text: ({ consumer }) => `Only ${consumer} tries again. Its rates still hold. ${PAUSES_HOLD} A dead job goes behind the later jobs of its key.`,
-    done: "Retried",
-    send: retry,
-  }),
+  retryJobs: onIds({ ...RETRY, text: ({ consumer, sole }) => (sole ? LIMITS_HOLD : `Only ${consumer} tries again. ${LIMITS_HOLD}`), send: retry }),
   giveUpJobs: onIds({
     label: "Give up",
     tone: "danger",
     question: (jobs) => `Give up ${jobs}?`,
-    text: "A job that is given up becomes a dead letter, unless it was cancelled. If it is running, its worker loses the lease at once, and may still be at work.",
+    text: "A job that is given up is dead, unless it was cancelled. If it is running, its worker loses the lease at once, and may still be at work.",
     fields: () => input("reason", "Reason (optional)", { maxlength: 1024 }),
     done: "Gave up",
     send: (target, ids, { reason }) => post(jobsPath(target, "give-up"), { ids, status: target.status, reason: reason || undefined }),
@@ -105,10 +101,12 @@ export const JOB_ACTIONS = {
   cancelJobs: onIds({
     ...CANCEL,
     label: cancelLabel,
-    text: ({ consumer, status }) =>
+    text: ({ consumer, sole, status }) =>
       status === "running"
         ? "The worker is asked to stop, and keeps its lease until it does. The job then ends without a retry or a dead letter, unless the worker finishes it first."
-        : `A cancelled job ends for ${consumer}, without a retry or a dead letter.${status === "delayed" ? " One that its publisher has delayed ends for every consumer." : ""}`,
+        : sole
+          ? "A cancelled job ends without a retry, and does not count as dead."
+          : `A cancelled job ends for ${consumer}, without a retry or a dead letter.${status === "delayed" ? " One that its publisher has delayed ends for every consumer." : ""}`,
     done: ({ status }) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
     send: (target, ids) => post(jobsPath(target, "cancel"), { ids, status: target.status }),
   }),
@@ -124,65 +122,57 @@ export const JOB_ACTIONS = {
       return `${cancellation === "pending" ? "Cancelling" : "Cancelled"} job ${id} with its steps.`;
     },
   },
-  hastenJobs: onIds({ ...HASTEN, text: `A delay that the publisher has set ends for every consumer of the topic. ${PAUSES_HOLD}`, send: retry }),
+  hastenJobs: onIds({ ...HASTEN, text: ({ sole }) => (sole ? PAUSES_HOLD : `A delay that the publisher has set ends for every consumer of the topic. ${PAUSES_HOLD}`), send: retry }),
   hastenMessages: onIds({
     ...HASTEN,
     role: "publish",
-    text: `The delay ends for every consumer of the topic. ${PAUSES_HOLD}`,
+    text: ({ sole }) => (sole ? PAUSES_HOLD : `The delay ends for every consumer of the topic. ${PAUSES_HOLD}`),
     ...oneByOne(({ topic }, id) => request(topicPath(topic, "messages", id), { method: "PATCH", body: { delayMs: 0 } })),
   }),
   cancelMessages: onIds({
     ...CANCEL,
-    label: (target) => (target.consumer ? "Cancel for all consumers" : cancelLabel(target)),
+    label: (target) => (target.consumer && !target.sole ? "Cancel for all consumers" : cancelLabel(target)),
     role: "publish",
-    text: "No consumer will receive a cancelled job. One that any consumer has received can't be cancelled.",
+    text: "No worker will receive a cancelled job. One that any worker has received can't be cancelled.",
     done: "Cancelled",
     ...oneByOne(({ topic }, id) => remove(topicPath(topic, "messages", id))),
   }),
-  redriveLetters: onIds({
-    label: "Redrive",
-    tone: "primary",
-    noun: "dead letter",
-    question: (letters) => `Redrive ${letters}?`,
-    text: ({ topic }) => `A redrive returns a dead letter to ${topic}. ${PAUSES_HOLD}`,
-    fields: receivers,
-    done: "Redrove",
-    send: ({ topic, id }, ids, { to }) => (id ? post(topicPath(topic, "dead-letters", id, "redrive") + search({ to })) : post(redrivePath(topic), { ids, to })),
-  }),
-  deleteLetters: onIds({
+  retryDead: onIds({ ...RETRY, text: LIMITS_HOLD, fields: receivers, send: ({ topic }, ids, { to = "failed" }) => post(redrivePath(topic), { ids, to }) }),
+  deleteDead: onIds({
     label: "Delete",
     tone: "danger",
-    noun: "dead letter",
-    question: (letters) => `Delete ${letters}?`,
-    text: "A deleted dead letter can't be redriven. It can't be undone.",
+    noun: "dead job",
+    question: (jobs) => `Delete ${jobs}?`,
+    text: "A deleted job can't be retried. It can't be undone.",
     done: "Deleted",
     send: ({ topic }, ids) => post(topicPath(topic, "dead-letters", "delete"), { ids }),
   }),
-  redriveAll: {
-    label: "Redrive all",
+  retryAllDead: {
+    label: "Retry all",
     role: "manage",
-    title: ({ topic }) => `Redrive all dead letters of ${topic}?`,
-    text: "They return to the topic, the most urgent first.",
-    fields: () => [
-      receivers(),
+    tone: "primary",
+    title: ({ topic, total }) => `Retry the ${count(Number(total), "dead job")} of ${topic}?`,
+    text: `The most urgent ones return first. ${LIMITS_HOLD}`,
+    fields: (target) => [
+      receivers(target),
       input("max", "Maximum number", { type: "number", min: 1, placeholder: "All" }),
       input("rate", "Maximum per second", { type: "number", min: 1, max: 10000, placeholder: "No limit" }),
     ],
-    async run({ topic }, { to, max, rate }) {
+    async run({ topic, sole }, { to = "failed", max, rate }) {
       const moved = await post(redrivePath(topic), { to, max: Number(max) || undefined, rate: Number(rate) || undefined });
-      return `Redriving ${count(moved.count, "dead letter")}.${to === "failed" ? " Any whose consumer is deleted will stay." : ""}`;
+      return `Retrying ${count(moved.count, "job")}.${to === "failed" && !sole ? " Any whose consumer is deleted will stay dead." : ""}`;
     },
   },
-  deleteAllLetters: {
-    label: "Delete all dead letters",
+  deleteAllDead: {
+    label: "Delete all",
     role: "manage",
     tone: "danger",
     needsName: true,
-    title: ({ topic }) => `Delete all dead letters of ${topic}?`,
-    text: "The topic's other messages stay. It can't be undone.",
+    title: ({ topic }) => `Delete all dead jobs of ${topic}?`,
+    text: "The topic's other jobs stay. It can't be undone.",
     async run({ topic }) {
       const { count: deletedCount, failed } = await post(topicPath(topic, "dead-letters", "delete"), { all: true });
-      const summary = `Deleted ${count(deletedCount, "dead letter")}`;
+      const summary = `Deleted ${count(deletedCount, "dead job")}`;
       return failed.length ? report(summary, failed, 0) : `${summary}.`;
     },
   },

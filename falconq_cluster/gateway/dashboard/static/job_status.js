@@ -4,14 +4,14 @@ import { count, fromNow } from "./format.js";
 import { badge } from "./widgets.js";
 
 const WAITS_FOR = {
-  rate: "The consumer has used up its delivery rate for now.",
+  rate: "The delivery rate is used up for now.",
   key_rate: "Its key has used up its delivery rate for now.",
   key_limit: "Its key has as many messages in flight as maxInFlightPerKey allows.",
   key_order: "An earlier message of its key must be settled first.",
 };
 
 export const pauseText = ({ until, reason, partitionKey }) =>
-  `${partitionKey === null ? "The consumer's" : "Its key's"} pause ends ${fromNow(until)}${reason ? `: ${reason}` : "."}`;
+  `${partitionKey === null ? "The" : "Its key's"} pause ends ${fromNow(until)}${reason ? `: ${reason}` : "."}`;
 
 function whyWaiting({ ahead, waitsFor, pause }, consumer) {
   if (pause) return pauseText(pause);
@@ -19,9 +19,9 @@ function whyWaiting({ ahead, waitsFor, pause }, consumer) {
   const counted = ahead === 0 ? "It is next." : `${ahead === null ? "Many messages" : count(ahead, "message")} will be delivered first.`;
   const turn = ahead === null ? "It waits for its key's turn." : `Keys take turns. ${counted}`;
   const queue = WAITS_FOR[waitsFor] ?? (waitsFor === "turn" ? turn : counted);
-  if (consumer.paused) return `The consumer is paused. ${queue}`;
+  if (consumer.paused) return `Deliveries are paused. ${queue}`;
   if (consumer.isFull) return `The workers hold all that maxInFlight allows. ${queue}`;
-  return consumer.status === "no_workers" ? `The consumer has no workers. ${queue}` : queue;
+  return consumer.status === "no_workers" ? `There are no workers. ${queue}` : queue;
 }
 
 // Status -> [name, tone, explanation]. The API reports `cancelling` and `abandoned` as flags of `running` and `skipped`.

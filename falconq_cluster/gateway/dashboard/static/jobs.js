@@ -1,17 +1,18 @@
-// The lists of a consumer's jobs, one for each state.
+// The tabs that list jobs, one for each state.
 
-import { search, topicPath } from "./api.js";
+import { mayRun } from "./actions.js";
+import { topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { ago, duration, fromNow } from "./format.js";
 import { possibleIn, statusBadge } from "./job_status.js";
-import { Listing } from "./listing.js";
+import { Listing, shownId } from "./listing.js";
 import { preview } from "./messages.js";
 import { progressBar } from "./progress.js";
-import { href, hrefWith, jobHref } from "./route.js";
+import { hrefWith, jobHref } from "./route.js";
 import { listingView } from "./selection.js";
 import { card, cursorOf, dimZero, filters, link, muted, refreshButton, searchBox, table, time, userText, workerName } from "./widgets.js";
 
-const when = (title, field, format) => ({ title, cell: (job) => (job[field] ? time(job[field], format) : muted("–")) });
+export const when = (title, field, format) => ({ title, cell: (job) => (job[field] ? time(job[field], format) : muted("–")) });
 export const TRIES = { title: "Tries", class: "n", cell: (job) => (job.tries === null ? muted("–") : dimZero(job.tries)) };
 export const PROGRESS = { title: "Progress", class: "brief", cell: (job) => ("progress" in job ? progressCell(job.progress) : muted("–")) };
 const progressCell = (json) => make("span", { title: json }, progressBar(json) ?? make("code", {}, json));
@@ -25,41 +26,69 @@ export function failure({ error, reason }) {
   return text ? make("span", { class: "clamped", title: text }, userText(text)) : muted("No error was reported, as after a crash");
 }
 
-const ERROR = { title: "Last error", class: "text failure", cell: failure };
+export const ERROR = { title: "Last error", class: "text failure", cell: failure };
 const WORKER = { title: "Worker", class: "text", cell: (job) => workerName(job.worker) };
 
-export const JOB_LISTS = {
-  running: { title: "Running", actions: ["cancelJobs", "giveUpJobs"], columns: [TRIES, RUNNING_FOR, PROGRESS, WORKER] },
-  retrying: { title: "Retrying", actions: ["retryJobs", "cancelJobs", "giveUpJobs"], columns: [TRIES, when("Next try", "nextTryAt", fromNow), ERROR] },
-  waiting: { title: "Waiting", actions: ["cancelJobs", "cancelMessages"], columns: [PRIORITY, PUBLISHED] },
-  delayed: { title: "Delayed", actions: ["hastenJobs", "cancelJobs", "cancelMessages"], columns: [PRIORITY, when("Due", "nextTryAt", fromNow)] },
-  dead: { title: "Dead", actions: ["retryJobs"], columns: [TRIES, when("Failed", "diedAt", ago), ERROR] },
-  acked: { title: "Succeeded", actions: [], columns: [TRIES, when("Ended", "endedAt", ago), DURATION, WORKER] },
+export const keyText = ({ partitionKey: key }) => (key ? make("span", { class: "name", title: key }, userText(key)) : muted("–"));
+const keyLink = (job) => (job.partitionKey ? link(hrefWith({ key: job.partitionKey, pages: "" }), keyText(job)) : keyText(job));
+
+// Returns the function that draws a listing's rows. `addressOf(job)` leads to the job's page.
+export const jobRows = (columns, addressOf, keyCell = keyLink) => (jobs, checkbox) => {
+  const id = { title: "Job", cell: (job) => make("div", { class: "pick" }, checkbox(job), link(addressOf(job), shownId(job))) };
+  const key = jobs.some((job) => job.partitionKey !== null) && { title: "Key", cell: keyCell };
+  const message = { title: "Message", class: columns.length > 2 ? "brief" : "brief wide", cell: preview };
+  return make("div", { class: "jobs" }, table([id, key, ...columns, message], jobs, { key: (job) => job.id }));
 };
 
-const filterOf = (status, { key, error }) => ({ key, error: JOB_LISTS[status].columns.includes(ERROR) ? error : undefined });
+// A publisher may change a message that no consumer has received. On a queue, that only repeats what a manager may do.
+const FOR_PUBLISHERS = { waiting: ["cancelMessages"], delayed: ["hastenMessages", "cancelMessages"] };
 
-export function readJobs({ topic, consumer }, status, query) {
-  const source = { path: topicPath(topic, "consumers", consumer, "jobs"), parameters: { status, ...filterOf(status, query) }, field: "jobs" };
-  return Listing.read(source, cursorOf(query));
+function actionsOn(status, actions, { topic, sole }) {
+  if (!FOR_PUBLISHERS[status]) return actions;
+  if (!mayRun(actions[0], topic)) return FOR_PUBLISHERS[status];
+  return sole ? actions : [...actions, "cancelMessages"];
 }
 
-const keyLink = ({ partitionKey: key }) => (key === null ? muted("–") : link(hrefWith({ key, pages: "" }), userText(key), { class: "name", title: key }));
-
-export function jobsCard(listing, info, owner, status, query) {
-  const { title, actions, columns } = JOB_LISTS[status];
-  const filter = filterOf(status, query);
-  const rows = (jobs, checkbox) => {
-    const id = { title: "Job", cell: (job) => make("div", { class: "pick" }, checkbox(job, job.jobId), link(jobHref(owner, job.jobId, job.id), job.jobId)) };
-    const message = { title: "Message", class: columns.length > 2 ? "brief" : "brief wide", cell: preview };
-    return table([id, { title: "Key", cell: keyLink }, ...columns, message], jobs, { key: (job) => job.id });
+function jobsTab(status, title, actions, columns) {
+  const filterOf = ({ key, error }) => ({ key, error: columns.includes(ERROR) ? error : undefined });
+  return {
+    title,
+    role: "consume",
+    listsJobs: true,
+    load({ owner: { topic, consumer } }, query, known) {
+      const source = { path: topicPath(topic, "consumers", consumer, "jobs"), parameters: { status, ...filterOf(query) }, field: "jobs" };
+      return known?.renew() ?? Listing.read(source, cursorOf(query));
+    },
+    view(listing, { info, owner }, query) {
+      const filter = filterOf(query);
+      const controls = [
+        status === "acked" && muted("Only jobs with keepOutcomeMs, the last published first"),
+        filters(searchBox("Key", "key"), columns.includes(ERROR) && searchBox("Error contains", "error")),
+        refreshButton(),
+      ];
+      const none = filter.key || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : status === "acked" ? "No job with a kept outcome has succeeded." : `No job is ${status}.`;
+      const rows = jobRows(columns, (job) => jobHref(owner, job.jobId, job.id));
+      return card(`${title} jobs`, controls, listingView(listing, { actions: possibleIn(info, actionsOn(status, actions, owner)), target: { ...owner, status }, none, rows }));
+    },
   };
-  const controls = [
-    status === "acked" && muted("Only jobs with keepOutcomeMs, the last published first"),
-    status === "dead" && link(href("topics", owner.topic, "dead-letters") + search({ consumer: owner.consumer, ...filter }), "Open as dead letters"),
-    filters(searchBox("Key", "key"), columns.includes(ERROR) && searchBox("Error contains", "error")),
-    refreshButton(),
-  ];
-  const none = filter.key || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : status === "acked" ? "No job with a kept outcome has succeeded." : `No job is ${status}.`;
-  return card(`${title} jobs`, controls, listingView(listing, { actions: possibleIn(info, actions), target: { ...owner, status }, none, rows }));
 }
+
+export const JOB_TABS = {
+  waiting: jobsTab("waiting", "Waiting", ["cancelJobs"], [PRIORITY, PUBLISHED]),
+  running: jobsTab("running", "Running", ["cancelJobs", "giveUpJobs"], [TRIES, RUNNING_FOR, PROGRESS, WORKER]),
+  retrying: jobsTab("retrying", "Retrying", ["retryJobs", "cancelJobs", "giveUpJobs"], [TRIES, when("Next try", "nextTryAt", fromNow), ERROR]),
+  delayed: jobsTab("delayed", "Delayed", ["hastenJobs", "cancelJobs"], [PRIORITY, when("Due", "nextTryAt", fromNow)]),
+  acked: jobsTab("acked", "Succeeded", [], [TRIES, when("Ended", "endedAt", ago), DURATION, WORKER]),
+};
+
+// This tab belongs to a topic as a whole, so it has only the jobs that their publishers have delayed.
+export const delayedMessagesTab = {
+  title: "Delayed",
+  role: "consume",
+  load: ({ info: { topic } }, query, known) => known?.renew() ?? Listing.read({ path: topicPath(topic, "delayed-messages"), field: "messages" }, cursorOf(query)),
+  view(listing, { info: { topic } }) {
+    const rows = jobRows([PRIORITY, when("Due", "dueAt", fromNow)], (job) => jobHref({ topic }, job.id), keyText);
+    const list = listingView(listing, { actions: FOR_PUBLISHERS.delayed, target: { topic }, none: "No job is delayed.", rows });
+    return card("Delayed jobs", [muted("In the order of publishing"), refreshButton()], list);
+  },
+};

@@ -51,8 +51,12 @@ class Search {
 
 let drawn = null;
 
+// A job keeps the id of its publish, while its dead letter and its later messages have ids of their own.
+export const shownId = (row) => row.jobId ?? row.id;
+const idsOf = (row) => [row.id, shownId(row)];
+
 export class Listing {
-  selected = new Set();
+  selected = new Map(); // The id that an action takes -> the id that the user sees.
   selecting = null; // The search for the ids of all that match.
 
   // `source` is { path, parameters, field }, where `field` names the rows in a response.
@@ -85,13 +89,13 @@ export class Listing {
     const search = this.search;
     if (!search.isRunning || search.isWaiting) return;
     search.step().then(() => {
-      if (search === this.selecting) for (const id of search.rows.splice(0)) this.selected.add(id);
+      if (search === this.selecting) for (const ids of search.rows.splice(0)) this.selected.set(...ids);
       redraw();
     });
   }
 }
 
-export const selectedIds = () => [...drawn.selected];
+export const selection = () => new Map(drawn.selected);
 
 const changing = (change) => (control) => {
   change(control);
@@ -100,16 +104,16 @@ const changing = (change) => (control) => {
 
 export const LISTING_HANDLERS = {
   toggleSearch: changing(() => (drawn.search.isStopped = !drawn.search.isStopped)),
-  selectRow: changing(({ value, checked }) => {
+  selectRow: changing(({ value, checked, dataset }) => {
     drawn.selecting = null;
-    checked ? drawn.selected.add(value) : drawn.selected.delete(value);
+    checked ? drawn.selected.set(value, dataset.shown) : drawn.selected.delete(value);
   }),
   selectPage: changing(({ checked }) => {
     drawn.selecting = null;
-    drawn.selected = new Set(checked ? drawn.page.rows.map((row) => row.id) : []);
+    drawn.selected = new Map(checked ? drawn.page.rows.map(idsOf) : []);
   }),
   selectAll: changing(() => {
-    drawn.selected = new Set();
-    drawn.selecting = new Search(drawn.source, { wanted: Infinity, keep: (row) => row.id });
+    drawn.selected = new Map();
+    drawn.selecting = new Search(drawn.source, { wanted: Infinity, keep: idsOf });
   }),
 };

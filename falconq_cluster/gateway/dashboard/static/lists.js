@@ -1,12 +1,15 @@
-// The tables of topics and consumers, and the pages that list all of them.
+// The table of topics and consumers, and the page that lists all topics.
 
 import { actionButton } from "./actions.js";
 import { get } from "./api.js";
 import { make } from "./dom.js";
-import { ago, bytes, count, duration, number, rate } from "./format.js";
+import { bytes, count, duration, number, rate } from "./format.js";
 import { fillMeter, roomBadges } from "./room.js";
+import { tabHref } from "./route.js";
 import { store } from "./store.js";
-import { PAGE_SIZE, badge, card, dimZero, empty, filters, muted, nameLink, offsetPager, pageTitle, searchBox, select, table, time } from "./widgets.js";
+import { PAGE_SIZE, badge, card, dimZero, empty, filters, link, muted, offsetPager, pageTitle, searchBox, select, table } from "./widgets.js";
+
+const CONSUMERS_OF_TOPIC = 3;
 
 const STATUSES = {
   failing: ["Failing", "bad"],
@@ -19,14 +22,14 @@ const STATUSES = {
   catching_up: ["Catching up", "info"],
   keeping_up: ["Keeping up", "good"],
 };
-const ATTENTION = { dead_letters: ["New dead letters", "bad"], long_job: ["Long job", "warn"], held_back: ["Held back", "warn"] };
+const ATTENTION = { dead_letters: ["New dead jobs", "bad"], long_job: ["Long job", "warn"], held_back: ["Held back", "warn"] };
 
 // A consumer without workers is no problem while nothing waits for it.
 export function statusBadges({ status, backlog, attention, waitingForRoom }) {
   const [text, tone] = STATUSES[status];
   const more = attention.filter((reason) => reason in ATTENTION).map((reason) => badge(...ATTENTION[reason]));
   const alsoWaits = Boolean(waitingForRoom) && status !== "waiting_for_room" && badge(...STATUSES.waiting_for_room);
-  return make("span", { class: "badges" }, badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more);
+  return [badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more];
 }
 
 export function catchUp({ status, backlog, deliverable, catchUpMs }, never = "not at this rate") {
@@ -35,101 +38,110 @@ export function catchUp({ status, backlog, deliverable, catchUpMs }, never = "no
   return backlog > deliverable ? "not yet" : "now"; // Workers keep up also while retries, rates or keys hold the rest back.
 }
 
-function trend({ status, backlog, backlogRate }) {
-  if (!backlog || Math.abs(backlogRate) < 0.1 || status === "keeping_up") return muted("–");
-  return make("span", { class: backlogRate > 0 ? "rising" : "falling" }, `${backlogRate > 0 ? "+" : "−"}${rate(Math.abs(backlogRate))}/s`);
+// A line of the table has `owner`, and shows a topic (`ofTopic`), a consumer (`ofConsumer`), or a queue, which is both.
+export const consumerLine = (row) => ({ owner: { topic: row.topic, consumer: row.consumer }, ofConsumer: row });
+
+function topicLines(row) {
+  const { topic, totals, worstConsumers } = row;
+  if (totals.consumers === 1) return [{ owner: { topic }, ofTopic: row, ofConsumer: worstConsumers[0] }];
+  return [{ owner: { topic }, ofTopic: row }, ...worstConsumers.map(consumerLine)];
 }
 
-export const lastPull = ({ lastPullAt }) => (lastPullAt ? time(lastPullAt, ago) : "never");
+function topicBadges(row) {
+  const { consumers, skippingSchedules } = row.totals;
+  const isRead = consumers > 0 || row.holdsDeadLetters || !store.may("consume", row.topic);
+  return [
+    consumers > 1 && badge(count(consumers, "consumer"), row.isWorkQueue ? "warn" : ""),
+    !isRead && badge("No workers"),
+    row.holdsDeadLetters && badge("Dead-letter topic"),
+    roomBadges(row),
+    skippingSchedules > 0 && badge("Schedule skips", "warn"),
+  ];
+}
 
-const numeric = (title, sort, value, format) => ({ title, sort, class: "n", cell: (row) => dimZero(value(row), format) });
+// A phone shows the status only of lines that are not quiet.
+function isQuiet({ ofTopic, ofConsumer }) {
+  if (ofTopic?.totals.unhealthyTopics || (ofTopic?.isWorkQueue && ofTopic.totals.consumers > 1)) return false;
+  return !ofConsumer || (!ofConsumer.needsAttention && ["keeping_up", "catching_up", "no_workers"].includes(ofConsumer.status));
+}
 
-export function consumerTable({ consumers, error }, { none, isSortable, showsTopic = true }) {
-  if (error) return empty(error);
-  const name = ({ topic, consumer }) =>
-    make(
-      "div",
-      { class: "pair" },
-      showsTopic ? [nameLink(topic, "topics", topic), muted("/")] : null,
-      nameLink(consumer, "topics", topic, "consumers", consumer),
-    );
+// `countOf(line)` returns undefined where the line has no such count.
+const stateColumn = (title, tab, sort, countOf, tone = "") => ({
+  title,
+  sort,
+  class: `n state ${tab}`,
+  cell(line) {
+    const total = countOf(line);
+    if (total === undefined) return null;
+    const mayList = store.may("consume", line.owner.topic);
+    const label = `${number(total)} ${tab} in ${[line.owner.topic, line.owner.consumer].filter(Boolean).join(" / ")}`;
+    const lostCount = tab === "dead" && line.ofTopic.lostDeadLetters;
+    return [
+      mayList ? link(tabHref(line.owner, tab), number(total), { class: total ? tone : "muted", "aria-label": label }) : dimZero(total),
+      lostCount > 0 && make("small", {}, `${number(lostCount)} lost`),
+    ];
+  },
+});
+
+// Until its first worker comes, all that a topic stores is waiting.
+function waitingCount({ ofTopic, ofConsumer }) {
+  if (ofConsumer) return ofConsumer.backlog - ofConsumer.returned;
+  return ofTopic.totals.consumers || ofTopic.holdsDeadLetters || !store.may("consume", ofTopic.topic) ? undefined : ofTopic.totals.stored;
+}
+
+const figure = (title, sort, cell, kind = "") => ({ title, sort, class: `n figure ${kind}`, cell });
+
+export function linesTable(lines, { none, isSortable = false }) {
+  const hasTopics = lines.some((line) => line.ofTopic);
+  const name = ({ owner }) => {
+    const text = owner.consumer ?? owner.topic;
+    return link(tabHref(owner), text, { class: hasTopics && owner.consumer ? "name nested" : "name", title: text });
+  };
+  const status = (line) =>
+    make("span", { class: isQuiet(line) ? "badges quiet" : "badges" }, line.ofConsumer && statusBadges(line.ofConsumer), line.ofTopic && topicBadges(line.ofTopic));
   const columns = [
-    { title: showsTopic ? "Topic / consumer" : "Consumer", sort: "name", class: "first", cell: name },
-    { title: "Status", sort: "worst", class: "status", cell: statusBadges },
-    numeric("Backlog", "backlog", (row) => row.backlog),
-    { title: "Trend", class: "n", cell: trend },
-    { title: "Oldest", class: "n", cell: (row) => (row.oldestAgeMs === null ? muted("–") : duration(row.oldestAgeMs)) },
-    numeric("In flight", "inFlight", (row) => row.inFlight),
-    numeric("Delivered/s", "deliveryRate", (row) => row.deliveryRate, rate),
-    numeric("Acked/s", "ackRate", (row) => row.ackRate, rate),
-    numeric("Failed/s", "failureRate", (row) => row.failureRate, (value) => make("b", { class: "bad" }, rate(value))),
-    { title: "Last pull", sort: "lastPullAt", class: "n", cell: lastPull },
-    { title: "Caught up", class: "n", cell: catchUp },
+    { title: hasTopics ? "Topic" : "Consumer", sort: "name", class: "first", cell: name },
+    { title: "Status", sort: "worst", class: "status", cell: status },
+    stateColumn("Waiting", "waiting", "backlog", waitingCount),
+    stateColumn("Running", "running", "inFlight", (line) => line.ofConsumer?.inFlight),
+    stateColumn("Retrying", "retrying", null, (line) => line.ofConsumer?.returned),
+    hasTopics && stateColumn("Delayed", "delayed", "delayed", (line) => line.ofTopic?.totals.delayed),
+    hasTopics && stateColumn("Dead", "dead", "deadLetters", (line) => line.ofTopic?.totals.deadLetters, "bad"),
+    hasTopics && figure("Published/s", "publishRate", ({ ofTopic }) => ofTopic && dimZero(ofTopic.totals.publishRate, rate), "minor"),
+    figure("Acked/s", "ackRate", ({ ofTopic, ofConsumer }) => dimZero((ofConsumer ?? ofTopic.totals).ackRate, rate)),
+    figure("Oldest", null, ({ ofConsumer }) => ofConsumer && (ofConsumer.oldestAgeMs === null ? muted("–") : duration(ofConsumer.oldestAgeMs, 1)), "minor"),
+    figure("Caught up", null, ({ ofConsumer }) => ofConsumer && catchUp(ofConsumer)),
+    hasTopics && isSortable && figure("Size", "storedBytes", ({ ofTopic }) => ofTopic && dimZero(ofTopic.totals.storedBytes, bytes)),
+    lines.some((line) => typeof line.ofTopic?.fill === "number") && figure("Fill level", "fill", ({ ofTopic }) => ofTopic && fillMeter(ofTopic)),
   ];
-  const text = store.may("consume") ? none : "Consumers are shown only to tokens with the role consume.";
-  return table(columns, consumers, { key: (row) => `${row.topic} ${row.consumer}`, none: text, isSortable });
+  const key = ({ owner }) => [owner.topic, owner.consumer].filter(Boolean).join(" ");
+  return make("div", { class: "lines" }, table(columns, lines, { key, none, isSortable }));
 }
 
-export function topicTable({ topics, error }, { none, isShort = false }) {
-  if (error) return empty(error);
-  const kind = (row) => (row.holdsDeadLetters ? badge("Dead letters") : row.isSqsQueue ? badge("SQS", "info") : row.isWorkQueue && badge("Work queue", "info"));
-  const name = (row) => [
-    make("div", { class: "pair" }, nameLink(row.topic, "topics", row.topic), kind(row)),
-    row.attention?.length > 0 && make("span", { class: "badges" }, roomBadges(row)),
-  ];
-  const deadLetters = ({ totals, lostDeadLetters }) => [
-    dimZero(totals.deadLetters, (value) => make("b", { class: "bad" }, number(value))),
-    lostDeadLetters > 0 && make("small", {}, `${number(lostDeadLetters)} lost`),
-  ];
-  const consumers = ({ totals }) =>
-    totals.needingAttention ? badge(`${number(totals.needingAttention)} of ${number(totals.consumers)} need attention`, "warn") : dimZero(totals.consumers);
-  const total = (title, field, format) => numeric(title, field, (row) => row.totals[field], format);
-  const columns = [
-    { title: "Topic", sort: "name", class: "first", cell: name },
-    !isShort && { title: "Consumers", sort: "worst", class: "n", cell: consumers },
-    total("Published/s", "publishRate", rate),
-    !isShort && total("Acked/s", "ackRate", rate),
-    total("Backlog", "backlog"),
-    !isShort && total("Delayed", "delayed"),
-    { title: "Dead letters", sort: "deadLetters", class: "n", cell: deadLetters },
-    total("Stored", "stored"),
-    !isShort && total("Size", "storedBytes", bytes),
-    !isShort && topics.some((row) => typeof row.fill === "number") && { title: "Fill level", sort: "fill", class: "n", cell: fillMeter },
-  ];
-  return table(columns, topics, { key: (row) => row.topic, none, isSortable: !isShort });
-}
+export const readTopics = (parameters) => get("v1/cluster/topics", { consumers: CONSUMERS_OF_TOPIC, hide: "dead_letter_topics", ...parameters });
+export const topicTable = ({ topics, error }, options) => (error ? empty(error) : linesTable(topics.flatMap(topicLines), options));
 
 export const NO_TOPICS = "There are no topics yet. Publishing a message creates its topic.";
-export const NO_CONSUMERS = "There are no consumers yet. A worker's first pull creates its consumer.";
 
 export const listQuery = ({ filter, sort, order, offset }) => ({ filter, sort, order, offset, max: PAGE_SIZE });
 
 export const topicsPage = {
-  load: ({ query }) => get("v1/cluster/topics", { ...listQuery(query), status: query.status }),
-  view: (page, { query }) => [
-    pageTitle("Topics", { actions: actionButton("createTopic") }),
-    card(
-      count(page.total ?? 0, "topic"),
-      filters(searchBox("Filter by name"), select({ name: "status", "aria-label": "Status" }, [["", "Any status"], ["needs_attention", "Needs attention"]])),
-      topicTable(page, { none: query.filter || query.status || query.offset ? "No topic matches." : NO_TOPICS }),
-      offsetPager(page.topics?.length, page.total),
-    ),
-  ],
-};
-
-export const consumersPage = {
-  load: ({ query }) => get("v1/cluster/consumers", { ...listQuery(query), status: query.status }),
-  view: (page, { query }) => {
+  load({ query }) {
+    const status = query.status === "needs_attention" ? "unhealthy" : query.status;
+    // Links to the list of consumers lead here, and may have an order that topics lack.
+    const sort = ["failureRate", "lastPullAt"].includes(query.sort) ? "worst" : query.sort;
+    return readTopics({ ...listQuery(query), sort, ...(status === "all" ? { hide: "nothing" } : { status }) });
+  },
+  view(page, { query }) {
     const statuses = Object.entries(STATUSES).map(([value, [text]]) => [value, text]);
-    const choices = [["", "Any status"], ["needs_attention", "Needs attention"], ...statuses];
-    const none = query.filter || query.status || query.offset ? "No consumer matches." : NO_CONSUMERS;
+    const choices = [["", "Any status"], ["needs_attention", "Needs attention"], ...statuses, ["all", "With dead-letter topics"]];
     return [
-      pageTitle("Consumers"),
+      pageTitle("Topics", { actions: actionButton("createTopic") }),
       card(
-        count(page.total ?? 0, "consumer"),
-        filters(searchBox("Filter by topic or name"), select({ name: "status", "aria-label": "Status" }, choices)),
-        consumerTable(page, { none, isSortable: true }),
-        offsetPager(page.consumers?.length, page.total),
+        count(page.total ?? 0, "topic"),
+        filters(searchBox("Filter by name"), select({ name: "status", "aria-label": "Status" }, choices)),
+        topicTable(page, { none: query.filter || query.status || query.offset ? "No topic matches." : NO_TOPICS, isSortable: true }),
+        offsetPager(page.topics?.length, page.total),
       ),
     ];
   },

@@ -6,12 +6,11 @@
 import { closeDialog, openDialog, submit } from "./actions.js";
 import { ROOT, isAlive, shard, token } from "./api.js";
 import { clusterPage, dashboardAddress, nodePage, problems } from "./cluster.js";
-import { consumerPage } from "./consumer.js";
 import { make, morph } from "./dom.js";
 import { clock } from "./format.js";
 import { jobPage } from "./job.js";
 import { LISTING_HANDLERS } from "./listing.js";
-import { consumersPage, topicsPage } from "./lists.js";
+import { topicsPage } from "./lists.js";
 import { overviewPage } from "./overview.js";
 import { currentRoute, href, hrefWith } from "./route.js";
 import { schedulesPage } from "./schedules.js";
@@ -38,9 +37,8 @@ let turn = 0;
 
 // Returns [page, section of the menu].
 function pageOf([section, name, part, item]) {
-  if (section === "topics" && item && part === "consumers") return [consumerPage, "consumers"];
   if (section === "topics") return [item && part === "messages" ? jobPage : name ? topicPage : topicsPage, "topics"];
-  if (section === "consumers") return [consumersPage, section];
+  if (section === "consumers") return [topicsPage, "topics"]; // Earlier releases had a list of consumers.
   if (section === "schedules") return [schedulesPage, section];
   if (section === "shards") return [shardsPage, section];
   if (section === "tokens") return [tokensPage, section];
@@ -93,10 +91,10 @@ function health() {
 function header() {
   const [, current] = pageOf(currentRoute().path);
   const shardName = shard.wanted ?? shard.shown;
-  const sections = [["", "Overview"], ["topics", "Topics"], ["consumers", "Consumers"], store.may("consume") && ["schedules", "Schedules"], ["cluster", "Cluster"], shardName && ["shards", "Shards"], store.may("admin") && ["tokens", "Tokens"]];
+  const sections = [["", "Overview"], ["topics", "Topics"], store.may("consume") && ["schedules", "Schedules"], ["cluster", "Cluster"], shardName && ["shards", "Shards"], store.may("admin") && ["tokens", "Tokens"]];
   const menu = sections.filter(Boolean).map(([section, text]) => link(href(section), text, { "aria-current": section === current && "page" }));
   return [
-    link("#/", [make("span", { class: "logo", "aria-hidden": "true" }, "F"), "FalconQ Cluster"], { class: "brand" }),
+    link("#/", [make("span", { class: "logo", "aria-hidden": "true" }, "F"), make("span", {}, "FalconQ Cluster")], { class: "brand" }),
     make("nav", { "aria-label": "Main" }, menu, link("v1/docs", "API")),
     make(
       "div",

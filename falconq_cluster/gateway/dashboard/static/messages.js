@@ -1,19 +1,16 @@
-// Shows stored and delayed messages.
+// Shows the stored messages of a topic.
 
-import { actionButton } from "./actions.js";
 import { IN_LIST, get, request, search, settled, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { bytes, exact } from "./format.js";
-import { Listing } from "./listing.js";
+import { partitionCards } from "./partitions.js";
 import { jobHref } from "./route.js";
-import { listingView } from "./selection.js";
-import { PAGE_SIZE, badge, card, cursorOf, cursorPager, empty, facts, filters, link, muted, refreshButton, searchBox, select, time, userText } from "./widgets.js";
+import { store } from "./store.js";
+import { PAGE_SIZE, card, cursorOf, cursorPager, empty, facts, filters, link, muted, refreshButton, searchBox, select, time, userText } from "./widgets.js";
 
 const PREVIEW_CHARS = 200;
 const HEX_BYTES = 4096;
 const MERGED_PARTITIONS_MAX = 16; // Each partition costs a request, so larger topics are read one partition at a time.
-
-export const readPartitions = (topic) => get(`topics/${encodeURIComponent(topic)}/partitions`);
 
 // Reading.
 
@@ -103,76 +100,60 @@ export function details(message, moreFacts, actions) {
 
 export const preview = ({ message, hasMessage }) => (hasMessage === false ? muted("No longer stored") : make("code", {}, message.slice(0, PREVIEW_CHARS)));
 
-// `describe` returns { when, note, moreFacts, actions } for a message.
-export function messageList(messages, whenTitle, describe, checkbox = () => null) {
+function messageList(topic, messages) {
   const row = (message) => {
-    const { when, note, moreFacts = [], actions } = describe(message);
     const summary = make(
       "summary",
       {},
       make("b", {}, message.id),
       make("span", { class: "name", title: message.partitionKey }, message.partitionKey === null ? muted("–") : userText(message.partitionKey)),
       make("span", { class: "name" }, message.priority),
-      when,
-      make("span", { class: "preview" }, note && badge(userText(note), "bad"), preview(message)),
+      time(message.timestamp),
+      make("span", { class: "preview" }, preview(message)),
     );
-    return make("div", { class: "message-row", "data-key": message.id }, checkbox(message), make("details", { class: "message" }, summary, details(message, moreFacts, actions)));
+    const jobLink = link(jobHref({ topic }, message.id), "Open job", { class: "button" });
+    return make("details", { class: "message", "data-key": message.id }, summary, details(message, [], jobLink));
   };
-  const titles = ["ID", "Key", "Priority", whenTitle, "Message"].map((title) => make("span", {}, title));
+  const titles = ["ID", "Key", "Priority", "Published", "Message"].map((title) => make("span", {}, title));
   return make("div", { class: "messages" }, make("div", { class: "message-titles", "aria-hidden": "true" }, titles), messages.map(row));
 }
 
-export const jobLink = (owner, id, messageId) => link(jobHref(owner, id, messageId), "Open job", { class: "button" });
+async function readMessages(topic, partitions, query) {
+  if (query.unique) return { job: await get(topicPath(topic, "unique"), { key: query.unique }) };
+  const chosen = partitions.filter(({ id }) => String(id) === query.partition);
+  const shown = chosen.length ? chosen : partitions.length > MERGED_PARTITIONS_MAX ? partitions.slice(0, 1) : partitions;
+  return settled(readPage(topic, shown, query, cursorOf(query)));
+}
+
+function messagesCard(page, { topic, partitions }, query) {
+  const numbers = Array.from({ length: partitions }, (_, id) => [String(id), `Partition ${id}`]);
+  const controls = [
+    filters(
+      partitions > 1 && select({ name: "partition", "aria-label": "Partition" }, partitions > MERGED_PARTITIONS_MAX ? numbers : [["", "All partitions"], ...numbers]),
+      select({ name: "order", "aria-label": "Order", disabled: Boolean(query.at) }, [["", query.at ? "Oldest first" : "Newest first"], ["oldest", "Oldest first"]]),
+      make("label", {}, "From", make("input", { name: "at", type: "datetime-local", step: 1, value: query.at })),
+      searchBox("Unique key", "unique"),
+    ),
+    make(
+      "form",
+      { class: "filters", "data-do": "find", "data-topic": topic },
+      make("input", { name: "id", placeholder: "ID, such as 52.0", "aria-label": "Message ID", required: true, autocomplete: "off", size: 14 }),
+      make("button", {}, "Find"),
+    ),
+    refreshButton(),
+  ];
+  if (page.job) return card("Messages", controls, empty(page.job.id ? link(jobHref({ topic }, page.job.id), `Open job ${page.job.id}`) : page.job.error));
+  const list = page.messages.length ? messageList(topic, page.messages) : empty("There are no messages here.");
+  return card("Messages", controls, list, cursorPager(page.next));
+}
 
 export const messagesTab = {
   title: "Messages",
-  role: "consume",
   isStatic: true,
-  async load({ topic }, query) {
-    if (query.unique) return { job: await get(topicPath(topic, "unique"), { key: query.unique }) };
-    const { partitions, error } = await readPartitions(topic);
-    if (error) return { error };
-    const chosen = partitions.filter(({ id }) => String(id) === query.partition);
-    const shown = chosen.length ? chosen : partitions.length > MERGED_PARTITIONS_MAX ? partitions.slice(0, 1) : partitions;
-    return settled(readPage(topic, shown, query, cursorOf(query)));
+  async load({ info: { topic } }, query) {
+    const { partitions, error } = await get(`topics/${encodeURIComponent(topic)}/partitions`);
+    const page = !error && store.may("consume", topic) && (await readMessages(topic, partitions, query));
+    return { partitions, page, error: error ?? page.error };
   },
-  view(page, { topic, partitions }, query) {
-    const numbers = Array.from({ length: partitions }, (_, id) => [String(id), `Partition ${id}`]);
-    const controls = [
-      filters(
-        partitions > 1 && select({ name: "partition", "aria-label": "Partition" }, partitions > MERGED_PARTITIONS_MAX ? numbers : [["", "All partitions"], ...numbers]),
-        select({ name: "order", "aria-label": "Order", disabled: Boolean(query.at) }, [["", query.at ? "Oldest first" : "Newest first"], ["oldest", "Oldest first"]]),
-        make("label", {}, "From", make("input", { name: "at", type: "datetime-local", step: 1, value: query.at })),
-        searchBox("Unique key", "unique"),
-      ),
-      make(
-        "form",
-        { class: "filters", "data-do": "find", "data-topic": topic },
-        make("input", { name: "id", placeholder: "ID, such as 52.0", "aria-label": "Message ID", required: true, autocomplete: "off", size: 14 }),
-        make("button", {}, "Find"),
-      ),
-      refreshButton(),
-    ];
-    if (page.job) return card("Messages", controls, empty(page.job.id ? link(jobHref({ topic }, page.job.id), `Open job ${page.job.id}`) : page.job.error));
-    const describe = (message) => ({ when: time(message.timestamp), actions: jobLink({ topic }, message.id) });
-    const list = page.messages.length ? messageList(page.messages, "Published", describe) : empty("There are no messages here.");
-    return card("Messages", controls, list, cursorPager(page.next));
-  },
-};
-
-export const delayedTab = {
-  title: "Delayed",
-  role: "consume",
-  isStatic: true,
-  load: ({ topic }, query) => Listing.read({ path: topicPath(topic, "delayed-messages"), field: "messages" }, cursorOf(query)),
-  view(listing, { topic }) {
-    const actions = ["hastenMessages", "cancelMessages"];
-    const describe = (message) => ({
-      when: time(message.dueAt),
-      actions: [jobLink({ topic }, message.id), actions.map((action) => actionButton(action, { topic, id: message.id }))],
-    });
-    const rows = (messages, checkbox) => messageList(messages, "Due", describe, checkbox);
-    const list = listingView(listing, { actions, target: { topic }, none: "No message is delayed.", rows });
-    return card("Delayed messages", [muted("In the order of publishing"), refreshButton()], list);
-  },
+  view: ({ partitions, page }, { info }, query) => [page && messagesCard(page, info, query), partitionCards(partitions, info)],
 };

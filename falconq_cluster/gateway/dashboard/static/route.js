@@ -18,11 +18,19 @@ function decode(segment) {
 
 export const href = (...segments) => `#/${segments.map(encodeURIComponent).join("/")}`;
 
-export const consumerHref = ({ topic, consumer }, status, filter = {}) => href("topics", topic, "consumers", consumer, ...(status ? [status] : [])) + search(filter);
+// An owner of jobs is { topic, consumer, sole }, where `sole` tells that the topic has no other consumer.
+// Such a queue goes by the name of its topic, in texts and in addresses.
+const namedConsumer = ({ consumer, sole }) => (sole ? undefined : consumer);
+export const nameOf = (owner) => namedConsumer(owner) ?? owner.topic;
 
-// `messageId` is the job's latest message, which has another id after a redrive.
-export const jobHref = ({ topic, consumer }, id, messageId = id) =>
-  href("topics", topic, "messages", id) + search({ consumer, message: messageId === id ? "" : messageId });
+export function tabHref(owner, tab, filter = {}) {
+  const consumer = namedConsumer(owner);
+  return href("topics", owner.topic, ...(consumer ? ["consumers", consumer] : []), ...(tab ? [tab] : [])) + search(filter);
+}
+
+// `messageId` is the job's latest message, which has another id after a dead job was retried.
+export const jobHref = (owner, id, messageId = id) =>
+  href("topics", owner.topic, "messages", id) + search({ consumer: namedConsumer(owner), message: messageId === id ? "" : messageId });
 
 // Returns the current address with these parameters changed; an empty value removes one.
 export function hrefWith(changes) {

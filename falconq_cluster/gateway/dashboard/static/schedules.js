@@ -56,8 +56,8 @@ export function scheduleTable(schedules, { none, showsTopic = false }) {
 export const schedulesTab = {
   title: "Schedules",
   role: "consume",
-  load: ({ topic }, query) => get(topicPath(topic, "schedules"), { max: PAGE_SIZE, after: cursorOf(query) }, IN_LIST),
-  view: ({ schedules, next }, { topic }) =>
+  load: ({ info: { topic } }, query) => get(topicPath(topic, "schedules"), { max: PAGE_SIZE, after: cursorOf(query) }, IN_LIST),
+  view: ({ schedules, next }, { info: { topic } }) =>
     card("Schedules", actionButton("createSchedule", { topic }), scheduleTable(schedules, { none: "This topic has no schedules." }), cursorPager(next)),
 };
 

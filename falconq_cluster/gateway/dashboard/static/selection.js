@@ -3,6 +3,7 @@
 import { actionButton, mayRun } from "./actions.js";
 import { make } from "./dom.js";
 import { exact } from "./format.js";
+import { shownId } from "./listing.js";
 import { cursorPager, empty, muted } from "./widgets.js";
 
 const button = (handler, text) => make("button", { type: "button", "data-do": handler, "data-key": handler }, text);
@@ -27,7 +28,7 @@ function selectionBar({ page, selected, selecting, hasOtherPages }, actions, tar
   const isReady = selected.size > 0 && !selecting?.isRunning;
   return make(
     "div",
-    { class: "bar selection", "data-key": "selection" },
+    { class: selected.size ? "bar selection" : "bar selection unused", "data-key": "selection" },
     make("label", { class: "check" }, make("input", { type: "checkbox", "data-do": "selectPage", checked: isPageSelected }), "This page"),
     button("selectAll", "Select all that match"),
     muted(`${exact(selected.size)} selected${isEverything ? ": all that match" : ""}`),
@@ -35,13 +36,14 @@ function selectionBar({ page, selected, selecting, hasOtherPages }, actions, tar
   );
 }
 
-// `rows(rows, checkbox)` draws the rows; `checkbox(row)` is null if the token may run none of the `actions`.
+// `rows(rows, checkbox)` draws the rows; `checkbox(row)` is false if the token may run none of the `actions`.
 export function listingView(listing, { actions, target, none, rows }) {
   listing.proceed();
   const { page, selected } = listing;
   const isSelectable = actions.some((action) => mayRun(action, target.topic));
-  const checkbox = ({ id }, shownId = id) =>
-    isSelectable ? make("input", { type: "checkbox", "data-do": "selectRow", value: id, checked: selected.has(id), "aria-label": `Select ${shownId}` }) : null;
+  const checkbox = (row) =>
+    isSelectable &&
+    make("input", { type: "checkbox", "data-do": "selectRow", value: row.id, "data-shown": shownId(row), checked: selected.has(row.id), "aria-label": `Select ${shownId(row)}` });
   if (page.error && !page.requestCount) return empty(page.error);
   return [
     progress(listing),

@@ -6,7 +6,7 @@ import { bytes, count, duration, number } from "./format.js";
 import { badge, card, dimZero, empty, link, muted, pageTitle, table, tile, tiles } from "./widgets.js";
 
 const STALE_COPY_MS = 30000;
-const ASKED_SHARDS_MAX = 32; // Each shard's consumers cost a request, so a larger cluster does not show them here.
+const ASKED_SHARDS_MAX = 32; // Each shard's totals cost a request, so a larger cluster does not show them here.
 
 const addressOf = (row, page = "") => `#/${page}?shard=${encodeURIComponent(row.name)}`;
 
@@ -26,9 +26,8 @@ const reported = (title, cell) => ({ title, class: "n", cell: (row) => (row.stat
 
 function attention(row) {
   if (!row.totals) return muted("–");
-  const counts = [["topic", row.totals.topicsNeedingAttention], ["consumer", row.totals.needingAttention], ["schedule", row.totals.skippingSchedules]].filter(([, value]) => value);
-  const links = counts.map(([noun, value]) => link(`${addressOf(row, `${noun}s`)}&status=needs_attention`, badge(count(value, noun), "warn")));
-  return links.length ? make("span", { class: "badges" }, links) : muted("0");
+  const total = row.totals.unhealthyTopics;
+  return total ? link(`${addressOf(row, "topics")}&status=needs_attention`, badge(count(total, "topic"), "warn")) : muted("0");
 }
 
 const COLUMNS = [

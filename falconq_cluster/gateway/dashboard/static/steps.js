@@ -5,10 +5,10 @@ import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { duration, exact } from "./format.js";
 import { actionsFor, shownStatus, statusBadge, statusName } from "./job_status.js";
-import { PROGRESS, TRIES, failure } from "./jobs.js";
+import { PROGRESS, TRIES, failure, keyText } from "./jobs.js";
 import { stageRow } from "./progress.js";
 import { hrefWith, jobHref } from "./route.js";
-import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, userText } from "./widgets.js";
+import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table } from "./widgets.js";
 
 const RAW = { raw: { 3: ["result", "progress"] } };
 const RESULT_CHARS = 200;
@@ -45,7 +45,7 @@ function outcome(step) {
 function buttons(step) {
   const { topic, consumer, id, status } = step;
   const actions = consumer ? actionsFor(step).filter((action) => action !== "giveUpJobs") : [];
-  return actions.map((action) => [actionButton(action, { topic, consumer, id, status }), " "]);
+  return actions.map((action) => [actionButton(action, { topic, consumer, id, status, sole: true }), " "]);
 }
 
 export function flowCard({ progress, listed }, job) {
@@ -71,7 +71,7 @@ export function stepsCard({ steps, next, error }, query) {
   const columns = [
     { title: "Step", class: "text step", cell: (step) => [stepLink(step), step.final && [" ", badge("Final job")]] },
     { title: "After", class: "minor", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
-    steps.some((step) => step.partitionKey) && { title: "Key", class: "minor", cell: ({ partitionKey }) => (partitionKey ? make("span", { class: "name", title: partitionKey }, userText(partitionKey)) : muted("–")) },
+    steps.some((step) => step.partitionKey) && { title: "Key", class: "minor", cell: keyText },
     { title: "Status", cell: statusBadge },
     PROGRESS,
     { ...TRIES, class: "n minor" },

@@ -1,71 +1,42 @@
-// The page of one topic. Each tab loads and shows its own data below a common title.
+// The page of one topic, or of one of its consumers. A topic with a single consumer is a queue, whose page has the tabs
+// of both. Each tab loads and shows its own data below a common title.
+//
+// A tab gets the page's subject: { info, topicRow, hasSeveral, owner, state, row }. `state` and `row` describe
+// `owner.consumer`, and are missing on the page of a topic that has several consumers, or none.
 
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
-import { activityCharts, track } from "./charts.js";
-import { deadLettersTab } from "./dead_letters.js";
+import { activityCharts } from "./charts.js";
+import { consumerTab } from "./consumer.js";
+import { deadTab } from "./dead_jobs.js";
 import { make } from "./dom.js";
-import { bytes, count, duration, exact, number } from "./format.js";
-import { NO_CONSUMERS, consumerTable, listQuery } from "./lists.js";
-import { delayedTab, messagesTab, readPartitions } from "./messages.js";
+import { bytes, count, duration, number } from "./format.js";
+import { JOB_TABS, delayedMessagesTab } from "./jobs.js";
+import { consumerLine, linesTable, listQuery, statusBadges } from "./lists.js";
+import { messagesTab } from "./messages.js";
 import { totalTiles } from "./overview.js";
+import { sum } from "./partitions.js";
 import { fillMeter, roomBadges, roomNotice } from "./room.js";
-import { href } from "./route.js";
+import { href, nameOf, tabHref } from "./route.js";
 import { schedulesTab } from "./schedules.js";
 import { loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
-import { badge, card, dimZero, empty, facts, filters, link, muted, offsetPager, pageTitle, searchBox, table } from "./widgets.js";
+import { badge, card, empty, facts, filters, link, muted, offsetPager, pageTitle, searchBox } from "./widgets.js";
 
-const sum = (values) => values.reduce((total, value) => total + value, 0);
-
-// Shows a count for each priority, the most urgent first.
-export function priorityTable(levels, title, countOf, tone, ...moreColumns) {
-  const most = Math.max(1, ...levels.map(countOf));
-  const columns = [
-    { title: "Priority", cell: (level) => make("span", { class: "name", title: level }, level) },
-    { title: "Share", class: "wide", cell: (level) => track([tone, countOf(level) / most]) },
-    { title, class: "n", cell: (level) => dimZero(countOf(level)) },
-    ...moreColumns,
-  ];
-  return table(columns, levels.toReversed(), { key: (level) => level });
-}
+const COUNTED_MAX = 25;
+const NO_WORKERS = "No worker has asked for this topic's jobs yet.";
 
 const overviewTab = {
   title: "Overview",
-  load: ({ topic }, query) =>
-    Promise.all([get("v1/cluster/activity", { topic }), get("v1/cluster/consumers", { ...listQuery(query), topic })]),
-  view([activity, page], { topic }, query) {
-    const tab = (name) => store.may("consume", topic) && href("topics", topic, name);
-    const links = { delayed: tab("delayed"), deadLetters: tab("dead-letters"), stored: tab("messages"), schedules: tab("schedules") };
-    const none = !store.may("consume", topic) ? "The token lacks the role consume for this topic." : query.filter ? "No consumer matches." : NO_CONSUMERS;
+  load: ({ info: { topic } }, query) => Promise.all([get("v1/cluster/activity", { topic }), get("v1/cluster/consumers", { ...listQuery(query), topic })]),
+  view([activity, { consumers = [], total, error }], { owner }, query) {
+    const [{ totals }, mayList] = [activity, store.may("consume", owner.topic)];
+    const links = mayList ? { delayed: tabHref(owner, "delayed"), deadLetters: tabHref(owner, "dead"), stored: tabHref(owner, "messages") } : {};
+    const none = error ?? (!mayList ? "The token lacks the role consume for this topic." : query.filter ? "No consumer matches." : NO_WORKERS);
     return [
-      activity.error ? empty(activity.error) : [totalTiles(activity.totals, links), activityCharts(activity)],
-      card(
-        "Consumers",
-        filters(searchBox("Filter by name")),
-        consumerTable(page, { none, isSortable: true, showsTopic: false }),
-        offsetPager(page.consumers?.length, page.total),
-      ),
-    ];
-  },
-};
-
-const partitionsTab = {
-  title: "Partitions",
-  load: ({ topic }) => readPartitions(topic),
-  view({ partitions }, { topic, levels, stored: { outcomeBytes } }) {
-    const name = ({ id }) => (store.may("consume", topic) ? link(`${href("topics", topic, "messages")}?partition=${id}`, `Partition ${id}`) : `Partition ${id}`);
-    const columns = [
-      { title: "Partition", class: "first", cell: name },
-      { title: "First offset", class: "n", cell: (row) => exact(row.firstOffset) },
-      { title: "Next offset", class: "n", cell: (row) => exact(row.nextOffset) },
-      { title: "Stored", class: "n", cell: (row) => dimZero(sum(Object.values(row.depth))) },
-      { title: "Size of messages", class: "n", cell: (row) => bytes(row.bytes) },
-    ];
-    const stored = (level) => sum(partitions.map((row) => row.depth[level] ?? 0));
-    return [
-      card("Offsets", outcomeBytes > 0 && muted(`The outcomes of jobs take another ${bytes(outcomeBytes)}`), table(columns, partitions, { key: (row) => row.id })),
-      card("Stored by priority", muted("Most urgent first"), priorityTable(levels, "Stored", stored, "published")),
+      totals && totalTiles(totals, [totals.needingAttention, count(totals.consumers, "consumer")], links),
+      card("Consumers", filters(searchBox("Filter by name")), linesTable(consumers.map(consumerLine), { none, isSortable: true }), offsetPager(consumers.length, total)),
+      activity.error ? empty(activity.error) : activityCharts(activity),
     ];
   },
 };
@@ -74,7 +45,7 @@ const partitionsTab = {
 const settingsTab = {
   title: "Settings",
   isStatic: true,
-  load: async (info) => ({ ...(await loadSchema()), info, queue: info.sqsQueue && (await get(topicPath(info.topic, "sqs-queue"))) }),
+  load: async ({ info }) => ({ ...(await loadSchema()), info, queue: info.sqsQueue && (await get(topicPath(info.topic, "sqs-queue"))) }),
   view({ schema, info, queue }) {
     const mayEdit = store.may("manage", info.topic);
     const form = make(
@@ -91,65 +62,124 @@ const settingsTab = {
   },
 };
 
-const TABS = {
-  "": overviewTab,
-  messages: messagesTab,
-  delayed: delayedTab,
-  schedules: schedulesTab,
-  "dead-letters": deadLettersTab,
-  partitions: partitionsTab,
-  settings: settingsTab,
-};
-const tabOf = (path) => (Object.hasOwn(TABS, path[2]) ? TABS[path[2]] : overviewTab);
+const STORAGE_TABS = { messages: messagesTab, schedules: schedulesTab, settings: settingsTab };
+// Links may use the names that tabs had in earlier releases, and a topic's waiting jobs are its messages until a worker comes.
+const OTHER_NAMES = { "dead-letters": "dead", partitions: "messages", waiting: "messages" };
+
+function tabsOf({ info, owner }) {
+  const { acked, ...unfinished } = JOB_TABS;
+  const ofJobs = owner.consumer ? { "": consumerTab, ...unfinished, dead: deadTab, acked } : { "": overviewTab, delayed: delayedMessagesTab, dead: deadTab };
+  const all = Object.entries({ ...ofJobs, ...(owner.consumer && !owner.sole ? {} : STORAGE_TABS) });
+  return new Map(all.filter(([, tab]) => !(info.holdsDeadLetters && [deadTab, schedulesTab].includes(tab))));
+}
+
+// Resolves to the page's subject, or to { error }. `named` is the consumer in the address, if there is one.
+async function readSubject(topic, named) {
+  const [info, { topics }, { consumers = [], next }] = await Promise.all([
+    get(topicPath(topic)),
+    get("v1/cluster/topics", { topic, consumers: 1 }),
+    store.may("consume", topic) ? get(topicPath(topic, "consumers"), { max: 1 }) : {},
+  ]);
+  if (info.error) return info;
+  const [topicRow, only] = [topics?.[0], next ? undefined : consumers[0]];
+  const consumer = named ?? only?.consumer;
+  const subject = { info, topicRow, hasSeveral: Boolean(next), owner: { topic, consumer, sole: Boolean(only) } };
+  if (!consumer) return subject;
+  if (consumer === only?.consumer) return { ...subject, state: only, row: topicRow?.worstConsumers.find((each) => each.consumer === consumer) };
+  const [state, rows] = await Promise.all([get(topicPath(topic, "consumers", consumer)), get("v1/cluster/consumers", { topic, consumer })]);
+  return state.error ? state : { ...subject, state, row: rows.consumers?.[0] };
+}
+
+// Returns the counts that the node keeps anyway. Succeeded jobs have none, and dead ones only that of the whole topic.
+// The returned jobs are retrying, postponed or released, so a list that fits on one page has the last word.
+async function readCounts({ info, owner, state }) {
+  const listed = async (status, otherwise) => {
+    const page = state?.returned ? await get(topicPath(owner.topic, "consumers", owner.consumer, "jobs"), { status, max: COUNTED_MAX }) : {};
+    return page.jobs && !page.next ? page.jobs.length : otherwise;
+  };
+  const [retrying, delayed] = await Promise.all([listed("retrying", state?.returned), listed("delayed", info.stored.delayed)]);
+  return { waiting: state && sum(Object.values(state.lag)), running: state?.inFlight, retrying, delayed, dead: info.deadLetters };
+}
+
+const COUNT_TONES = { running: "info", retrying: "warn", dead: "bad" };
+
+function tabLinks({ subject, tab: current, counts }, query) {
+  const { owner } = subject;
+  const filter = { key: query.key, error: query.error };
+  const tabLink = ([name, tab]) => {
+    const prefix = name === "dead" && owner.consumer && !owner.sole ? "up to " : "";
+    const total = !filter.key && !filter.error && counts[name] > 0 && badge(prefix + number(counts[name]), COUNT_TONES[name]);
+    return link(tabHref(owner, name, tab.listsJobs ? filter : {}), [tab.title, total], { "aria-current": tab === current && "page" });
+  };
+  return [...tabsOf(subject)].filter(([, tab]) => !tab.role || store.may(tab.role, owner.topic)).map(tabLink);
+}
+
+function summary(info) {
+  const { sqsQueue: queue, retention, stored } = info;
+  const parts = [
+    count(info.partitions, "partition"),
+    `${info.levels.length} ${info.levels.length === 1 ? "priority" : "priorities"}`,
+    retention.ms ? `retention ${duration(retention.ms)}` : "no age limit",
+    retention.bytes && `at most ${bytes(retention.bytes)}`,
+    retention.messages && `at most ${count(retention.messages, "message")}`,
+    queue ? `visibility timeout ${duration(queue.visibilityTimeoutMs)}` : `lease ${duration(info.leaseMs)}`,
+    queue?.deadLetterQueue && `to ${queue.deadLetterQueue} after ${count(queue.maxReceiveCount, "receive")}`,
+    stored.outcomeBytes && `outcomes ${bytes(stored.outcomeBytes)}`,
+  ];
+  return make("span", { class: "muted summary" }, parts.filter(Boolean).join(" · "));
+}
+
+function topicNotes({ info, topicRow }) {
+  const [queue, lostCount] = [info.sqsQueue, info.stored.lostDeadLetters];
+  return [
+    queue && badge(queue.fifo ? "SQS FIFO queue" : "SQS queue", "info"),
+    queue?.isDeadLetterQueue && badge("Dead-letter queue"),
+    info.workQueue && badge("Work queue", "info"),
+    info.holdsDeadLetters && badge("Dead-letter topic"),
+    roomBadges(topicRow),
+    lostCount > 0 && badge(`${count(lostCount, "dead job")} lost`, "bad"),
+    typeof topicRow?.fill === "number" && fillMeter(topicRow),
+    summary(info),
+  ];
+}
+
+function title(subject, tab) {
+  const { info, owner, state, row } = subject;
+  const [{ topic }, isTopic] = [owner, !owner.consumer || owner.sole];
+  // Above a list of jobs, "Purge" and "Delete topic" would seem to mean those jobs.
+  const onTopic = tab === settingsTab ? ["purge", info.stored.outcomeBytes > 0 && "deleteOutcomes", "deleteTopic"] : [!info.holdsDeadLetters && "publish"];
+  return pageTitle(nameOf(owner), {
+    trail: [["Topics", href("topics")], ...(isTopic ? [] : [[topic, href("topics", topic)]])],
+    notes: [row && statusBadges(row), isTopic && topicNotes(subject)],
+    actions: [state && actionButton(state.paused || state.pause ? "resume" : "pause", owner), isTopic && onTopic.map((name) => name && actionButton(name, { topic }))],
+  });
+}
+
+const SEVERAL_CONSUMERS =
+  "This work queue has several consumers. Each of them runs every job, and a job stays until all have finished it. " +
+  "If that is a mistake, give all workers the same consumer, and delete the others.";
 
 export const topicPage = {
-  async load({ path, query }, previous) {
-    const tab = tabOf(path);
-    const [info, { topics }] = await Promise.all([get(topicPath(path[1])), get("v1/cluster/topics", { topic: path[1] })]);
-    if (info.error) return { info, data: previous?.data };
-    const isLoaded = tab.isStatic && previous?.data && !previous.data.error;
-    return { info, row: topics?.[0], data: isLoaded ? previous.data : await tab.load(info, query) };
+  async load({ path: [, topic, ...rest], query }, previous) {
+    const [named, name] = rest[0] === "consumers" ? rest.slice(1) : [undefined, rest[0]];
+    const subject = await readSubject(topic, named);
+    if (subject.error) return { ...previous, error: subject.error };
+    const tabs = tabsOf(subject);
+    const tab = tabs.get(name) ?? tabs.get(OTHER_NAMES[name]) ?? tabs.get("");
+    const known = previous?.tab === tab && previous.subject.owner.consumer === subject.owner.consumer && !previous.data.error ? previous.data : undefined;
+    const [data, counts] = await Promise.all([tab.isStatic && known ? known : tab.load(subject, query, known), readCounts(subject)]);
+    return { subject, tab, data, counts };
   },
 
-  view({ info, row, data }, { path, query }) {
-    const [topic, current, trail] = [path[1], tabOf(path), [["Topics", href("topics")]]];
-    if (info.error) return [pageTitle(topic, { trail }), empty(info.error)];
-    const [queue, hasOutcomes] = [info.sqsQueue, info.stored.outcomeBytes > 0];
-    const summary = [
-      count(info.partitions, "partition"),
-      `${info.levels.length} ${info.levels.length === 1 ? "priority" : "priorities"}`,
-      info.retention.ms ? `retention ${duration(info.retention.ms)}` : "no age limit",
-      ...(info.retention.bytes ? [`at most ${bytes(info.retention.bytes)}`] : []),
-      ...(info.retention.messages ? [`at most ${count(info.retention.messages, "message")}`] : []),
-      queue ? `visibility timeout ${duration(queue.visibilityTimeoutMs)}` : `lease ${duration(info.leaseMs)}`,
-      ...(queue?.deadLetterQueue ? [`to ${queue.deadLetterQueue} after ${count(queue.maxReceiveCount, "receive")}`] : []),
-      ...(hasOutcomes ? [`outcomes ${bytes(info.stored.outcomeBytes)}`] : []),
-    ];
-    const kinds = [queue && badge(queue.fifo ? "SQS FIFO queue" : "SQS queue", "info"), queue?.isDeadLetterQueue && badge("Dead-letter queue")];
-    const lostCount = info.stored.lostDeadLetters;
-    const notes = [
-      kinds,
-      info.workQueue && badge("Work queue", "info"),
-      info.holdsDeadLetters && badge("Dead-letter topic"),
-      roomBadges(row),
-      lostCount > 0 && badge(`${count(lostCount, "dead letter")} lost`, "bad"),
-      typeof row?.fill === "number" && fillMeter(row),
-      muted(summary.join(" · ")),
-    ];
-    // Above a list of dead letters, "Purge" and "Delete topic" would seem to mean those.
-    const names = current === deadLettersTab ? [] : [!info.holdsDeadLetters && "publish", "purge", hasOutcomes && "deleteOutcomes", "deleteTopic"];
-    const actions = names.map((name) => name && actionButton(name, { topic }));
-    const tabs = Object.entries(TABS)
-      .filter(([, tab]) => (!tab.role || store.may(tab.role, topic)) && !([deadLettersTab, schedulesTab].includes(tab) && info.holdsDeadLetters))
-      .map(([name, tab]) => {
-        const text = [tab.title, tab === deadLettersTab && info.deadLetters > 0 && badge(number(info.deadLetters), "bad")];
-        return link(href("topics", topic, name), text, { "aria-current": tab === current && "page" });
-      });
+  view(loaded, { path: [, topic], query }) {
+    const { subject, tab, data, error } = loaded;
+    if (error) return [pageTitle(topic, { trail: [["Topics", href("topics")]] }), empty(error)];
     return [
-      pageTitle(topic, { trail, notes, actions }),
-      make("nav", { class: "tabs", "aria-label": "Topic" }, tabs),
-      roomNotice(topic, row),
-      data.error ? empty(data.error) : current.view(data, info, query),
+      title(subject, tab),
+      make("nav", { class: "tabs", "aria-label": "Tabs" }, tabLinks(loaded, query)),
+      subject.info.workQueue && subject.hasSeveral && make("p", { class: "notice warn", "data-key": "consumers" }, SEVERAL_CONSUMERS),
+      roomNotice(topic, subject.topicRow),
+      data.error ? empty(data.error) : tab.view(data, subject, query),
     ];
   },
 };

@@ -86,6 +86,9 @@ class ActivityCounts(msgspec.Struct, rename="camel"):
     needing_attention: Annotated[int, describe("Number of consumers with `needsAttention`.")] = 0
     skipping_schedules: Annotated[int, describe("Number of schedules with `needsAttention`.")] = 0
     topics_needing_attention: Annotated[int, describe("Number of topics with a reason in `attention`.")] = 0
+    unhealthy_topics: Annotated[
+        int, describe("Number of topics that need attention, or have a consumer or schedule that does.")
+    ] = 0
 
 
 class ActivityPoint(msgspec.Struct, frozen=True, rename="camel"):
@@ -127,50 +130,6 @@ class RoomWaitAnswer(msgspec.Struct, frozen=True):
     ]
 
 
-class TopicActivityRow(msgspec.Struct, frozen=True, rename="camel"):
-    """A topic with its counts and rates."""
-
-    topic: Annotated[str, describe("Topic name.")]
-    partitions: Annotated[int, describe("Number of partitions.")]
-    holds_dead_letters: Annotated[bool, describe("Whether it is a dead-letter topic or queue.")]
-    totals: Annotated[ActivityCounts, describe("Its counts and rates.")]
-    is_sqs_queue: Annotated[bool, describe("Whether it is an SQS queue.")]
-    is_work_queue: Annotated[bool, describe("Whether it is a work queue.")]
-    fill: Annotated[
-        float | None,
-        describe("The used share of its tightest limit that refuses publishes, where 1 is full; null without one."),
-    ]
-    attention: Annotated[
-        Sequence[TopicAttention],
-        describe(
-            "Why it needs attention, the worst reason first. `lost_messages`: it has `newLostMessages`. "
-            f"`waiting_for_room`: `waitingForRoom` has lasted {LONG_WAIT_MS // 1000} s. "
-            "`full`: it has no room for another message of its usual size. "
-            f"`nearly_full`: its `fill` is at least {NEARLY_FULL}."
-        ),
-    ]
-    waiting_for_room: Annotated[
-        RoomWaitAnswer | None, describe("The longest wait of accepted work for this topic; null without one.")
-    ]
-    lost_dead_letters: Annotated[
-        int, describe("Number of dead letters that retention has dropped from its dead-letter topic, or from itself.")
-    ]
-    new_lost_messages: Annotated[
-        int,
-        describe(
-            f"Unfinished messages and dead letters that its retention dropped in the last {HISTORY_MS // 60_000} "
-            "minutes, once for each consumer that needed them. It is 0 without the role `consume`."
-        ),
-    ]
-
-
-class TopicActivityPage(msgspec.Struct, frozen=True):
-    """One page of topics."""
-
-    topics: Annotated[list[TopicActivityRow], describe("The topics on this page.")]
-    total: Matching
-
-
 class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
     """A consumer with its rates and the state of its workers."""
 
@@ -188,6 +147,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
     ]
     needs_attention: Annotated[bool, describe("Whether `attention` has a reason.")]
     backlog: Backlog
+    returned: Annotated[int, describe("The part of the backlog that waits for a redelivery.")]
     in_flight: InFlight
     delivery_rate: DeliveryRate
     ack_rate: AckRate
@@ -227,18 +187,61 @@ class ConsumerActivityPage(msgspec.Struct, frozen=True):
     total: Matching
 
 
+class TopicActivityRow(msgspec.Struct, frozen=True, rename="camel"):
+    """A topic with its counts and rates."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    partitions: Annotated[int, describe("Number of partitions.")]
+    holds_dead_letters: Annotated[bool, describe("Whether it is a dead-letter topic or queue.")]
+    totals: Annotated[ActivityCounts, describe("Its counts and rates.")]
+    is_sqs_queue: Annotated[bool, describe("Whether it is an SQS queue.")]
+    is_work_queue: Annotated[bool, describe("Whether it is a work queue.")]
+    fill: Annotated[
+        float | None,
+        describe("The used share of its tightest limit that refuses publishes, where 1 is full; null without one."),
+    ]
+    attention: Annotated[
+        Sequence[TopicAttention],
+        describe(
+            "Why it needs attention, the worst reason first. `lost_messages`: it has `newLostMessages`. "
+            f"`waiting_for_room`: `waitingForRoom` has lasted {LONG_WAIT_MS // 1000} s. "
+            "`full`: it has no room for another message of its usual size. "
+            f"`nearly_full`: its `fill` is at least {NEARLY_FULL}."
+        ),
+    ]
+    waiting_for_room: Annotated[
+        RoomWaitAnswer | None, describe("The longest wait of accepted work for this topic; null without one.")
+    ]
+    lost_dead_letters: Annotated[
+        int, describe("Number of dead letters that retention has dropped from its dead-letter topic, or from itself.")
+    ]
+    new_lost_messages: Annotated[
+        int,
+        describe(
+            f"Unfinished messages and dead letters that its retention dropped in the last {HISTORY_MS // 60_000} "
+            "minutes, once for each consumer that needed them. It is 0 without the role `consume`."
+        ),
+    ]
+    worst_consumers: Annotated[
+        list[ConsumerActivityRow],
+        describe("As many of its consumers as `consumers` asks for, the worst first; none without the role `consume`."),
+    ]
+
+
+class TopicActivityPage(msgspec.Struct, frozen=True):
+    """One page of topics."""
+
+    topics: Annotated[list[TopicActivityRow], describe("The topics on this page.")]
+    total: Matching
+
+
 TOPIC_SORTS: Mapping[str, Callable[[ActivityCounts], Any]] = {
-    "worst": lambda row: (
-        row.topics_needing_attention + row.needing_attention + row.skipping_schedules > 0,
-        row.backlog,
-        row.dead_letters,
-        row.publish_rate,
-        row.stored,
-    ),
+    "worst": attrgetter("unhealthy_topics", "backlog", "dead_letters", "publish_rate", "stored"),
     "publishRate": attrgetter("publish_rate"),
     "deliveryRate": attrgetter("delivery_rate"),
     "ackRate": attrgetter("ack_rate"),
     "backlog": attrgetter("backlog"),
+    "inFlight": attrgetter("in_flight"),
     "stored": attrgetter("stored"),
     "storedBytes": attrgetter("stored_bytes"),
     "delayed": attrgetter("delayed"),
@@ -263,8 +266,17 @@ STATUS = Choice(
     name="status", text="Show only consumers in this state.", choices=("any", "needs_attention", *get_args(Status))
 )
 TOPIC_STATUS = Choice(
-    name="status", text="Show only topics with a reason in `attention`, or all.", choices=("any", "needs_attention")
+    name="status",
+    text="`needs_attention` shows only topics with a reason in `attention`, and `unhealthy` also those whose consumers "
+    "or schedules need attention. Any other status shows the topics that have a consumer in that state.",
+    choices=("any", "needs_attention", "unhealthy", *get_args(Status)),
 )
+HIDE = Choice(
+    name="hide",
+    text="`dead_letter_topics` leaves out the topics that hold dead letters, unless they are unhealthy.",
+    choices=("nothing", "dead_letter_topics"),
+)
+WORST = Number(name="consumers", text="Maximum number of `worstConsumers` of each topic.", most=5, default=0)
 _SORT = "Field to sort by; `worst` begins with what fails or needs attention, and then goes by backlog."
 TOPIC_SORT = Choice(name="sort", text=_SORT, choices=(*TOPIC_SORTS, "name", "fill"))
 CONSUMER_SORT = Choice(name="sort", text=_SORT, choices=tuple(CONSUMER_SORTS))
@@ -289,7 +301,7 @@ TOPICS = HttpOperation(
     summary="List topics with their rates, the worst first",
     tag="Operations",
     role=Role.ANY,
-    parameters=(TOPIC, FILTER, TOPIC_STATUS, TOPIC_SORT, ORDER, OFFSET, MAX),
+    parameters=(TOPIC, FILTER, TOPIC_STATUS, HIDE, WORST, TOPIC_SORT, ORDER, OFFSET, MAX),
     replies=(HttpReply(text="One page.", body=TopicActivityPage),),
 )
 CONSUMERS = HttpOperation(
@@ -320,7 +332,7 @@ class ActivityRoutes(Routes):
     def routes(self) -> list[Route]:
         return [
             Route(READ, "/v1/cluster/activity", partial(self._respond, _report), ACTIVITY),
-            Route(READ, "/v1/cluster/topics", partial(self._respond, _topics), TOPICS),
+            Route(READ, "/v1/cluster/topics", partial(self._respond, self._topics), TOPICS),
             Route(READ, "/v1/cluster/consumers", partial(self._respond, self._consumers), CONSUMERS),
         ]
 
@@ -336,6 +348,52 @@ class ActivityRoutes(Routes):
                 return Response(self._responses[key])
         except TimeoutError:
             raise FalconQError("overloaded", "the activity was not read in time; retry, or use another node") from None
+
+    async def _topics(self, sample: Activity, caller: Caller, query: Query) -> TopicActivityPage:
+        words, sort, status = filter_words(query), query.choice(TOPIC_SORT), query.choice(TOPIC_STATUS)
+        hides_dead_letters = query.choice(HIDE) == "dead_letter_topics"
+
+        def is_shown(row: TopicActivity) -> bool:
+            if hides_dead_letters and row.holds_dead_letters and not _has_status(row, "unhealthy", caller):
+                return False
+            is_wanted = status == "any" or _has_status(row, status, caller)
+            return is_wanted and caller.sees(row.name[0]) and has_words(row.name, words)
+
+        def key(row: TopicActivity) -> object:
+            if sort == "fill":
+                return -1 if row.fill is None else row.fill
+            if sort == "name":
+                return row.name
+            is_urgent = sort == "worst" and (
+                any(reason != "nearly_full" for reason in _attention(row, caller))
+                or (row.attention_count > 0 and _has_status(row, "failing", caller))
+            )
+            return is_urgent, TOPIC_SORTS[sort](_counts(row, caller))
+
+        topics = sample.topics if (topic := query.name(TOPIC)) is None else _named(sample.topics, (topic, ""))
+        page, total = await _page(topics, is_shown, key, query)
+        consumers_max = query.number_or_default(WORST)
+        return TopicActivityPage([await self._topic(row, caller, consumers_max) for row in page], total)
+
+    async def _topic(self, row: TopicActivity, caller: Caller, consumers_max: int) -> TopicActivityRow:
+        may_consume = caller.may(Role.CONSUME, row.name[0])
+        worst: list[ConsumerActivity] = []
+        async for step in _steps(row.consumers if may_consume and consumers_max else ()):
+            worst = heapq.nlargest(consumers_max, [*worst, *step], key=CONSUMER_SORTS["worst"])
+        return TopicActivityRow(
+            topic=row.name[0],
+            partitions=row.partitions,
+            holds_dead_letters=row.holds_dead_letters,
+            totals=_counts(row, caller),
+            is_sqs_queue=row.is_sqs_queue,
+            is_work_queue=row.is_work_queue,
+            fill=row.fill,
+            attention=_attention(row, caller),
+            waiting_for_room=_shown_wait(row.room_wait, caller),
+            lost_dead_letters=row.lost_dead_letters,
+            new_lost_messages=row.new_lost_messages if may_consume else 0,
+            worst_consumers=[await self._consumer(each, caller) for each in worst],
+        )
 
     async def _consumers(self, sample: Activity, caller: Caller, query: Query) -> ConsumerActivityPage:
         status, words = query.choice(STATUS), filter_words(query)
@@ -370,6 +428,7 @@ class ActivityRoutes(Routes):
             status=row.status,
             needs_attention=row.needs_attention,
             backlog=row.backlog,
+            returned=row.returned,
             in_flight=row.in_flight,
             delivery_rate=row.rates.delivered,
             ack_rate=row.rates.acked,
@@ -386,42 +445,18 @@ class ActivityRoutes(Routes):
         )
 
 
-async def _topics(sample: Activity, caller: Caller, query: Query) -> TopicActivityPage:
-    words, sort, is_any = filter_words(query), query.choice(TOPIC_SORT), query.choice(TOPIC_STATUS) == "any"
+def _counts(topic: TopicActivity, caller: Caller) -> ActivityCounts:
+    return _add(ActivityCounts(dead_letters=topic.dead_letters), topic, caller)
 
-    def counts(row: TopicActivity) -> ActivityCounts:
-        return _add(ActivityCounts(dead_letters=row.dead_letters), row, caller)
 
-    def is_shown(row: TopicActivity) -> bool:
-        return caller.sees(row.name[0]) and has_words(row.name, words) and (is_any or bool(_attention(row, caller)))
-
-    def key(row: TopicActivity) -> object:
-        if sort == "fill":
-            return -1 if row.fill is None else row.fill
-        if sort == "name":
-            return row.name
-        is_urgent = sort == "worst" and any(reason != "nearly_full" for reason in _attention(row, caller))
-        return is_urgent, TOPIC_SORTS[sort](counts(row))
-
-    topics = sample.topics if (topic := query.name(TOPIC)) is None else _named(sample.topics, (topic, ""))
-    page, total = await _page(topics, is_shown, key, query)
-    rows = [
-        TopicActivityRow(
-            topic=row.name[0],
-            partitions=row.partitions,
-            holds_dead_letters=row.holds_dead_letters,
-            totals=counts(row),
-            is_sqs_queue=row.is_sqs_queue,
-            is_work_queue=row.is_work_queue,
-            fill=row.fill,
-            attention=_attention(row, caller),
-            waiting_for_room=_shown_wait(row.room_wait, caller),
-            lost_dead_letters=row.lost_dead_letters,
-            new_lost_messages=row.new_lost_messages if caller.may(Role.CONSUME, row.name[0]) else 0,
-        )
-        for row in page
-    ]
-    return TopicActivityPage(rows, total)
+def _has_status(topic: TopicActivity, status: str, caller: Caller) -> bool:
+    """Whether the topic matches this value of `TOPIC_STATUS`, as far as the caller may know."""
+    if status == "needs_attention":
+        return bool(_attention(topic, caller))
+    if status == "unhealthy":
+        has_troubled_part = bool(topic.attention_count or topic.skipping_schedules)
+        return bool(_attention(topic, caller)) or (has_troubled_part and caller.may(Role.CONSUME, topic.name[0]))
+    return caller.may(Role.CONSUME, topic.name[0]) and any(each.status == status for each in topic.consumers)
 
 
 def _attention(topic: TopicActivity, caller: Caller) -> Sequence[TopicAttention]:
@@ -508,6 +543,8 @@ def _add(totals: ActivityCounts, topic: TopicActivity, caller: Caller) -> Activi
     totals.delayed += topic.delayed
     if topic.attention and _attention(topic, caller):
         totals.topics_needing_attention += 1
+    if topic.attention or topic.attention_count or topic.skipping_schedules:
+        totals.unhealthy_topics += _has_status(topic, "unhealthy", caller)
     if (topic.consumers or topic.skipping_schedules) and caller.may(Role.CONSUME, topic.name[0]):
         totals.skipping_schedules += len(topic.skipping_schedules)
         _add_consumers(totals, topic, len(topic.consumers), topic.attention_count)

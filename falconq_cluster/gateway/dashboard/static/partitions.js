@@ -1,0 +1,38 @@
+// Shows how a topic's messages are spread over its partitions and priorities.
+
+import { track } from "./charts.js";
+import { make } from "./dom.js";
+import { bytes, exact } from "./format.js";
+import { tabHref } from "./route.js";
+import { store } from "./store.js";
+import { card, dimZero, link, muted, table } from "./widgets.js";
+
+export const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+// Shows a count for each priority, the most urgent first.
+export function priorityTable(levels, title, countOf, tone, ...moreColumns) {
+  const most = Math.max(1, ...levels.map(countOf));
+  const columns = [
+    { title: "Priority", cell: (level) => make("span", { class: "name", title: level }, level) },
+    { title: "Share", class: "wide", cell: (level) => track([tone, countOf(level) / most]) },
+    { title, class: "n", cell: (level) => dimZero(countOf(level)) },
+    ...moreColumns,
+  ];
+  return table(columns, levels.toReversed(), { key: (level) => level });
+}
+
+export function partitionCards(partitions, { topic, levels, stored: { outcomeBytes } }) {
+  const name = ({ id }) => (store.may("consume", topic) ? link(tabHref({ topic }, "messages", { partition: id }), `Partition ${id}`) : `Partition ${id}`);
+  const columns = [
+    { title: "Partition", class: "first", cell: name },
+    { title: "First offset", class: "n", cell: (row) => exact(row.firstOffset) },
+    { title: "Next offset", class: "n", cell: (row) => exact(row.nextOffset) },
+    { title: "Stored", class: "n", cell: (row) => dimZero(sum(Object.values(row.depth))) },
+    { title: "Size of messages", class: "n", cell: (row) => bytes(row.bytes) },
+  ];
+  const stored = (level) => sum(partitions.map((row) => row.depth[level] ?? 0));
+  return [
+    card("Offsets", outcomeBytes > 0 && muted(`The outcomes of jobs take another ${bytes(outcomeBytes)}`), table(columns, partitions, { key: (row) => row.id })),
+    card("Stored by priority", muted("Most urgent first"), priorityTable(levels, "Stored", stored, "published")),
+  ];
+}
