@@ -35,6 +35,7 @@ from falconq_cluster.assembly import (
     open_web_tokens,
     page_rules,
     store_opener,
+    topic_defaults_from,
 )
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.limits import BrokerLimits
@@ -396,7 +397,7 @@ class _Process:
             is_listening_alone=len(settings.peers) == 1 and settings.is_cluster,
             data_dir=str(settings.data_dir),
             times=RaftTimes(**_same_names(settings, RaftTimes)),
-            broker=BrokerLimits(**_same_names(settings, BrokerLimits), capacity=capacity_from(settings)),
+            broker=broker_limits(settings),
             check=CheckLimits(**_same_names(settings, CheckLimits)),
             repair=RepairLimits(**_same_names(settings, RepairLimits)),
             journal_segment_bytes=settings.journal_segment_bytes,
@@ -455,6 +456,12 @@ class _Process:
     def _gateway_limits(self) -> GatewayLimits:
         """The limit on open files may allow fewer connections than the setting does."""
         return GatewayLimits(**_same_names(self._settings, GatewayLimits) | {"connections_max": self._connections_max})
+
+
+def broker_limits(settings: Settings) -> BrokerLimits:
+    """Raises: ConfigurationError."""
+    capacity, new_topics = capacity_from(settings), topic_defaults_from(settings)
+    return BrokerLimits(**_same_names(settings, BrokerLimits), capacity=capacity, new_topics=new_topics)
 
 
 def _same_names(settings: Settings, limits: type) -> dict[str, Any]:

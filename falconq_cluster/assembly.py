@@ -11,10 +11,12 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from falconq_cluster.broker.broker import Broker
+from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.jwt import WebTokenSettings
 from falconq_cluster.config.settings import Settings
+from falconq_cluster.declarations.topic_defaults import read_topic_defaults
 from falconq_cluster.errors import ConfigurationError, CorruptionError
 from falconq_cluster.gateway.http.access import WebTokenVerifier
 from falconq_cluster.gateway.http.origins import PageRules
@@ -160,6 +162,15 @@ def page_rules(settings: Settings) -> PageRules:
         hosts=frozenset(settings.http_hosts),
         cors_origins=frozenset(settings.cors_origins),
         is_loopback=all(address.is_loopback for address in served),
+    )
+
+
+def topic_defaults_from(settings: Settings) -> TopicDefaults | None:
+    """Raises: ConfigurationError."""
+    return read_topic_defaults(
+        settings.topic_defaults,
+        partitions_max=settings.partitions_per_topic_max,
+        keep_outcome_ms_max=settings.keep_outcome_ms_max,
     )
 
 

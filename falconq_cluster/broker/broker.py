@@ -87,6 +87,8 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import LeaseSettled
 from falconq_cluster.machine.commands.topics import (
+    ANY_VERSION,
+    MISSING_VERSION,
     DeleteOutcomes,
     DeleteTopic,
     Purge,
@@ -98,7 +100,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.operations.consumers import later_mistakes
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
 from falconq_cluster.only_consumer import DEFAULT, choose
@@ -317,7 +319,9 @@ class Broker:
         if forward.final_batch is not None:
             if self._engine.topic_config(forward.final_batch.topic) is None:
                 await self._waits.confirm()
+            await self._create_here(forward.final_batch.topic, deadline_ms)
             forward.final = self._plan_final(forward.final_batch)
+        await self._create_here(forward.batch.topic, deadline_ms)
         result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
             self._engine.metrics.count_acked(request.topic, len(forward.leases))
@@ -381,6 +385,19 @@ class Broker:
 
     async def set_topic(self, request: TopicRequest) -> TopicInfo:
         """Creates the topic or updates its settings; the log orders concurrent updates."""
+        defaults, may_create = self._engine.limits.new_topics, request.if_version in (ANY_VERSION, MISSING_VERSION)
+        if defaults is not None and may_create and not (request.is_change or request.topic.endswith(DEAD_SUFFIX)):
+            await self.confirm_read(request.deadline_ms)
+            if self._engine.topic_row(request.topic) is None:
+                given, later = defaults.fill(request.given, request.later)
+                try:
+                    return await self._set_topic(replace(request, given=given, later=later, if_version=MISSING_VERSION))
+                except FalconQError as error:
+                    if error.code.code != "precondition_failed":  # The defaults must not change an existing topic.
+                        raise
+        return await self._set_topic(request)
+
+    async def _set_topic(self, request: TopicRequest) -> TopicInfo:
         operation = SetTopic(
             NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
         )
@@ -402,7 +419,9 @@ class Broker:
         """Describes the topic as this node has it, or a new topic if it is missing."""
         topic = self._engine.views().state.topics.get(name)
         if topic is None:
-            return TopicBefore(Retention(ms=self._engine.limits.retention_default_ms))
+            limits = self._engine.limits
+            retention = limits.new_topics and limits.new_topics.given.retention
+            return TopicBefore(replace(retention, acked=False) if retention else Retention(limits.retention_default_ms))
         is_ordered = any(each.config.ordering for each in topic.consumers.values())
         default_level = level_of(None, topic.config.levels, topic.default_priority)
         return TopicBefore(topic.config.retention, default_level, is_ordered, bool(topic.later.is_work_queue))
@@ -410,6 +429,16 @@ class Broker:
     async def _create_topic(self, topic: str, deadline_ms: int) -> None:
         """Creates the topic as a publish would. One that exists stays as it is."""
         await self.set_topic(TopicRequest(topic=topic, is_change=False, given=TopicSettings(), deadline_ms=deadline_ms))
+
+    async def _create_here(self, topic: str, deadline_ms: int) -> None:
+        """Creates a forward's missing topic in the shard of its source, if the node has `topic_defaults`."""
+        engine = self._engine
+        if engine.limits.new_topics is not None and engine.needs_defaults(topic):
+            await engine.homes.place_here(topic, deadline_ms)
+            operation = engine.limits.new_topics.creation(topic, engine.views().version)
+            result = await self._waits.propose(operation, deadline_ms)
+            if engine.needs_defaults(topic):  # Otherwise it exists now, or belongs to another shard.
+                accepted(result, TopicSet)
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""

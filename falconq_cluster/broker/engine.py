@@ -41,6 +41,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.machine import Applied, Machine
+from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, TopicConfig
 from falconq_cluster.machine.versions import require_version
@@ -175,6 +176,12 @@ class BrokerEngine:
     def would_create(self, name: str) -> bool:
         """Whether the topic is missing here, and `auto_create` covers its name."""
         return self.limits.auto_create and not name.endswith(DEAD_SUFFIX) and self.topic_row(name) is None
+
+    def needs_defaults(self, name: str) -> bool:
+        """Whether this shard must create the topic with `topic_defaults` before it can append to it."""
+        return (
+            self.limits.new_topics is not None and self.would_create(name) and not misplaced(self.views().state, name)
+        )
 
     def topic_config(self, name: str) -> TopicConfig | None:
         """The topic's settings; None when it does not exist here."""

@@ -20,6 +20,9 @@ class Homes:
     async def place(self, topic: str, beside: str, deadline_ms: int) -> None:
         """Chooses a home for a topic that is about to be created. `beside` is its dead-letter topic, or ""."""
 
+    async def place_here(self, topic: str, deadline_ms: int) -> None:
+        """Makes this shard the home of a topic that is about to be created, if its family needs one."""
+
     async def elsewhere(self, topic: str) -> Target | None:
         """Describes a topic of another shard.
 

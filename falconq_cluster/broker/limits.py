@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.topic_counts import TopicCounts, add_to, name_of
+from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.append import (
@@ -107,6 +108,8 @@ class BrokerLimits:
     """Shortest time between two retention scans for messages that are too old or settled."""
     reserve_percent: int = _DEFAULTS.reserve_percent
     auto_create: bool = _DEFAULTS.auto_create
+    new_topics: TopicDefaults | None = None
+    """The setting `topic_defaults`, or None if it is empty."""
     capacity: Capacity = field(default_factory=Capacity)
     """The limits on what the cluster stores. This node sends them in its commands, for the machine to enforce."""
     retention_default_ms: int = _DEFAULTS.retention_default_ms

@@ -30,6 +30,7 @@ from falconq_cluster.config.sources import (
     OriginsField,
     PeersField,
     RulesField,
+    TableField,
     UrlField,
     load_from_all_sources,
 )
@@ -119,6 +120,9 @@ class Settings(FromAllSources):
     )
     insecure: bool = Field(default=False, description="Allow public addresses without TLS or access control.")
     auto_create: bool = Field(default=True, description="Create a missing topic for a publish, consumer or schedule.")
+    topic_defaults: TableField = Field(
+        "", description="Settings of new topics, as a TOML table, as JSON, or as words such as workQueue=true."
+    )
     lock_wait_ms: int = Field(
         5000, ge=0, description="Time that a starting node waits for an earlier process to release data_dir."
     )

@@ -6,13 +6,14 @@ around a value is ignored, such as the carriage return that a shell keeps from a
 
 from __future__ import annotations
 
+import json
 import os
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
-from pydantic import AfterValidator, PlainValidator, ValidationError, ValidationInfo, field_validator
+from pydantic import AfterValidator, BeforeValidator, PlainValidator, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource, SettingsConfigDict
 from pydantic_settings.sources import InitSettingsSource
 
@@ -39,6 +40,10 @@ def _read_peers(value: object) -> dict[str, Address]:
     if isinstance(value, Mapping):
         return parse_peers(",".join(f"{name}={address}" for name, address in value.items()))
     return parse_peers(",".join(map(str, value)) if isinstance(value, list | tuple) else str(value))
+
+
+def _table_as_json(value: object) -> object:
+    return json.dumps(value, default=str) if isinstance(value, Mapping) else value
 
 
 def read_path(text: str) -> Path:
@@ -70,6 +75,8 @@ HostsField = Annotated[tuple[str, ...], NoDecode, PlainValidator(read_hosts)]
 OriginsField = Annotated[tuple[str, ...], NoDecode, PlainValidator(read_origins)]
 RulesField = Annotated[tuple[ClaimRule, ...], NoDecode, PlainValidator(read_rules)]
 NameField = Annotated[str, AfterValidator(check_name)]
+TableField = Annotated[str, BeforeValidator(_table_as_json)]
+"""Text that a higher layer reads. A table of the config file becomes JSON."""
 UrlField = Annotated[str, AfterValidator(_check_url)]
 
 

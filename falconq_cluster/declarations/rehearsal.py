@@ -18,6 +18,7 @@ from falconq_cluster.broker.api.consumers import ConsumerRequest
 from falconq_cluster.broker.consumers import set_operation
 from falconq_cluster.broker.schedules.runs import part_of
 from falconq_cluster.broker.settings_operations import topic_operation
+from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.client.calls import cluster, shards, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask, as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call
@@ -33,14 +34,20 @@ from falconq_cluster.machine.commands.consumers import SetConsumer
 from falconq_cluster.machine.commands.schedules import SetSchedule
 from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig, SetQueue
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
 from falconq_cluster.machine.operations.topics import create_topic, set_topic
 from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, TopicConfig, with_default_names, with_settings
+from falconq_cluster.machine.stored_settings import (
+    DEAD_SUFFIX,
+    TopicConfig,
+    TopicSettings,
+    with_default_names,
+    with_settings,
+)
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.sqs import queue_settings
@@ -70,7 +77,9 @@ class Rehearsal:
         machine = Machine.load(_NoRows())
         machine.state.cluster = replace(machine.cluster, version=LATEST_VERSION)
         self._tx = Transaction(machine.state, machine.reader, machine.limits, 1, 1, 1)
-        self._version = ask(cluster.cluster()).cluster_version or LATEST_VERSION
+        shown = ask(as_dictionary(cluster.cluster()))
+        self._version: int = shown.get("clusterVersion") or LATEST_VERSION
+        self._defaults: dict[str, Any] = shown.get("topicDefaults", {})
         self._copied: set[str] = set()
         self._undecided: set[str] = set()
         """The topics whose settings are not known after a change, so that nothing can be said about later ones."""
@@ -101,6 +110,8 @@ class Rehearsal:
         given, later = read_settings(msgspec.json.encode(settings), depth_max=DEPTH_MAX)
         if name not in self._tx.state.topics and name.endswith(DEAD_SUFFIX):
             self._topic(name.removesuffix(DEAD_SUFFIX))
+        elif name not in self._tx.state.topics and self._defaults:
+            given, later = TopicDefaults(*_read_known(self._defaults), self._defaults).fill(given, later)
         if given.dead_letter_topic and (target := self._topic(given.dead_letter_topic)) and not target.is_dead_letters:
             self._copy_use(target)
         operation = SetTopic(NO_DEADLINE, name, ANY_VERSION, is_change=False, given=given)
@@ -180,11 +191,7 @@ class Rehearsal:
         return self._tx.state.topics.get(name)
 
     def _copy(self, name: str, shown: dict[str, Any]) -> None:
-        known = {setting: value for setting, value in shown.items() if setting in SETTINGS}
-        try:
-            given, later = read_settings(msgspec.json.encode(known), depth_max=DEPTH_MAX)
-        except FalconQError as error:
-            raise _Unknown from error
+        given, later = _read_known(shown)
         config = with_default_names(name, with_settings(TopicConfig(), given))
         is_dead_letters = shown.get("holdsDeadLetters", False)
         create_topic(self._tx, name, config, is_dead_letters=is_dead_letters, later=TOPIC_DEFAULTS.updated(later))
@@ -198,6 +205,15 @@ class Rehearsal:
             partitions = self._ask(as_dictionary(Call("GET", path("topics", topic.name, "partitions"), nothing)))
             topic.partitions[0].next_offset = sum(each["nextOffset"] for each in partitions["partitions"])
             topic.delayed_count = self._ask(topics.topic(topic.name)).delayed_count
+
+
+def _read_known(shown: Mapping[str, Any]) -> tuple[TopicSettings, LaterTopicSettings]:
+    """Reads the settings among what a node has shown, as far as this release knows them."""
+    known = {setting: value for setting, value in shown.items() if setting in SETTINGS}
+    try:
+        return read_settings(msgspec.json.encode(known), depth_max=DEPTH_MAX)
+    except FalconQError as error:
+        raise _Unknown from error
 
 
 def _reason(result: object) -> str | None:

@@ -69,6 +69,10 @@ class Placer(Homes):
         else:
             await self._choose(topic, deadline_ms)
 
+    async def place_here(self, topic: str, deadline_ms: int) -> None:
+        if self.is_due(topic):
+            await self._record(topic, FIRST, deadline_ms)
+
     async def _choose(self, topic: str, deadline_ms: int) -> None:
         local, ticket = self._local, object()
         family = local.directory.family_of(topic)

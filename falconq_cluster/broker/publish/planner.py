@@ -50,7 +50,6 @@ Planned = tuple[Append | AppendMany, Sequence[int]]
 """An operation and the indexes of its messages in the batch."""
 
 _UNTIMED: Timing = (0, 0, 0, 0)
-_NEW_TOPIC = TopicRow(0, 0, TopicConfig())
 _ANY_CONTENT = digest_of()
 _PARTS_MAX = MachineLimits().append_parts_max
 
@@ -83,6 +82,7 @@ class Planner:
         self.views = views
         self.round_robin = RoundRobin()
         self.gate = Gate()
+        self.new_topic = TopicRow(0, 0, TopicConfig()) if limits.new_topics is None else limits.new_topics.row()
         self.plain = _Shape(_UNTIMED, True, None, limits.merge_count_max, limits.merge_bytes_max)
 
 
@@ -116,7 +116,7 @@ class Plan:
         self._records = records
         self._runs: list[_Run] = []
         self._shapes: dict[object, _Shape] = {}
-        self.topic = topic or _NEW_TOPIC
+        self.topic = topic or planner.new_topic
         self.config = self.topic.config
         self.errors: dict[int, FalconQError] = {}
         self._turn: int | None = None
@@ -125,8 +125,10 @@ class Plan:
             # Derive the round-robin start from the idempotency key, so that a retry groups its messages like the first
             # try. The stored result of that try lists offsets by group, and would not match otherwise.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
-        self._may_create = batch.may_create and planner.limits.auto_create
-        if topic is None and not self._may_create:
+        may_create = batch.may_create and planner.limits.auto_create
+        self._may_create = may_create and planner.limits.new_topics is None
+        """Whether the append itself may create the topic, which then has the built-in defaults."""
+        if topic is None and not may_create:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
             self.errors = dict.fromkeys(indexes, FalconQError("topic_not_found", text))
             return

@@ -134,6 +134,9 @@ class Submission:
             if count:
                 if not self._waiters:
                     engine.limiters.check(batch.topic)
+                if topic is None and batch.may_create and engine.needs_defaults(batch.topic):
+                    self._create_topic(indexes)
+                    return
                 engine.outbox.promise(count, sum(map(len, self._records)))
         except FalconQError as error:
             if not self._waiters:
@@ -147,6 +150,32 @@ class Submission:
         # ones, reroute all its operations here instead, so that the messages keep their order.
         self._keeps_route = plan.has_shared_operations
         self._step()
+
+    def _create_topic(self, indexes: Sequence[int]) -> None:
+        """Creates the topic with the node's defaults, and then plans the messages again. Raises: FalconQError."""
+        engine, topic = self._engine, self._batch.topic
+        assert engine.limits.new_topics is not None
+        refusal: FalconQError | None = None
+
+        def applied(proposal: ProposalResult) -> None:
+            nonlocal refusal
+            # A refusal does not matter if another request has created the topic, or if another shard has to.
+            if engine.needs_defaults(topic) and isinstance(result := proposal.result, Refused | FalconQError):
+                refusal = error_of(result) if isinstance(result, Refused) else result
+            resume(True)
+
+        def start(is_fresh: bool) -> None:  # noqa: FBT001
+            if refusal is None:
+                self._start(indexes, is_fresh)
+            elif self._waiters:
+                self._record(refusal, 0, indexes)
+                self._advance()
+            else:
+                self._finish(refusal)
+
+        operation = engine.limits.new_topics.creation(topic, engine.views().version)
+        engine.submit(operation, deadline_ms=self._deadline_ms, done=applied)
+        resume = self._planner.gate.join(topic, start)
 
     def _step(self) -> None:
         """Submits the operations of one loop iteration."""
@@ -182,11 +211,16 @@ class Submission:
     def _applied(self, indexes: Sequence[int], applied: ProposalResult) -> None:
         self._outstanding_count -= 1
         result = applied.result
-        if type(result) is Refused and result.code == PARTITIONS_CHANGED:
+        if type(result) is Refused and (result.code == PARTITIONS_CHANGED or self._has_lost_topic(result)):
             self._misrouted += indexes
         else:
             self._record(result, applied.index, indexes)
         self._advance()
+
+    def _has_lost_topic(self, refusal: Refused) -> bool:
+        """Whether the topic was deleted after the batch was planned, and has to be created again."""
+        batch = self._batch
+        return refusal.code == "topic_not_found" and batch.may_create and self._engine.needs_defaults(batch.topic)
 
     def _advance(self) -> None:
         if self._unsubmitted_count:

@@ -157,7 +157,8 @@ class Schedules:
             now_ms = await self._confirmed_now_ms(deadline_ms)
             if self._engine.would_create(topic) and misplaced(self._engine.views().state, topic) is None:
                 # A schedule that would be refused must not leave a topic behind.
-                future = new_topic(topic, TopicRow(0, 0, TopicConfig()), InFlightCount())
+                row = TopicRow(0, 0, TopicConfig()) if limits.new_topics is None else limits.new_topics.row()
+                future = new_topic(topic, row, InFlightCount())
                 self._setting(future, name, settings, account, if_version, now_ms=now_ms)
                 await self._create_topic(topic, deadline_ms)
             operation = self._setting(self._topic(topic), name, settings, account, if_version, now_ms=now_ms)

@@ -80,10 +80,18 @@ def wrong_settings(plan: Plan) -> Iterator[str]:
         variables["FALCONQ_JWT_KEYS"] = __file__
     try:
         with patch.dict(os.environ, variables, clear=True):
-            load_settings()
+            settings = load_settings()
     except ConfigurationError as error:
         # Whether settings fit each other is unknown if some of them are resolved only in the node's pod.
         if plan["hasAllSettings"] or any(problem["loc"] for problem in error.__cause__.errors()):
+            yield f"settings: {error}"
+        return
+    if getattr(settings, "topic_defaults", ""):  # The image may be older than the chart.
+        from falconq_cluster.assembly import topic_defaults_from
+
+        try:
+            topic_defaults_from(settings)
+        except ConfigurationError as error:
             yield f"settings: {error}"
 
 

@@ -31,6 +31,7 @@ jwt_keys_token_file: {}
 jwt_roles: {}
 insecure: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
 auto_create: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
+topic_defaults: {}
 lock_wait_ms: {"expected": "a whole number of at least 0, or a duration with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 drain_ms: {"expected": "a whole number of at least 0, or a duration with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 log_level: {"expected": "debug, info, warning or error", "pattern": "debug|info|warning|error"}

@@ -11,9 +11,11 @@ from falconq_cluster.broker.api.settlements import SettleRequest
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
+from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.topics import DeleteTopic
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic
+from falconq_cluster.machine.later_settings import LaterTopicSettings
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from falconq_cluster.raft.fitness import LAGGING
 from tests.unit.broker.lease_rig import Rig as LeaseRig
 from tests.unit.broker.lease_rig import Worker
@@ -134,3 +136,15 @@ def test_a_pull_that_has_acknowledged_proposes_nothing_when_it_looks_again_and_f
     index = rig.cluster["n1"].applied_index
     catch_up(rig)
     assert (worker.got, rig.cluster["n1"].applied_index) == ([], index)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_publish_that_races_with_a_change_gives_the_defaults_only_to_a_missing_topic(is_deleted: bool) -> None:
+    defaults = TopicDefaults(TopicSettings(lease_ms=5000), LaterTopicSettings(), {})
+    rig = Rig("n1", "n2", limits=BrokerLimits(new_topics=defaults))
+    first = SetTopic(0, "t", 0, is_change=False, given=TopicSettings(lease_ms=7000))
+    if is_deleted:
+        rig.add_topic("t", TopicConfig())
+    rig.cluster["n1"].engine.submit(DeleteTopic(0, "t", 0) if is_deleted else first, deadline_ms=10**9, done=id)
+    await rig.run(rig.send(rig.request(), "n1"))
+    assert rig.cluster["n1"].engine.topic_config("t").lease_ms == (5000 if is_deleted else 7000)

@@ -13,11 +13,10 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from falconq_cluster.app import _same_names
-from falconq_cluster.assembly import capacity_from, page_rules
+from falconq_cluster.app import _same_names, broker_limits
+from falconq_cluster.assembly import page_rules
 from falconq_cluster.broker.access import AccessTokens
 from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.sqs_queues import QueueService
 from falconq_cluster.clock import LoopClock
 from falconq_cluster.config.addresses import Address
@@ -48,7 +47,7 @@ def _running_cluster(settings: Settings) -> Loopback:
     """Returns a cluster of one member that commits whatever that member proposes."""
     loop = asyncio.get_running_loop()
     clock = RunningClock(loop)
-    limits = BrokerLimits(**_same_names(settings, BrokerLimits), capacity=capacity_from(settings))
+    limits = broker_limits(settings)
     cluster = Loopback("n1", limits=limits, clock=clock)
     cluster.ahead_ms = clock.wall_ms() - START_MS - clock.now_ms
     member = cluster["n1"]

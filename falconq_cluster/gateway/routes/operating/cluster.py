@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Generator
 from contextlib import closing
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
@@ -108,6 +108,9 @@ class ClusterAnswer(msgspec.Struct, frozen=True, rename="camel"):
         int | None,
         describe("How far log time is ahead of a majority's clocks, in ms; 0 below 5 s, and null if that is unknown."),
     ] = None
+    topic_defaults: Annotated[
+        dict[str, Any] | msgspec.UnsetType, describe("The settings that this node gives new topics, if it has any.")
+    ] = msgspec.UNSET
 
 
 LIVE = HttpOperation(

@@ -1,0 +1,55 @@
+"""The settings that a node gives to new topics, from its setting `topic_defaults`.
+
+The machine reads no setting. So a node that has such defaults never lets an append create a topic. It first proposes
+the topic with all its settings, on the condition that the topic is still missing.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import asdict, replace
+
+from falconq_cluster.broker.settings_operations import topic_operation
+from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.topics import MISSING_VERSION, SetTopic
+from falconq_cluster.machine.format.rows import TopicRow
+from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.operations.work_queues import for_work_queue, suits_work_queue
+from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings, with_settings
+
+
+@dataclass(frozen=True, slots=True)
+class TopicDefaults:
+    """Valid settings for a new topic."""
+
+    given: TopicSettings
+    later: LaterTopicSettings
+    shown: dict[str, Any]
+    """The same settings as JSON values, by their names in the HTTP API."""
+
+    def row(self) -> TopicRow:
+        """Returns a topic with these settings, against which a request can be checked before it creates one."""
+        row = TopicRow(0, 0, with_settings(TopicConfig(), self.given))
+        row.store_later(TOPIC_DEFAULTS.updated(self.later))
+        return row
+
+    def creation(self, topic: str, version: int) -> SetTopic:
+        """Returns the operation that creates the topic, unless it exists. `version` is the cluster's."""
+        operation = SetTopic(NO_DEADLINE, topic, MISSING_VERSION, is_change=False, given=self.given)
+        return topic_operation(operation, self.later, version)
+
+    def fill(self, given: TopicSettings, later: LaterTopicSettings) -> tuple[TopicSettings, LaterTopicSettings]:
+        """Adds the defaults to the settings of a request that creates a topic.
+
+        Defaults that describe a work queue are not for a request that asks for another kind of topic, such as a log
+        with an age limit. Those that refer to priorities are not for a request with priorities of its own.
+        """
+        named = asdict(for_work_queue(given) if self.later.is_work_queue else given)
+        own, own_later = self.given, self.later
+        if given.levels is not None:
+            own, own_later = replace(own, scheduler=None), replace(own_later, default_priority=None)
+        filled = replace(own, **{name: value for name, value in named.items() if value is not None})
+        is_work_queue = later.is_work_queue is not False and suits_work_queue(with_settings(TopicConfig(), filled))
+        return (given, later) if self.later.is_work_queue and not is_work_queue else (filled, own_later.updated(later))
