@@ -44,6 +44,7 @@ from falconq_cluster.broker.consumers import (
     offsets_at,
     seek_operation,
     set_operation,
+    topic_workload,
 )
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
 from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
@@ -460,7 +461,9 @@ class Broker:
     async def topic(self, topic: str) -> TopicInfo:
         """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
         await self.confirm_absence(topic)
-        return self._described(topic_info(known_topic(self._engine.views(), topic), self._engine.raft.applied_index))
+        views, raft = self._engine.views(), self._engine.raft
+        info = self._described(topic_info(known_topic(views, topic), raft.applied_index))
+        return replace(info, workload=topic_workload(views, topic, raft.elapsed_ms()))
 
     def topics_after(self, after: str, limit: int, sees: Callable[[str], bool]) -> Sequence[TopicInfo]:
         """The first topics after this name that `sees` admits, sorted by name."""

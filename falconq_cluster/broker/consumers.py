@@ -72,6 +72,7 @@ def consumer_info(
         is_new=is_new,
         error_job_ids=_error_job_ids(views, topic, view),
         oldest_returned_ms=_oldest_returned_ms(views, topic, consumer, elapsed_ms) if view.returned_count else None,
+        workload=_workload(views, topic, view, elapsed_ms),
     )
 
 
@@ -96,6 +97,25 @@ def consumers_page(
             )
         )
     return page
+
+
+def topic_workload(views: Views, topic: str, elapsed_ms: int) -> int | None:
+    """Returns the workload of the consumer that is meant if none is named, or None if that is not clear.
+
+    Before the first worker has created a consumer, it is all that the topic stores.
+    """
+    found = views.state.topics[topic]
+    if not found.consumers:
+        return found.retained_count
+    view = views.consumers.consumer(topic, found.consumers.sorted_names[0] if len(found.consumers) == 1 else DEFAULT)
+    return None if view is None else _workload(views, topic, _at(views, topic, view, elapsed_ms), elapsed_ms)
+
+
+def _workload(views: Views, topic: str, view: ConsumerView, elapsed_ms: int) -> int:
+    """Counts the jobs that are running or due."""
+    found = views.state.topics[topic]
+    retry_count = views.consumers.due_retry_count(found, found.consumers[view.name], elapsed_ms)
+    return sum(view.lag) + view.leased_count + retry_count
 
 
 def _error_job_ids(views: Views, topic: str, view: ConsumerView) -> list[str | None]:

@@ -168,6 +168,8 @@ export interface components {
             failed: number;
             /** @description The last 5 different errors that workers gave, the newest first; empty without the role `consume`. */
             lastErrors: components["schemas"]["LastErrorAnswer"][];
+            /** @description For autoscalers, the number of jobs of all priorities that are running or due; absent in a list. */
+            workload?: number;
             /** @description What in this change is valid, but hardly means what was wanted. */
             warnings?: string[];
             /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
@@ -1435,6 +1437,8 @@ export interface components {
             consumers: number;
             /** @description The used share of its tightest limit that refuses publishes, where 1 is full. Accepted work can take it beyond 1. It is absent if the topic has no such limit. */
             fill?: number;
+            /** @description For autoscalers, the number of jobs of all priorities that are running or due. Only a GET of one topic has it. Among several consumers it is that of `default`, and absent without that one. */
+            workload?: number;
         };
         /**
          * StoredDeadLetterAnswer

@@ -47,6 +47,8 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     In a long list of consumers, this is filled only for the first ones.
     """
+    workload: int | None = None
+    """The number of jobs that are running or due. Lists of consumers leave this None."""
     oldest_returned_ms: int | None = None
     """The log time at which the oldest message that waits for redelivery was published.
 

@@ -78,6 +78,13 @@ class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
             "beyond 1. It is absent if the topic has no such limit."
         ),
     ] = msgspec.UNSET
+    workload: Annotated[
+        int | msgspec.UnsetType,
+        describe(
+            "For autoscalers, the number of jobs of all priorities that are running or due. Only a GET of one topic "
+            "has it. Among several consumers it is that of `default`, and absent without that one."
+        ),
+    ] = msgspec.UNSET
 
 
 class OutcomesDeletedAnswer(msgspec.Struct, frozen=True):
@@ -389,6 +396,7 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
             topic.lost_dead_letter_count,
             topic.consumer_count,
             msgspec.UNSET if topic.fill is None else topic.fill,
+            msgspec.UNSET if topic.workload is None else topic.workload,
         ),
         dead_letter_count=topic.dead_letter_count,
         is_dead_letters=topic.is_dead_letters,

@@ -10,6 +10,8 @@ spec:
     name: billing
   minReplicas: 1
   maxReplicas: 20
+  # Kubernetes adds up the series of all priorities, and takes the larger answer: one worker for every 10 jobs that wait
+  # for their first try, or for every 10 that have begun.
   metrics:
     - type: External
       external:
@@ -18,21 +20,16 @@ spec:
           selector:
             matchLabels:
               topic: orders
-              consumer: billing
-              priority: high
         target:
           type: AverageValue
           averageValue: "10"
-    # Twice as many workers if the oldest urgent message is twice as old as 30 seconds. The larger answer counts.
     - type: External
       external:
         metric:
-          name: falconq_consumer_oldest_age_seconds
+          name: falconq_consumer_in_flight_messages
           selector:
             matchLabels:
               topic: orders
-              consumer: billing
-              priority: high
         target:
-          type: Value
-          value: "30"
+          type: AverageValue
+          averageValue: "10"

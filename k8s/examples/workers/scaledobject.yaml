@@ -1,4 +1,4 @@
-# KEDA asks a node of the cluster what waits, and makes as many workers as the most demanding trigger wants.
+# KEDA asks a node how many jobs of the queue `orders` are running or due, and starts as many workers as they need.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -11,27 +11,9 @@ spec:
   minReplicaCount: 0
   maxReplicaCount: 20
   triggers:
-    # Urgent messages: one worker for every 10 that wait.
+    # One worker for every 10 jobs, because that is its `concurrency`.
     - type: metrics-api
       metadata:
-        url: http://falconq.falconq:8080/v1/topics/orders/consumers/billing
-        valueLocation: lag.high
+        url: http://falconq.falconq:8080/v1/topics/orders
+        valueLocation: stored.workload
         targetValue: "10"
-    # The others may wait: one worker for every 1,000.
-    - type: metrics-api
-      metadata:
-        url: http://falconq.falconq:8080/v1/topics/orders/consumers/billing
-        valueLocation: lag.low
-        targetValue: "1000"
-    # What is being processed: 10 messages for each worker, its `concurrency`. Without it the last ones would be stopped at work.
-    - type: metrics-api
-      metadata:
-        url: http://falconq.falconq:8080/v1/topics/orders/consumers/billing
-        valueLocation: inFlight
-        targetValue: "10"
-    # What failed and waits for its next delivery.
-    - type: metrics-api
-      metadata:
-        url: http://falconq.falconq:8080/v1/topics/orders/consumers/billing
-        valueLocation: returned
-        targetValue: "100"

@@ -290,8 +290,6 @@ def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_print_json(ur
 async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_count_their_messages(
     client: AsyncClient, url: str
 ) -> None:
-    await client.put_topic("orders", {})
-    await client.put_consumer("orders", "billing", {})
     await client.publish("orders", {"order": 1})
     scaled = yaml.safe_load((WORKERS / "scaledobject.yaml").read_text())
     counts = []
@@ -302,7 +300,7 @@ async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_
             assert isinstance(found, dict)
             found = found[name]
         counts.append(found)
-    assert counts == [0, 1, 0, 0]
+    assert counts == [1]
 
     [container] = yaml.safe_load((WORKERS / "plain/deployment.yaml").read_text())["spec"]["template"]["spec"][
         "containers"

@@ -33,6 +33,7 @@ SHOWN = {
     "lost": {"low": 0, "high": 0},
     "failed": 0,
     "lastErrors": [],
+    "workload": 0,
 }
 
 
@@ -90,7 +91,7 @@ async def test_a_consumer_is_shown_paused_resumed_and_deleted(rig: Rig) -> None:
     await ask(rig, "POST", f"{ONE}/ack", {"release": [LEASE]})
     rig.service.cluster.advance(5_000, grain_ms=5_000)
     counts = {"lag": {"low": 0, "high": 3}, "oldestAgeMs": {"low": None, "high": 5_000}, "lost": {"low": 0, "high": 4}}
-    wanted = SHOWN | counts | {"inFlight": 2, "returned": 1}
+    wanted = SHOWN | counts | {"inFlight": 2, "returned": 1, "workload": 6}
     assert (await ask(rig, "GET", ONE))[:2] == (200, wanted)
     for action in ("pause", "resume"):
         status, shown, headers = await ask(rig, "POST", f"{ONE}/{action}")
@@ -115,7 +116,8 @@ async def test_the_list_comes_in_pages(rig: Rig) -> None:
     assert (status, [each["consumer"] for each in shown["consumers"]], shown["next"]) == (200, ["a", "b"], "b")
     assert headers["Link"] == '</v1/topics/orders/consumers?max=2&after=b>; rel="next"'
     status, shown, headers = await ask(rig, "GET", "/v1/topics/orders/consumers?after=b&consistency=linearizable")
-    assert (shown["consumers"], shown["next"], "Link" in headers) == ([SHOWN], None, False)
+    listed = {name: value for name, value in SHOWN.items() if name != "workload"}
+    assert (shown["consumers"], shown["next"], "Link" in headers) == ([listed], None, False)
     assert rig.service.confirmed_count == 1
 
 

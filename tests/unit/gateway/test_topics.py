@@ -87,6 +87,7 @@ async def test_a_patch_gives_only_what_shall_change(rig: Rig) -> None:
 async def test_get_and_head_show_the_settings_with_their_etag(rig: Rig) -> None:
     tag = await etag(rig)
     status, shown, headers = await ask(rig, "GET", "/v1/topics/orders")
+    assert shown["stored"].pop("workload") == 0
     assert (status, shown, headers["ETag"]) == (200, SHOWN, tag)
     status, shown, headers = await ask(rig, "HEAD", "/v1/topics/orders")
     assert (status, shown, headers["ETag"]) == (200, {}, tag)

@@ -154,6 +154,10 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
             "empty without the role `consume`."
         ),
     ] = msgspec.field(name="lastErrors")
+    workload: Annotated[
+        int | msgspec.UnsetType,
+        describe("For autoscalers, the number of jobs of all priorities that are running or due; absent in a list."),
+    ] = msgspec.UNSET
     warnings: Annotated[
         list[str] | msgspec.UnsetType, describe("What in this change is valid, but hardly means what was wanted.")
     ] = msgspec.UNSET
@@ -403,6 +407,7 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         returned_count=view.returned_count,
         lost=dict(zip(info.levels, view.lost, strict=True)),
         failed_count=view.failed_count,
+        workload=msgspec.UNSET if info.workload is None else info.workload,
         errors=[
             LastErrorAnswer(each.text, rfc3339(each.at_ms), each.count, job_id)
             for each, job_id in zip(view.errors, info.error_job_ids or [None] * len(view.errors), strict=True)

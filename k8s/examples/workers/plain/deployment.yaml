@@ -1,4 +1,4 @@
-# Workers of the consumer `billing` of the topic `orders`. How many there are is up to the autoscaler, so there are no replicas here.
+# Workers of the queue `orders`. How many there are is up to the autoscaler, so there are no replicas here.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -3,7 +3,7 @@
 from falconq_cluster.client import Client, Message
 
 client = Client.from_env()
-worker = client.worker("orders", "billing", concurrency=10, time_limit_s=50, stop_s=55)
+worker = client.worker("orders", concurrency=10, time_limit_s=50, stop_s=55)
 
 
 @worker.handler
