@@ -182,9 +182,17 @@ OUTSIDE = (
         tests=within("tests/deploy", "test_chart*.py test_*manifests.py test_deploy_*.py")
         + within("tests/deploy", "test_chaos_runs.py test_kube_guides.py"),
         paths=(
-            *("k8s", "deploy/*.y*ml", ".yamllint.yaml", "tools/kubernetes_files.py", "chaos/kube", "chaos/mesh"),
+            *(
+                "k8s",
+                "deploy/production",
+                "deploy/*.y*ml",
+                ".yamllint.yaml",
+                "tools/kubernetes_files.py",
+                "chaos/kube",
+                "chaos/mesh",
+            ),
             *product("__init__.py config declarations"),
-            *within("docs/operate", "helm.md kubernetes.md recovery.md shards.md upgrade.md"),
+            *within("docs/operate", "helm.md kubernetes.md production.md recovery.md shards.md upgrade.md"),
             *("docs/internals/chaos.md", "tests/kube/*.py", *DEPLOY_SUPPORT),
             *within("tests/deploy", "chart.py crds.py schemas"),
         ),
@@ -219,7 +227,7 @@ OUTSIDE = (
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
         paths=(
-            *within("deploy", "prometheus grafana compose"),
+            *within("deploy", "prometheus grafana compose production"),
             *within("k8s", "components/monitoring chart/files/alerts examples/workers"),
             *product("telemetry node/*metrics.py"),
             *within("docs/operate", "alerts.md autoscaling.md"),

@@ -1,6 +1,6 @@
 """Workers that are as many as their messages need: Kubernetes and KEDA take the example, and its metrics exist.
 
-What KEDA asks of a node is tried on one (tests/cluster/client/test_basics.py).
+What KEDA asks of a node is tried on one (tests/cluster/walk).
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ def test_kubernetes_and_keda_take_the_example(tmp_path: Path) -> None:
     for each in (scaled, read("by-age.yaml")):
         judge(each)
         assert each["spec"]["scaleTargetRef"]["name"] == only(resources, "Deployment", "billing")["metadata"]["name"]
+    *_, of_production = yaml.safe_load_all((ROOT / "deploy/production/workers.yaml").read_text())
+    judge(of_production)
     with pytest.raises(AssertionError, match="must have required property name"):
         judge(scaled | {"spec": scaled["spec"] | {"scaleTargetRef": {}}})
 
@@ -52,14 +54,18 @@ def test_the_autoscaler_asks_prometheus_for_metrics_that_a_node_has(name: str) -
     assert asked <= exported()
 
 
-def test_scaling_by_age_asks_for_no_more_workers_while_forwards_wait_for_room(tmp_path: Path) -> None:
-    own = 'topic="orders", consumer="billing"'
-    ages = [f'falconq_consumer_oldest_age_seconds{{{own}, priority="{each}"}}' for each in ("high", "low")]
-    series = dict.fromkeys(ages, "900 900 900") | {f"falconq_consumer_is_waiting_for_room{{{own}}}": "_ 0 1"}
+def test_scaling_by_age_asks_for_no_more_workers_at_a_rate_or_while_forwards_wait_for_room(tmp_path: Path) -> None:
+    own = 'topic="orders", consumer="default"'
+    series = {
+        f'falconq_consumer_oldest_age_seconds{{{own}, priority="normal"}}': "900 900 900 900",
+        f'falconq_consumer_oldest_age_seconds{{{own}, priority="high"}}': "0 0 0 0",
+        f"falconq_consumer_is_waiting_for_room{{{own}}}": "_ 0 1 0",
+        f"falconq_consumer_is_rate_limited{{{own}}}": "_ 0 0 1",
+    }
     cases = [
         {"expr": each["query"], "eval_time": f"{minute}m", "exp_samples": [{"labels": "{}", "value": value}]}
         for each in (trigger["metadata"] for trigger in read("by-age.yaml")["spec"]["triggers"])
-        for minute, value in enumerate((900, 900, int(each["threshold"])))
+        for minute, value in enumerate((900, 900, *[int(each["threshold"])] * 2))
     ]
     given = [{"series": name, "values": values} for name, values in series.items()]
     file = tmp_path / "cases.yaml"
@@ -67,9 +73,5 @@ def test_scaling_by_age_asks_for_no_more_workers_while_forwards_wait_for_room(tm
     run(tool("promtool"), "test", "rules", file)
 
 
-def test_the_autoscaler_of_kubernetes_divides_the_lag_among_workers_and_takes_the_age_as_it_is() -> None:
-    metrics = [each["external"] for each in read("hpa.yaml")["spec"]["metrics"]]
-    assert {each["metric"]["name"]: each["target"]["type"] for each in metrics} == {
-        "falconq_consumer_lag_messages": "AverageValue",
-        "falconq_consumer_oldest_age_seconds": "Value",
-    }
+def test_the_autoscaler_of_kubernetes_divides_the_jobs_among_workers() -> None:
+    assert {each["external"]["target"]["type"] for each in read("hpa.yaml")["spec"]["metrics"]} == {"AverageValue"}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
 from dataclasses import asdict
 from typing import get_args
 
@@ -12,22 +13,16 @@ import msgspec
 import pytest
 from annotated_types import Le
 
-from falconq_cluster.broker.api.topics import TopicInfo
 from falconq_cluster.client import Client
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.parsing.publish import ProducerBody, PublishBody
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
-from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.topics import shown_topic
 from falconq_cluster.machine.commands.capacity import CEILINGS
-from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.doc_tables import DOCS, ROOT, rows_of
 from tests.unit.gateway.rig import running_gateway
-from tests.unit.machine.helpers import Node
-from tools.site import generate, tables
+from tools.site import generate
 
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *DOCS.rglob("*.md")]
 HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
@@ -50,19 +45,10 @@ def test_every_setting_is_documented_with_a_default_that_a_node_reads_as_its_own
     assert Settings(**written) == Settings()
 
 
-def test_the_checklist_for_production_names_the_defaults_as_they_are() -> None:
-    rows = rows_of("operate/production.md")
-    created = Node().result(SetTopic(0, "t", 0, is_change=False, given=TopicSettings()))
-    assert isinstance(created, TopicSet)
-    topic = json.loads(
-        encode(shown_topic(TopicInfo(topic="t", config=created.config, created_ms=1, version=1, index=1)))
-    )
-    for name, (default, _) in rows.items():
-        if name in Settings.model_fields:
-            assert default == tables.shown_value(name, Settings.model_fields[name].get_default())
-        else:
-            assert json.loads(default.strip("`")) == topic[name]
-    assert {"retention_default_ms", "auto_create", "retention", "maxDeliveries", "autoCreateConsumers"} <= rows.keys()
+def test_the_page_about_production_explains_each_of_its_files_and_of_their_topic_defaults() -> None:
+    text, files = (DOCS / "operate/production.md").read_text(), ROOT / "deploy/production"
+    defaults = tomllib.loads((files / "falconq.toml").read_text())["topic_defaults"]
+    assert not [name for name in (*defaults, *(path.name for path in files.iterdir())) if f"`{name}`" not in text]
 
 
 def test_every_limit_of_capacity_is_a_setting_with_the_same_default() -> None:

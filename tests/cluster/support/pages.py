@@ -9,6 +9,7 @@ import asyncio
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from tests.cluster.support.harness import Cluster
@@ -22,6 +23,10 @@ FENCED = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 def fenced(page: str, cluster: Cluster) -> list[tuple[str, str]]:
     """Returns the language and text of each fenced code block of a page, in order."""
     return FENCED.findall(with_ports((DOCS / page).read_text(), cluster))
+
+
+def production_topic_defaults() -> dict[str, object]:
+    return dict(tomllib.loads((DOCS.parent / "deploy/production/falconq.toml").read_text())["topic_defaults"])
 
 
 def example(path: str, cluster: Cluster) -> str:
