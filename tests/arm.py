@@ -81,7 +81,7 @@ def test_the_image_builds_from_wheels_and_its_node_runs_the_job_of_the_readme_af
         finally:
             node.kill()
     assert statuses == {201}
-    assert f"prints the job's result, `{result.strip()}`" in readme
+    assert f"prints the job's result, `{result.splitlines()[-1]}`" in readme
 
 
 def test_the_stored_data_of_every_release_opens_and_leveldb_keeps_its_promises(python, tmp_path):
