@@ -122,7 +122,7 @@ async def run_flow(http: Http, url: str) -> str:
 async def take_pictures(http: Http, url: str) -> None:
     async with launched() as browser:
         async with visiting(browser) as page:
-            await page.set_viewport_size({"width": 1440, "height": 900})
+            await page.set_viewport_size({"width": 1440, "height": 838})
             await opened(page, url)
             await page.screenshot(path=PICTURES / "dashboard-light.png")
         async with visiting(browser, scheme="dark") as page:
