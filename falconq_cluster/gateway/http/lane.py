@@ -137,7 +137,9 @@ class LaneConnection(BudgetedConnection):
         if (self._request_bytes > UNCOUNTED_BYTES or self.is_refused) and not self._admits(data):
             return
         state = self._state
-        if state is _IDLE:
+        if not data:
+            self._parse(data)  # aiohttp calls this itself whenever it has read a body, and no request has arrived.
+        elif state is _IDLE:
             self._begin(data)
         elif state is _SERVING:
             self._keep(data)

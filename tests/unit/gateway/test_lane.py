@@ -198,3 +198,13 @@ async def test_a_refusal_before_the_expected_body_closes_the_connection(rig: Rig
 
 async def test_the_refusal_of_a_long_header_names_the_setting(rig: Rig) -> None:
     assert b"header_bytes_max" in await exchange(rig.address, SENT["a long header"])
+
+
+async def test_a_connection_stays_fast_after_a_request_whose_body_aiohttp_has_read() -> None:
+    async with running_gateway(has_lane=True) as rig:
+        for method, path, body in ("PUT", "", {}), ("POST", "/messages", {"message": 1}):
+            async with rig.session.request(method, f"{rig.url}/v1/topics/t{path}", json=body) as response:
+                assert response.ok, await response.text()
+                await response.read()
+        async with rig.session.get(f"{rig.url}/metrics") as response:
+            assert 'lane="fast",method="POST",route="/v1/topics/{topic}/messages"' in await response.text()
