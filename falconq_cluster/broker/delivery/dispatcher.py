@@ -3,6 +3,8 @@
 - A pull is proposed only if this node's store has something to deliver, if the consumer is new or about to expire as
   idle, or if the request also acknowledges or retries an attempt.
 - A pull that can share an operation that is already proposed always does, because that costs next to nothing.
+- A poll that waits on an idle consumer is proposed right behind a small publish of this node. They share a log entry,
+  so the message is delivered after one commit instead of two. If the machine gives it nothing, it goes on waiting.
 - A poll that finds nothing first confirms that this node is up to date, then waits, and then gets an empty response.
   If the process has just stalled when the wait ends, it confirms that again.
 - A pull that the machine cut short while skipping or sorting messages is proposed again for a while, even if it may not
@@ -109,6 +111,9 @@ class Dispatcher:
         """For each consumer with waiting polls, the monotonic time at which to check for its next redelivery."""
         self._is_ending = False
         self._pulling: set[ConsumerName] = set()
+        self._coming: dict[ConsumerName, int] = {}
+        """While polls are proposed behind publishes, the number of messages that those bring to each consumer."""
+        engine.before_commands.append(self._follow_publishes)
 
     def pull(self, request: PullRequest, done: Done) -> Poll:
         """Starts a pull or consume. `done` is called once, with the deliveries or an error."""
@@ -191,7 +196,8 @@ class Dispatcher:
             return
         # Waiting counts as using the consumer. That use must reach the log, or the consumer would expire as idle.
         must_show_use = not poll.is_fresh and views.consumers.is_to_be_used(*poll.consumer, elapsed_ms)
-        if poll.is_at_once or is_new or must_show_use or poll.available_count(views, elapsed_ms):
+        is_served_soon = poll.consumer in self._coming
+        if poll.is_at_once or is_new or must_show_use or is_served_soon or poll.available_count(views, elapsed_ms):
             self._propose(poll)
         elif poll.is_fresh:
             self._wait(poll, is_first=False)
@@ -505,6 +511,26 @@ class Dispatcher:
 
     # Waking.
 
+    def _follow_publishes(self) -> None:
+        """Proposes the waiting polls that the publishes of the next command will serve, if this node is quiet."""
+        if not self._by_topic or not 0 < self._engine.outbox.waiting_count <= SMALL_COUNT:
+            return
+        self._coming = {
+            consumer: count
+            for topic, count in self._engine.outbox.due_counts(self._by_topic).items()
+            if count * len(self._by_topic[topic]) <= SMALL_COUNT
+            for consumer in self._by_topic[topic]
+            if consumer not in self._outstanding and self._is_idle(consumer)
+        }
+        for consumer in self._coming:
+            self._wake(consumer, may_have_room=False)
+        self._coming = {}
+
+    def _is_idle(self, consumer: ConsumerName) -> bool:
+        """A backlog beside waiting polls means that something holds them back, such as a rate or a pause."""
+        views = self._engine.views()
+        return views.consumer_exists(*consumer) and not any(views.pending(*consumer))
+
     def _applied(self, events: Sequence[e.Event]) -> None:
         changed: dict[ConsumerName, None] = {}
         grown: dict[str, None] = {} if events else dict.fromkeys(self._by_topic)  # A snapshot has no events.
@@ -587,9 +613,9 @@ class Dispatcher:
                 poll.finish(error)
 
     def _wake(self, consumer: ConsumerName, *, may_have_room: bool = True) -> None:
-        """Proposes as many waiting polls as the available messages can serve."""
+        """Proposes as many waiting polls as the available messages, and those that are coming, can serve."""
         for queue in list(self._waiting.get(consumer, {}).values()):
-            free_count = self._free_count(next(iter(queue)))
+            free_count = self._free_count(next(iter(queue))) + self._coming.get(consumer, 0)
             while queue and free_count > 0:
                 poll = next(iter(queue))
                 lacked_room = poll.no_room is not None

@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass
 
 from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics
@@ -24,9 +24,10 @@ from falconq_cluster.broker.proposals.waiters import Deadlines, ProposalResult, 
 from falconq_cluster.broker.publish.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import Appended
+from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, has_delay
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Command, Result, encode_command
+from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.raft.ports import RaftView
@@ -107,6 +108,17 @@ class Outbox:
     def has_waiting_others(self) -> bool:
         """Whether any waiting operation is not a worker's pull or settlement."""
         return not all(waiter.is_of_worker for waiter in self._waiting)
+
+    def due_counts(self, topics: Container[str]) -> dict[str, int]:
+        """Counts the messages without a delay that the waiting operations add to each of these topics."""
+        counts: dict[str, int] = {}
+        for waiter in self._waiting:
+            append = waiter.operation.append if isinstance(waiter.operation, AckAndAppend) else waiter.operation
+            if isinstance(append, Append | AppendMany) and append.topic in topics:
+                parts = append.parts if isinstance(append, AppendMany) else (append,)
+                if not has_delay(parts, self._raft.log_time_ms()):
+                    counts[append.topic] = counts.get(append.topic, 0) + sum(part.count for part in parts)
+        return counts
 
     def workers_count(self, sequence: int) -> int:
         """Counts the pulls and settlements in the oldest outstanding command. Returns 0 unless it has this sequence."""
