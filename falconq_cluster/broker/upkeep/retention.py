@@ -4,7 +4,8 @@ Rules:
 - At most one such command is outstanding in a term, and the next one waits `trim_interval_ms`, so that trimming
   millions of messages leaves the log to clients (P12).
 - A busy work queue always has newly settled messages. While the commands remove them fast enough and the topic has
-  room, its next scan waits `REST_MS`, because each command costs all members a sync.
+  room, its next scan waits `REST_MS`, because each command costs all members a sync. A quiet queue, from which a
+  command has removed less than `BUSY_COUNT` messages, waits for the next round.
 - A topic that grows too large is trimmed at once. If removing settled messages may be enough, it is first scanned for
   them. For age and settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one
   loop iteration.
@@ -34,7 +35,7 @@ TOPICS_MAX = 200
 """Topics that are scanned in one loop iteration, or named by one command."""
 LOOKS_MAX = 4_000
 """The scans of one loop iteration do at most this many units of `RetentionScanner`'s work, which take about 2 ms."""
-REST_MS = 100
+REST_MS, BUSY_COUNT = 100, 8
 ITEMS_MAX = 500
 """A command takes no further topics once it names this many positions to trim, since one entry can't remove more."""
 
@@ -164,7 +165,7 @@ class RetentionSweep(Duty):
         topic = state.topics.get(name)
         return topic is not None and is_over(state, topic, self._raft.log_time_ms(), self._raft.elapsed_ms())
 
-    def erased(self, *, keeps_up: bool) -> None:
+    def erased(self, count: int, *, keeps_up: bool) -> None:
         """Notes that the outstanding command was applied, and schedules new scans of its topics.
 
         The next command follows after `trim_interval_ms`.
@@ -172,7 +173,8 @@ class RetentionSweep(Duty):
         state = self._machine().state
         for name in self._proposed:
             may_rest = keeps_up and name in state.topics and not needs_room(state, state.topics[name])
-            (self._resting if may_rest else self._changed)[name] = None
+            if not may_rest or count >= BUSY_COUNT:
+                (self._resting if may_rest else self._changed)[name] = None
         self._proposed.clear()
         if self._resting:
             self._rest_alarm.set_within(REST_MS)

@@ -100,7 +100,7 @@ class Upkeep:
                     if self._flows.watched:
                         self._flows.changed(event)
                 case Erased():
-                    self._retention.erased(keeps_up=event.keeps_up)
+                    self._retention.erased(event.count, keeps_up=event.keeps_up)
                     self._count_trimmed(event)
                 case TopicPurged():
                     self._flows.topic_changed(event.topic)

@@ -83,6 +83,18 @@ def test_what_every_consumer_has_settled_is_trimmed():
     assert [stored(node) for node in cluster.nodes.values()] == [1, 1]
 
 
+def test_the_jobs_of_a_quiet_work_queue_share_their_removal():
+    cluster = settled("n1", leader="n1")
+    keep(cluster, Retention(acked=True))
+    for _ in range(40):
+        publish(cluster, "a")
+        cluster["n1"].submit(pull(1))
+        cluster.advance(REST_MS)
+    cluster.advance(LOOK_MS)
+    assert kept(cluster["n1"]) == []
+    assert len(trims_in(cluster)) <= 10
+
+
 def test_a_busy_work_queue_is_trimmed_only_a_few_times_a_second():
     cluster = settled("n1", leader="n1")
     keep(cluster, Retention(acked=True))
