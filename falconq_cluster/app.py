@@ -394,7 +394,7 @@ class _Process:
         return NodeSettings(
             node_id=settings.node_id,
             members=tuple(sorted(settings.peers)) or (settings.node_id,),
-            is_listening_alone=len(settings.peers) == 1 and settings.is_cluster,
+            alone_wait_ms=settings.alone_wait_ms if len(settings.peers) == 1 and settings.is_cluster else 0,
             data_dir=str(settings.data_dir),
             times=RaftTimes(**_same_names(settings, RaftTimes)),
             broker=broker_limits(settings),

@@ -140,6 +140,12 @@ class Settings(FromAllSources):
     election_timeout_max_ms: int = Field(
         600, ge=51, description="Longest wait without a leader before an election. Each wait is random."
     )
+    alone_wait_ms: int = Field(
+        3000,
+        ge=0,
+        description="How long an empty node that lists only itself in `peers` waits before it forms a cluster. If it "
+        "has lost its disk, members that had joined it find it meanwhile.",
+    )
     sync_stall_ms: int = Field(
         800,
         ge=100,

@@ -199,6 +199,8 @@ class LocalCluster:
     def start(self) -> None:
         """Starts all nodes; they are not ready yet."""
         for node in self.nodes:
+            if self.count == 1 and not node.log_file.exists():
+                node.settings = {**node.settings, f"{PREFIX}ALONE_WAIT_MS": "0"}  # No member can have joined it yet.
             node.start()
 
     def wait_ready(self) -> LocalNode | None:

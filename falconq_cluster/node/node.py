@@ -38,7 +38,7 @@ from falconq_cluster.raft.frames import Hello
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.log_time import LogTime
 from falconq_cluster.raft.membership.admission import Admission, removed_node_advice, replaced_disk_advice
-from falconq_cluster.raft.membership.configuration import ALONE_WAIT_MS, Configuration
+from falconq_cluster.raft.membership.configuration import Configuration
 from falconq_cluster.raft.membership.disk_identity import DiskIdentity, load_or_create_identity
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks, asks_for_other_members
 from falconq_cluster.raft.membership.membership import Membership
@@ -85,8 +85,8 @@ class NodeSettings:
     """The latest cluster version that this release can read. Tests change it to imitate older and newer releases."""
     shard: str = FIRST_SHARD
     """The name of the shard that this member belongs to. Each shard has its own `data_dir` and connections."""
-    is_listening_alone: bool = False
-    """Whether this node is the only one in `members`, but listens for other nodes."""
+    alone_wait_ms: int = 0
+    """How long an empty node waits before it forms a cluster, if it is alone in `members` but listens for others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,8 +147,7 @@ class Node:
             # that now, because the others would not know of a write that this one takes.
             core.freeze.thaw()
         core.membership.configuration.is_about_to_change = is_about_to_change
-        if settings.is_listening_alone:
-            core.membership.configuration.forms_from_ms = parts.clock.monotonic_ms() + ALONE_WAIT_MS
+        core.membership.configuration.forms_from_ms = parts.clock.monotonic_ms() + settings.alone_wait_ms
         self.driver = RaftDriver(core, disk=parts.disk, background=parts.background, fatal=self._end)
         self.raft = NodeView(self.driver)
         self.why_unavailable: Callable[[], str | None] = lambda: None

@@ -14,10 +14,6 @@ from collections.abc import Callable
 from falconq_cluster.raft.membership.logged_disks import LoggedDisks
 from falconq_cluster.raft.membership.record import MembersRecord
 
-ALONE_WAIT_MS = 3000
-"""A node that listens and is alone in its settings waits this long before it forms a cluster: others may have
-joined it before it lost its disk. They dial it at least once a second."""
-
 
 class Configuration:
     """The voters of one node, and who else belongs to the cluster."""
@@ -35,7 +31,7 @@ class Configuration:
         self.is_about_to_change = False
         """Whether the settings and the store named different members at startup, perhaps due to an unapplied change."""
         self.forms_from_ms = 0
-        """Monotonic time before which this node forms no cluster; see `ALONE_WAIT_MS`."""
+        """Monotonic time before which this node forms no cluster; see the setting `alone_wait_ms`."""
         self._own_record = own_record
         self.logged = logged
         self.applied_index = applied_index

@@ -71,7 +71,7 @@ class Bench:
         self.others = self.members[1:]
         self.times = times or RaftTimes()
         self.reads_version = LATEST_VERSION
-        self.is_listening_alone = False
+        self.alone_wait_ms = 0
         self.files = Files()
         self.record: dict[str, str] = {}
         self.fatal: list[StopProcess] = []
@@ -122,7 +122,7 @@ class Bench:
                 times=self.times,
                 journal_segment_bytes=8192,
                 reads_version=self.reads_version,
-                is_listening_alone=self.is_listening_alone,
+                alone_wait_ms=self.alone_wait_ms,
             ),
             NodeParts(
                 clock=self.clock,

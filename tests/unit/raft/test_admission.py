@@ -11,7 +11,6 @@ from falconq_cluster.machine.commands.codec import Command, encode_command, enco
 from falconq_cluster.machine.format.rows import MemberChanges
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.admission import RIVAL_LOG_MS, TAKEOVERS_MAX, Admission
-from falconq_cluster.raft.membership.configuration import ALONE_WAIT_MS
 from falconq_cluster.raft.membership.record import MembersRecord
 from tests.memory_store import MemoryStore
 from tests.sim.world.time import Violation
@@ -93,9 +92,9 @@ def test_an_empty_node_that_listens_alone_forms_only_if_no_member_of_its_cluster
     make_bench: MakeBench, *, is_dialled: bool
 ):
     bench = make_bench(is_formed=False)
-    bench.members, bench.is_listening_alone = ("n1",), True
+    bench.members, bench.alone_wait_ms = ("n1",), 3000
     bench.restart()
-    for _ in range(ALONE_WAIT_MS // 100 - 1):
+    for _ in range(bench.alone_wait_ms // 100 - 1):
         bench.advance(100)
     assert (bench.library.leads, bench.last_index <= 1) == (False, True)
     if is_dialled:
