@@ -384,6 +384,7 @@ OF_THE_NODE = (
     _steps("fan-in", [PULLED] * 5, fan_in=PULLED),
     _steps("many-consumers", [100], has_many_consumers=True),
     _steps("counted", [10, PULLED], "getFlowProgress"),
+    _steps("retried", [10, PULLED], "retryFlow"),
     _steps("cancelled", [10, PULLED], "cancelFlow"),
     Call("deleteTopic", "new", variables=_own("topic")),
     Call(f"{SQS}CreateQueue", body=lambda c: {"QueueName": f"queue-{c.number}"}),

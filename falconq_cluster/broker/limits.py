@@ -70,6 +70,7 @@ class BrokerLimits:
     progress_bytes_max: int = _DEFAULTS.progress_bytes_max
     job_steps_max: int = _DEFAULTS.job_steps_max
     flow_steps_max: int = _DEFAULTS.flow_steps_max
+    flow_polls_percent: int = _DEFAULTS.flow_polls_percent
     schedules_max: int = _DEFAULTS.schedules_max
     schedule_bytes_max: int = _DEFAULTS.schedule_bytes_max
     schedule_late_ms_max: int = _DEFAULTS.schedule_late_ms_max

@@ -163,6 +163,19 @@ class AsyncClient(BaseClient[AsyncTransport]):
     cancel_jobs = _changes(of_jobs.cancel_jobs)
     delete_dead_letters = _changes(of_dead_letters.delete_dead_letters)
 
+    async def retry_flow(self, topic: str, job_id: str, *, partition_key: Key | None = None) -> Changed:
+        """Retries all dead steps of a kept job's flow, and its final job if that is dead too.
+
+        A final job that has succeeded does not run again. The token needs the role `manage` for the topics of the job
+        and of the dead steps. Raises: MessageNotFound if the outcome is not kept, and PreconditionFailed if the
+        flow was cancelled.
+        """
+        parts: list[of_jobs.RetriedSteps] = []
+        while not parts or parts[-1].following is not None:
+            after = parts[-1].following if parts else None
+            parts.append(await self.ask(of_jobs.retry_steps(topic, job_id, partition_key=partition_key, after=after)))
+        return of_jobs.joined(parts)
+
     async def apply(self, source: DeclarationSource, *, dry_run: bool = False) -> list[dict[str, Any]]:
         """Makes topics, consumers, schedules and SQS queues match a declaration, as `falconq apply` does.
 

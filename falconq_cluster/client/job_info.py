@@ -28,6 +28,7 @@ else:
 
 SHARED = "may be another job's, because its forward acknowledged several jobs and had no sources"
 _ABSENT = msgspec.Raw()
+_FLOW_ENDS = "cancelled", "unknown"
 _read_value = reader(object)
 
 
@@ -331,6 +332,14 @@ class JobStep(JobInfo[Result], Generic[Result], frozen=True, kw_only=True):
     """Whether it comes from a forward of several jobs without `sources`, so that it may be another job's."""
     consumer: str | None = None
     """The consumer whose status is shown, or None."""
+    index: int = -1
+    """In `Job.steps`, the index in the list that was forwarded with the final job, of this step or of its ancestor."""
+
+    @property
+    def failure(self) -> str | None:
+        """None if it has succeeded. Otherwise the reason of its rejection, its last error, or else its status."""
+        reason = None if self.reason == "maxDeliveries" else self.reason
+        return None if self.status == "acked" else reason or self.error or self.status
 
     @property
     def own_result(self) -> Result:
@@ -393,11 +402,16 @@ class Stage(Answer, frozen=True):
     """The number of those that have ended without success."""
     unknown: int
     """The number of those whose outcome is gone, or in another shard."""
+    dead: int = 0
+    """The number of the failed steps that are dead letters."""
 
 
-class FlowProgress(Answer, frozen=True, kw_only=True):
+class FlowProgress(Answer, Generic[Result], frozen=True, dict=True, kw_only=True):
     """How far a job and all its steps are. The job itself counts as a step, and so does a final job."""
 
+    flow_status: str = ""
+    """`running` until all steps have ended, and then `succeeded`, `failed`, `cancelled` or `unknown`. A flow has
+    succeeded if its final job has, even with failed steps."""
     status: str
     """The status of a step that has not ended, if there is one. Otherwise it is that of a failed step, unless that
     step's final job has succeeded. Otherwise it is `acked`."""
@@ -415,6 +429,29 @@ class FlowProgress(Answer, frozen=True, kw_only=True):
     """The same numbers for each topic, beginning with that of the job."""
     cancellation: str | None = None
     """None unless the flow was cancelled. It is `pending` at first, and `effective` once no step can start any more."""
+    dead: int = 0
+    """The number of the failed steps that are dead letters, which `retry_flow` retries."""
+    result_error: str | None = None
+    """Why a flow that has succeeded has no `result`."""
+    raw_result: msgspec.Raw = msgspec.field(name="result", default=_ABSENT)
+    """The JSON text of the result. It is empty without one."""
+
+    def __post_init__(self) -> None:
+        if not self.flow_status:  # The node is older than 0.7.0.
+            usual = "cancelled" if self.cancellation else self.status if self.status in _FLOW_ENDS else "failed"
+            ending = "succeeded" if self.status == "acked" else usual
+            force_setattr(self, "flow_status", ending if self.ended else "running")
+            force_setattr(self, "result_error", "the node is older than release 0.7.0; use wait_for_steps")
+
+    @cached_property
+    def result(self) -> Result:
+        """What the final job has returned, or the only last step of a flow without one. Raises: NoResult."""
+        if not self.raw_result:
+            why = self.result_error or "its worker sent none"
+            why = why if self.flow_status == "succeeded" else f"its status is {self.flow_status}"
+            raise NoResult(f"the flow has no result: {why}")
+        value: Result = _decoded(self, "the flow", None)
+        return value
 
 
 def _complete_older(job: ListedJob | JobInfo) -> None:
@@ -467,6 +504,10 @@ def why_no_result(job: _Outcome) -> str:
 def _result(outcome: _Outcome, name: str, job: JobInfo | None) -> Any:
     if not outcome.has_result:
         raise NoResult(f"{name} {why_no_result(outcome)}", job)
+    return _decoded(outcome, name, job)
+
+
+def _decoded(outcome: _Outcome | FlowProgress, name: str, job: JobInfo | None) -> Any:
     result_type = vars(outcome).get("result_type")
     try:
         return result_decoder(result_type)(bytes(outcome.raw_result))

@@ -284,6 +284,23 @@ def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
     return [each.own_result for each in page.steps if each.last]
 
 
+def last_of_awaited() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
+    """Returns a function that takes each page of the steps before a final job in turn, and gives its last steps.
+
+    A step follows its ancestors, which may be on an earlier page, so the function remembers the latest `index`.
+    """
+    index = -1
+
+    def last_of(page: JobSteps[Result]) -> list[JobStep[Result]]:
+        nonlocal index
+        for step in page.steps:
+            index = index if step.depth else step.position or 0
+            force_setattr(step, "index", index)
+        return [step for step in page.steps if step.last]
+
+    return last_of
+
+
 def _error_of_end(name: str, job: JobInfo) -> JobError | None:
     """Returns the exception for a job that has not succeeded, or None if the job has not ended yet."""
     if job.status == "unknown":

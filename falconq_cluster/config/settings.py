@@ -272,6 +272,9 @@ class Settings(FromAllSources):
     flow_steps_max: int = Field(
         100_000, ge=1, le=1_000_000, description="Steps of a flow that has a final job (412 beyond it)."
     )
+    flow_polls_percent: int = Field(
+        10, ge=1, le=100, description="Share of a node's time for counting the steps of large flows for their polls."
+    )
     schedules_max: int = Field(20_000, ge=0, description="Schedules in a shard (429 beyond it).")
     schedule_bytes_max: int = Field(64 * KIB, ge=KIB, le=MIB, description="Bytes of a schedule's message and headers.")
     schedule_late_ms_max: int = Field(

@@ -12,19 +12,21 @@ from functools import partial
 from typing import Any
 
 import msgspec
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client import Client, FlowProgress, Job, Lease, Message, NewMessage, Progress, Worker
 from falconq_cluster.client.calls.messages import encode_message
-from falconq_cluster.client.job_info import result_decoder
+from falconq_cluster.client.job_info import JobStep, JobSteps, result_decoder, with_result_type
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
+from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.typed.encoding import BINARY, own_decoder
 from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.values import Key, rfc3339
 from falconq_cluster.client.workers.decoding import job_decoder
 from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
+from falconq_cluster.client.workers.outcomes import RejectMessage
 
 log = logging.getLogger("falconq.client")
 
@@ -53,7 +55,8 @@ def make_job(
     The message is encoded as `publish` does it, and decoded as a worker of this `message_type` does it. Without one,
     a model, dataclass or struct is decoded into its own class, and any other value stays as it is. Bytes are in `data`.
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
-    `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`.
+    `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`. An
+    exception among them stands for a step that has died of it.
     Raises: TypeError or ValueError if the message could not be published, and RejectMessage if it does not fit.
     """
     now = datetime.now(UTC)
@@ -89,13 +92,27 @@ def make_job(
 
 def _read(
     results: Sequence[Any] | Exception, _job: Job, result_type: Any, _consumer: str | None, _after: object
-) -> Future[Any]:
-    page: Future[Any] = Future()
+) -> Future[JobSteps]:
+    page: Future[JobSteps] = Future()
     if isinstance(results, Exception):
         page.set_exception(results)
     else:
-        page.set_result(([as_result(each, result_type) for each in results], None))
+        steps = [_step(position, each, result_type) for position, each in enumerate(results)]
+        cause = next((each for each in steps if each.status != "acked"), None)
+        page.set_result(JobSteps(status="dead" if cause else "acked", ended=True, cause=cause, steps=steps))
     return page
+
+
+def _step(position: int, outcome: Any, result_type: Any) -> JobStep:
+    step: JobStep = JobStep(topic="steps", id=f"1.{position}", status="acked", ended=True, depth=0, position=position)
+    if isinstance(outcome, RejectMessage):
+        return replace(step, status="dead", reason=str(outcome))
+    if isinstance(outcome, Exception):
+        return replace(step, status="dead", reason="maxDeliveries", error=describe(outcome))
+    as_result(outcome, result_type)
+    step = replace(step, raw_result=encode_result(outcome))
+    with_result_type(step, result_type)
+    return step
 
 
 def drain_flow(client: Client, topic: str, job_id: str, *workers: Worker[Any], idle_s: float = IDLE_S) -> FlowProgress:

@@ -86,7 +86,7 @@ SUBJECTS = {
     ("Publishing", "guides/publishing.md"): "publish publish_batch publish_bytes producer spread_producer",
     ("Receiving", "guides/queues.md"): "worker pull pull_topics settle forward events consume",
     ("Following a job", "guides/results.md"): "wait job cancel_jobs delete_outcomes",
-    ("Flows", "guides/flows.md"): "wait_for_steps steps flow_progress cancel_flow",
+    ("Flows", "guides/flows.md"): "wait_for_steps steps flow_progress retry_flow cancel_flow",
     ("Unique jobs", "guides/unique-jobs.md"): "unique_job cancel_unique_job",
     ("Finding messages", "guides/messages.md"): "message change_message cancel_message peek replay",
     ("Failed jobs", "guides/retries.md"): (

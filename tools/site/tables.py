@@ -42,6 +42,7 @@ GUIDES = {
     "getMessage": "#jobs",
     "getJobSteps": "rules.md#steps-and-flows",
     "getFlowProgress": "../guides/flows.md",
+    "retryFlow": "../guides/flows.md",
     "cancelFlow": "../guides/cancel.md",
     "getUniqueJob": "../guides/unique-jobs.md",
     "lookUpUniqueKeys": "../guides/unique-jobs.md",

@@ -609,16 +609,9 @@ export interface components {
         };
         /**
          * FlowProgressAnswer
-         * @description How far a job and its steps are. The job itself counts as a step.
+         * @description How far a job and its steps are, and their result. The job itself counts as a step.
          */
         FlowProgressAnswer: {
-            /**
-             * @description The first of this list that any step has, apart from failed ones whose final job has succeeded.
-             * @enum {string}
-             */
-            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
-            /** @description Whether all steps have ended. */
-            ended: boolean;
             /** @description Number of steps that exist so far. */
             total: number;
             /** @description Number of those that are `acked`. */
@@ -627,7 +620,57 @@ export interface components {
             failed: number;
             /** @description Number of those whose outcome is gone, or in another shard. */
             unknown: number;
-            /** @description The same for each topic, beginning with that of the job. */
+            /** @description Number of the failed steps that are `dead`, and so can be retried. */
+            dead: number;
+            /**
+             * @description It is `running` until all steps have ended. A flow has `succeeded` if its final job has, even with failed steps, and without a final job if all its steps have. Otherwise a cancellation outranks a failure.
+             * @enum {unknown}
+             */
+            flowStatus: "cancelled" | "failed" | "running" | "succeeded" | "unknown";
+            /**
+             * @description The status of an unfinished step. Without one, it is the first of this list that any step has, apart from failed ones whose final job has succeeded.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Whether all steps have ended. */
+            ended: boolean;
+            /** @description The counts for each topic, beginning with that of the job. */
+            stages: components["schemas"]["StageAnswer"][];
+            /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
+            cancellation: ("effective" | "pending") | null;
+            /** @description Why a flow that has `succeeded` shows no result. */
+            resultError: string | null;
+            /** @description Once it has `succeeded`, the result of its final job or only last step. It is absent without one. */
+            result?: unknown;
+        };
+        /**
+         * FlowSummaryAnswer
+         * @description How far a job and its steps are. The job itself counts as a step.
+         */
+        FlowSummaryAnswer: {
+            /** @description Number of steps that exist so far. */
+            total: number;
+            /** @description Number of those that are `acked`. */
+            succeeded: number;
+            /** @description Number of those that have ended without success. */
+            failed: number;
+            /** @description Number of those whose outcome is gone, or in another shard. */
+            unknown: number;
+            /** @description Number of the failed steps that are `dead`, and so can be retried. */
+            dead: number;
+            /**
+             * @description It is `running` until all steps have ended. A flow has `succeeded` if its final job has, even with failed steps, and without a final job if all its steps have. Otherwise a cancellation outranks a failure.
+             * @enum {unknown}
+             */
+            flowStatus: "cancelled" | "failed" | "running" | "succeeded" | "unknown";
+            /**
+             * @description The status of an unfinished step. Without one, it is the first of this list that any step has, apart from failed ones whose final job has succeeded.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Whether all steps have ended. */
+            ended: boolean;
+            /** @description The counts for each topic, beginning with that of the job. */
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
             cancellation: ("effective" | "pending") | null;
@@ -773,6 +816,8 @@ export interface components {
             cancelRequested?: boolean;
             /** @description Its last progress; absent without one. */
             progress?: unknown;
+            /** @description With `flows`, its steps, if it has any and the token may count them. */
+            flow?: components["schemas"]["FlowSummaryAnswer"] | null;
             /** @description Whether the message is stored. Otherwise it and its headers are null. Default: `true`. */
             hasMessage?: boolean;
             /** @description The JSON body, byte for byte as published. */
@@ -1291,8 +1336,6 @@ export interface components {
          * @description The steps in one topic.
          */
         StageAnswer: {
-            /** @description Topic name; null if the token has no role for it. */
-            topic: string | null;
             /** @description Number of steps that exist so far. */
             total: number;
             /** @description Number of those that are `acked`. */
@@ -1301,6 +1344,10 @@ export interface components {
             failed: number;
             /** @description Number of those whose outcome is gone, or in another shard. */
             unknown: number;
+            /** @description Number of the failed steps that are `dead`, and so can be retried. */
+            dead: number;
+            /** @description Topic name; null if the token has no role for it. */
+            topic: string | null;
         };
         /**
          * StepAnswer
@@ -1403,7 +1450,7 @@ export interface components {
          */
         StepsAnswer: {
             /**
-             * @description The first of this list that any step has, apart from failed ones whose final job has succeeded.
+             * @description The status of an unfinished step. Without one, it is the first of this list that any step has, apart from failed ones whose final job has succeeded.
              * @enum {string}
              */
             status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";

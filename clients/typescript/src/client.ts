@@ -5,16 +5,7 @@ import { performance } from "./clock.js";
 import { inMilliseconds, milliseconds, settingsInMilliseconds, type WithUnits } from "./durations.js";
 import { jobId, messageFields, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
-import {
-  awaitedResults,
-  completeOlder,
-  jobName,
-  lookUp,
-  lookUpSteps,
-  type ReadJob,
-  waitFor,
-  withAllPages,
-} from "./jobs.js";
+import { completeOlder, jobName, lookUp, lookUpSteps, type ReadJob, waitFor, withAllPages } from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
 import { DEFAULT_CONSUMER, findConsumer, hasCode, UNNAMED } from "./only-consumer.js";
 import { settleInParts } from "./settling.js";
@@ -286,14 +277,40 @@ export class Client {
     return await lookUpSteps(this.#stepsReader(topic, id, { consumer, partitionKey, after, max, of }), undefined, call);
   }
 
-  /** Counts the steps of a kept job, for a progress bar. It may lag by a second, and needs only the role `track`. */
-  async flowProgress(
+  /**
+   * Returns the status of a kept job's flow, the counts of its steps, and at last the result of its final job.
+   * It is cheap for any number of steps, so it suits a progress bar, and needs only the role `track`.
+   */
+  async flowProgress<R = unknown>(
     topic: string,
     id: string,
     { consumer, partitionKey, ...call }: WithUnits<JobOptions> = {},
-  ): Promise<FlowProgress> {
+  ): Promise<FlowProgress<R>> {
     const path = `${stepsPath(topic, id)}/progress${query({ consumer, partitionKey })}`;
-    return await this.#read<FlowProgress>(topic, { ...call, path }).catch(tooOld("count steps", "0.6.0"));
+    return await this.#read<FlowProgress<R>>(topic, { ...call, path }).catch(tooOld("count steps", "0.6.0"));
+  }
+
+  /** Retries all dead steps of a kept job's flow, and a dead final job. One that has succeeded does not run again. */
+  async retryFlow(
+    topic: string,
+    id: string,
+    { partitionKey, ...call }: WithUnits<Omit<JobOptions, "consumer">> = {},
+  ): Promise<Changed> {
+    const all: Changed = { count: 0, failed: [] };
+    let after: string | undefined;
+    do {
+      const path = `${stepsPath(topic, id)}/retry${query({ partitionKey, after })}`;
+      const part = await this.#read<Changed & { next: string | null }>(topic, {
+        ...call,
+        path,
+        method: "POST",
+        isRepeatable: false,
+      }).catch(tooOld("retry flows", "0.7.0"));
+      all.count += part.count;
+      all.failed.push(...part.failed);
+      after = part.next ?? undefined;
+    } while (after !== undefined);
+    return all;
   }
 
   /**
@@ -529,10 +546,7 @@ export class Client {
       pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
       settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
       forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, call),
-      stepResults: <R>(id: string, signal: AbortSignal, consumer?: string) =>
-        awaitedResults(jobName(topic, id), (after) =>
-          this.steps<R>(topic, id, { after, consumer, max: RESULTS_PER_PAGE, of: "awaited", signal }),
-        ),
+      readSteps: (id, page) => this.steps(topic, id, { ...page, max: RESULTS_PER_PAGE, of: "awaited" }),
       settleTargets: () =>
         transport
           .targets()

@@ -6,7 +6,7 @@
 import { performance } from "./clock.js";
 import type { WithUnits } from "./durations.js";
 import { FalconQError, isTransient } from "./errors.js";
-import type { CallOptions, JobInfo, JobStatus, JobStep, JobSteps, ListedJob } from "./types.js";
+import type { AwaitedStep, CallOptions, JobInfo, JobStatus, JobStep, JobSteps, ListedJob } from "./types.js";
 import { inRange, sleep, timeoutAt } from "./waiting.js";
 
 /** A node that has stopped responding is left only after the wait of its request, so that is kept short. */
@@ -163,10 +163,27 @@ export async function withAllPages<R>(found: JobSteps<R>, name: string, read: Re
 
 /** Yields the results of the steps before a final job. It throws at once unless all of them have succeeded. */
 export async function* awaitedResults<R>(name: string, read: ReadPage<R>): AsyncGenerator<R> {
+  for await (const page of pages(read)) yield* lastResults(succeeded(`the steps before ${name}`, page));
+}
+
+/** Yields the last steps before a final job. A step follows its ancestors, which may be on an earlier page. */
+export async function* awaitedSteps<R>(read: ReadPage<R>): AsyncGenerator<AwaitedStep<R>> {
+  let index = -1;
+  for await (const page of pages(read)) {
+    for (const step of page.steps) {
+      if (step.depth === 0) index = step.position;
+      const reason = step.reason === "maxDeliveries" ? null : step.reason;
+      const failure = step.status === "acked" ? null : reason || step.error || step.status;
+      if (step.last) yield Object.assign(step, { index, failure });
+    }
+  }
+}
+
+async function* pages<R>(read: ReadPage<R>): AsyncGenerator<JobSteps<R>> {
   let after: string | undefined;
   do {
     const page = await read(after);
-    yield* lastResults(succeeded(`the steps before ${name}`, page));
+    yield page;
     after = page.next ?? undefined;
   } while (after !== undefined);
 }

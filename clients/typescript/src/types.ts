@@ -78,7 +78,10 @@ export interface ForwardCallOptions extends CallOptions {
 }
 
 /** How far a job and all its steps are. The job itself counts as a step, and so does a final job. */
-export type FlowProgress = Schemas["FlowProgressAnswer"];
+export interface FlowProgress<R = unknown> extends Omit<Schemas["FlowProgressAnswer"], "result"> {
+  /** Once the flow has succeeded, the result of its final job. If it is absent then, `resultError` may say why. */
+  result?: R;
+}
 
 export type JobStatus = Schemas["ExplainedMessageAnswer"]["status"];
 
@@ -99,6 +102,14 @@ export interface JobInfo<R = unknown>
 
 /** One step of a job, for all its consumers together. */
 export interface JobStep<R = unknown> extends Omit<Schemas["StepAnswer"], "result">, WithResult<R> {}
+
+/** A step before a final job, as `job.steps()` yields it. */
+export interface AwaitedStep<R = unknown> extends JobStep<R> {
+  /** The index in the list that was forwarded with the final job, of this step or of its ancestor. */
+  index: number;
+  /** Null if it has succeeded. Otherwise the reason of its rejection, its last error, or else its status. */
+  failure: string | null;
+}
 
 /** A job with all the steps that it has forwarded, directly or through other steps. */
 export interface JobSteps<R = unknown> extends Omit<Schemas["StepsAnswer"], "steps" | "cause"> {

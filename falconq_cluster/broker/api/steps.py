@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -13,6 +13,7 @@ from falconq_cluster.machine.views.steps import Path
 
 FIRST_PAGE: Path = ((0, 1),)
 Cancellation = Literal["pending", "effective"]
+FlowStatus = Literal["running", "succeeded", "failed", "cancelled", "unknown"]
 
 
 class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,11 +45,13 @@ class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     job: JobReport
 
 
-class StepCounts(msgspec.Struct, frozen=True, gc=False):
+class StepCounts(NamedTuple):
     total: int = 0
     succeeded: int = 0
     failed: int = 0
     unknown: int = 0
+    dead: int = 0
+    """These are also among the `failed` ones."""
 
 
 class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +63,28 @@ class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The counts by topic, in the order in which the topics were first met among the steps."""
     cancellation: Cancellation | None
     index: int
+    last_count: int
+    """The number of steps whose results are the flow's."""
+    last: JobStep | None = None
+    """The only one of those, if the flow has succeeded and its result was asked for."""
+
+    @property
+    def flow_status(self) -> FlowStatus:
+        if not self.has_ended:
+            return "running"
+        if self.status == "acked":
+            return "succeeded"
+        if self.cancellation is not None or self.status == "cancelled":
+            return "cancelled"
+        return "unknown" if self.status == "unknown" else "failed"
+
+
+class DeadSteps(msgspec.Struct, frozen=True):
+    """A page of a flow's dead steps."""
+
+    ids: Mapping[tuple[str, str], Sequence[str]]
+    """Their ids, by the topic and the consumer in which they have died."""
+    following: Path | None
 
 
 class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):

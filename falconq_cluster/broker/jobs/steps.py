@@ -6,22 +6,31 @@ The reported status always covers all steps, even if the response lists only som
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from falconq_cluster.broker.api.job_lists import SELECTION_MAX
 from falconq_cluster.broker.api.message import JobReport, LookupRequest, MessageId
-from falconq_cluster.broker.api.steps import FIRST_PAGE, Cancellation, FlowProgress, JobStep, JobSteps, StepsRequest
+from falconq_cluster.broker.api.steps import (
+    FIRST_PAGE,
+    Cancellation,
+    DeadSteps,
+    FlowProgress,
+    JobStep,
+    JobSteps,
+    StepsRequest,
+)
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer
-from falconq_cluster.broker.jobs.tallies import Tallies, Tally
+from falconq_cluster.broker.jobs.tallies import Tallies, Tally, Urgency
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
-from falconq_cluster.machine.events import ConsumerUnlinked
 from falconq_cluster.machine.format.job_rows import Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.jobs import JobView
@@ -41,8 +50,7 @@ class StepLookups:
         self, engine: BrokerEngine, waits: AsyncEngine, lookups: Lookups, confirm_read: Callable[[int], Awaitable[None]]
     ) -> None:
         self._engine, self._waits, self._lookups, self._confirm_read = engine, waits, lookups, confirm_read
-        self._tallies = Tallies(engine.clock, waits, self._views)
-        engine.listen(lambda _: self._tallies.forget(), frozenset((ConsumerUnlinked,)))
+        self._tallies = Tallies(engine, waits, self._views)
 
     async def look_up(self, request: StepsRequest) -> JobSteps:
         """Returns steps once all have ended, or else when the wait is over."""
@@ -56,7 +64,7 @@ class StepLookups:
             whole = await self._tallies.count(start, request.job.consumer)
             if whole.cause is not None and (cause is None or whole.rank < tally.rank):
                 views = self._views(request.job.consumer)
-                cause = page.shown(views.follow(whole.cause))
+                cause = _step_of(self._engine, views.follow(whole.cause))
                 cause = replace(cause, job=JobReport(replace(cause.job.state, status=whole.status)))
                 tally.status = whole.status
                 if whole.cause.is_replaced and request.start is None:
@@ -76,8 +84,42 @@ class StepLookups:
 
     async def progress(self, request: StepsRequest) -> FlowProgress:
         """Counts the steps once all have ended, or else when the wait is over."""
+        start, first = await self._wait_for_end(request, Urgency.POLL)
+        return await self._progress(
+            request, start, first, Urgency.POLL if request.job.wait_ms else Urgency.LAGGING_POLL
+        )
+
+    async def summary(self, request: StepsRequest) -> FlowProgress | None:
+        """Counts the steps of a listed job as this node has them. Returns None if the caller can't learn of them."""
+        try:
+            start, first = self._start(request)
+            tally = await self._tallies.count(start, request.job.consumer, Urgency.LAGGING_POLL)
+            return self._shown(request, tally, self._cancellation(first))
+        except FalconQError:
+            return None
+
+    async def dead(self, request: StepsRequest) -> DeadSteps:
+        """Returns the dead steps from `request.start` on, as many as one action takes."""
         start, first = await self._wait_for_end(request)
-        return await self._progress(request, start, first, may_lag=not request.job.wait_ms)
+        if self._cancellation(first) is not None:
+            text = f"the flow of job {request.job.id} was cancelled, so its steps can't be retried; publish it again"
+            raise FalconQError("precondition_failed", text)
+        walk, ids, count = await self._walk_to(start, request), dict[tuple[str, str], list[str]](), 0
+        while walk.branch is not None:
+            views, has_consumer = self._views(None), self._engine.views().consumer_exists
+            views.may_guess = True
+            for seen in views.read(walk):
+                for later in range(seen.step_count) if seen.state.status == "dead" else ():
+                    branch = dataclasses.replace(seen.branch, done_count=seen.branch.done_count + later)
+                    if count == SELECTION_MAX:
+                        return DeadSteps(ids, branch.path)
+                    step, job, count = branch.job, views.follow(branch).job, count + 1
+                    request.check_topic(step.topic)
+                    for each in job.consumers if job else ():
+                        if each.status == "dead" and has_consumer(step.topic, each.consumer):
+                            ids.setdefault((step.topic, each.consumer), []).append(step.id)
+            await self._waits.rest(0)
+        return DeadSteps(ids, None)
 
     async def cancel(self, request: StepsRequest) -> FlowProgress:
         """Cancels the job with its steps, and waits for up to half the request's time until that has taken effect."""
@@ -99,12 +141,15 @@ class StepLookups:
             if self._lookups.is_cut_short(asked):
                 break
             await self._waits.rest(CANCEL_POLL_MS)
-        return await self._progress(request, start, first, may_lag=False)
+        return await self._progress(request, start, first, Urgency.NOW)
 
-    async def _progress(self, request: StepsRequest, start: Awaited, first: JobRef, *, may_lag: bool) -> FlowProgress:
+    async def _progress(self, request: StepsRequest, start: Awaited, first: JobRef, urgency: Urgency) -> FlowProgress:
         cancellation = self._cancellation(first)
-        tally = await self._tallies.count(start, request.job.consumer, may_lag=may_lag)
-        return self._shown(request, tally, cancellation)
+        tally = await self._tallies.count(start, request.job.consumer, urgency)
+        shown = self._shown(request, tally, cancellation)
+        if shown.flow_status != "succeeded" or tally.last is None or tally.last_count > 1:
+            return shown
+        return replace(shown, last=_step_of(self._engine, self._views(request.job.consumer).follow(tally.last)))
 
     def _shown(self, request: StepsRequest, tally: Tally, cancellation: Cancellation | None) -> FlowProgress:
         self._check(request, tally)
@@ -113,6 +158,7 @@ class StepLookups:
             has_ended=tally.has_ended,
             stages=tally.stages,
             cancellation=cancellation,
+            last_count=tally.last_count,
             index=self._engine.raft.applied_index,
         )
 
@@ -123,7 +169,7 @@ class StepLookups:
             return None
         return "pending" if views.has_task(first) else "effective"
 
-    async def _wait_for_end(self, request: StepsRequest) -> tuple[Awaited, JobRef]:
+    async def _wait_for_end(self, request: StepsRequest, urgency: Urgency = Urgency.NOW) -> tuple[Awaited, JobRef]:
         """Waits until all steps have ended, or the request's wait is over.
 
         Returns the jobs at which a traversal of the steps begins, and the first job of their flow.
@@ -134,7 +180,12 @@ class StepLookups:
         until_ms = began_ms + (asked.wait_ms if asked.wait is None else asked.wait.left_ms(asked.wait_ms))
         await self._confirm_read(asked.deadline_ms)
         start, first = self._start(request)
-        walk, has_waited = Walk(start.steps, start.order), False
+        if not asked.wait_ms:
+            return start, first
+        tally = await self._tallies.count(start, asked.consumer, urgency)
+        for topic in tally.stages:
+            request.check_topic(topic)
+        walk, has_waited = Walk.at(tally.ended_before, {}), False
         while walk.branch is not None and (now_ms := clock.monotonic_ms()) < until_ms:
             if self._lookups.is_cut_short(asked) or self._engine.raft.unfit is not None:
                 break
@@ -262,7 +313,7 @@ class _Page:
                 return False
             self._request.check_topic(branch.steps.topic)
             seen = views.follow(branch)
-            step = replace(self.shown(seen), parent=self._latest.get(branch.depth - 1))
+            step = replace(_step_of(self._engine, seen), parent=self._latest.get(branch.depth - 1))
             if self._result_bytes_left < 0 and step.job.result is not None:
                 step = _without_result(step)
             self._result_bytes_left -= len(step.job.result or b"")
@@ -283,24 +334,6 @@ class _Page:
         has_all_results = self._request.start is not None and self._result_bytes_left < 0
         return len(self._steps) >= self._limit or self._id_bytes_left < 0 or has_all_results
 
-    def shown(self, seen: Seen) -> JobStep:
-        branch, job, report = seen.branch, seen.job, JobReport(seen.state)
-        if job is not None:
-            report, result_count = Reports(self._engine, branch.steps.topic).overall(job)
-            report = replace(report, result_error=_SEVERAL) if result_count > 1 else report
-        return JobStep(
-            topic=branch.steps.topic,
-            id=branch.job.id,
-            depth=branch.depth,
-            position=branch.position,
-            is_last=not seen.forwards and branch.joint is None,
-            is_final=branch.is_final,
-            is_shared=branch.is_shared,
-            partition_key=None if job is None else job.facts.key,
-            published_ms=None if job is None else job.facts.published_ms,
-            job=report,
-        )
-
     def finish(self, walk: Walk) -> tuple[list[JobStep], Path | None]:
         """Returns the steps, and the start of the next page or None. An unpaged request gets them sorted by depth."""
         steps = self._steps
@@ -316,6 +349,25 @@ class _Page:
         return [
             replace(steps[at], parent=places.get(steps[at].parent)) for at in order
         ], None if is_whole else FIRST_PAGE
+
+
+def _step_of(engine: BrokerEngine, seen: Seen) -> JobStep:
+    branch, job, report = seen.branch, seen.job, JobReport(seen.state)
+    if job is not None:
+        report, result_count = Reports(engine, branch.steps.topic).overall(job)
+        report = replace(report, result_error=_SEVERAL) if result_count > 1 else report
+    return JobStep(
+        topic=branch.steps.topic,
+        id=branch.job.id,
+        depth=branch.depth,
+        position=branch.position,
+        is_last=seen.is_last,
+        is_final=branch.is_final,
+        is_shared=branch.is_shared,
+        partition_key=None if job is None else job.facts.key,
+        published_ms=None if job is None else job.facts.published_ms,
+        job=report,
+    )
 
 
 def _without_result(step: JobStep) -> JobStep:

@@ -1,30 +1,53 @@
 """Counts the steps of a job by their status.
 
-No counts are stored (P33), so counting walks through the steps. For a large flow, the node remembers the last count.
-The next count then skips the leading steps that had already succeeded. A caller that accepts a count up to `LAG_MS` old
-gets the remembered one.
+No counts are stored (P33), so counting walks through the steps. The node cuts the walk of a large flow into *segments*
+of about a millisecond, and remembers the count of each. The next count walks only through the segments that may have
+changed, and adds up the others.
+
+Rules:
+- A segment watches the pages of its steps that have not succeeded, and is outdated by an event for one of them.
+- Neighbouring segments whose steps have all succeeded are joined. Only a seek, a purge, a move or another consumer can
+  change those, and then the whole flow is counted again. They still count as succeeded once their outcomes are gone.
+- No event tells that a step starts, fails a try or expires. So the first segment with an unfinished step is always
+  walked, and only that one may give the flow the status of an unfinished step.
+- A segment that is walked again ends where the walk reaches the start of a later one, so it takes in new steps.
+- Polls take turns, and together get a share of the node's time.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum
 
 from falconq_cluster.broker.api.steps import StepCounts
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.clock import Clock
-from falconq_cluster.machine.format.job_rows import Awaited
-from falconq_cluster.machine.views.jobs import Status
-from falconq_cluster.machine.views.steps import Branch, Seen, StepViews, Walk
+from falconq_cluster.broker.engine import BrokerEngine
+from falconq_cluster.machine.events import Event, JobsChanged
+from falconq_cluster.machine.format.job_rows import PAGE_SIZE, Awaited, Steps
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.views.jobs import ENDED, Status
+from falconq_cluster.machine.views.steps import Branch, Followed, Seen, Stack, StepViews, Walk
 
-LAG_MS = 800
-REMEMBERED_MAX, REMEMBERED_MS = 100, 30_000
-"""The counts of at most this many flows are remembered, each for this long.
+SEGMENT_WORK = 250
+BURST_MS = 30_000
+"""Polls may use their share of this much time at once."""
+LAG_MS = 5_000
+"""While the share is used up, a poll that may lag gets a count up to this old instead of waiting for its turn."""
+REMEMBERED_MAX, REMEMBERED_MS = 100_000, 600_000
+"""The remembered segments have at most this many pages and branches, which take about 30 MB.
 
-After that a flow is counted from its start again, because a new consumer may have made succeeded steps wait again.
+A flow that nobody has counted for this long is forgotten.
 """
 _NO_STEPS = StepCounts()
+
+
+class Urgency(Enum):
+    NOW = "The count waits for no turn, because a job or a cancellation needs it."
+    POLL = "The count waits for its turn."
+    LAGGING_POLL = "The count waits for its turn, unless there is a recent one."
 
 
 @dataclass(slots=True)
@@ -35,80 +58,244 @@ class Tally:
     cause: Branch | None = None
     """The position of a step that has `status` and so explains it, or None if the status is `acked`."""
     rank: int = 0
-    have_all_succeeded: bool = True
-    """This may be false while the status is `acked`, if final jobs have handled the failures."""
     has_replaced_steps: bool = False
     """Whether a step has steps of an earlier run. They are not listed, but the flow lasts while one can run."""
+    last_count: int = 0
+    last: Branch | None = None
+    """The position of one of the `last_count` steps whose results are the flow's."""
+    ended_before: Stack = ()
+    """A walk from here meets every step that has not ended."""
 
     def add(self, seen: Seen, views: StepViews) -> None:
-        topic, count, is_success = seen.branch.steps.topic, seen.step_count, seen.state.status == "acked"
-        old, is_unknown = self.stages.get(topic, _NO_STEPS), seen.state.status == "unknown"
+        topic, count, status = seen.branch.steps.topic, seen.step_count, seen.state.status
+        old, is_success, is_unknown = self.stages.get(topic, _NO_STEPS), status == "acked", status == "unknown"
         self.stages[topic] = StepCounts(
             old.total + count,
             old.succeeded + count * is_success,
             old.failed + count * (seen.has_ended and not is_success and not is_unknown),
             old.unknown + count * is_unknown,
+            old.dead + count * (status == "dead"),
         )
         self.has_ended &= seen.has_ended
-        self.have_all_succeeded &= is_success
         self.has_replaced_steps |= bool(seen.replaced)
+        if seen.is_last:
+            self.last_count, self.last = self.last_count + count, self.last or replace(seen.branch)
         if not is_success and (self.cause is None or seen.rank < self.rank) and not views.is_handled(seen):
-            self.status, self.cause, self.rank = seen.state.status, replace(seen.branch), seen.rank
-
-    def copy(self) -> Tally:
-        return replace(self, stages=self.stages.copy())
+            self.status, self.cause, self.rank = status, replace(seen.branch), seen.rank
 
 
-@dataclass(slots=True)
-class _Remembered:
-    since_ms: int
-    succeeded: tuple[Walk, Tally]
-    """Where the next count resumes: the first step that had not succeeded, and the count of the steps before it."""
+def _sum(tallies: Sequence[Tally]) -> Tally:
+    """Adds up the counts of successive segments."""
+    whole, stages = Tally(), defaultdict(list)
+    for each in tallies:
+        for topic, counts in each.stages.items():
+            stages[topic].append(counts)
+        if not each.has_ended and whole.has_ended:
+            whole.has_ended, whole.ended_before = False, each.ended_before
+        whole.has_replaced_steps |= each.has_replaced_steps
+        whole.last_count, whole.last = whole.last_count + each.last_count, whole.last or each.last
+        if each.cause is not None and whole.status in ENDED and (whole.cause is None or each.rank < whole.rank):
+            whole.status, whole.cause, whole.rank = each.status, each.cause, each.rank
+    whole.stages = {topic: StepCounts(*map(sum, zip(*parts, strict=True))) for topic, parts in stages.items()}
+    return whole
+
+
+@dataclass(slots=True, eq=False)
+class _Segment:
+    """The steps from `start` up to the start of the next segment."""
+
+    start: Stack
+    is_outdated: bool = True
+    tally: Tally = field(default_factory=Tally)
+    watched: Sequence[JobsChanged] = ()
+    shared: Sequence[Followed] = ()
+    """The forwards of several jobs whose steps are counted here, so that later segments must leave them out."""
+    size: int = 0
+    """What it counts toward `REMEMBERED_MAX`."""
+
+
+@dataclass(slots=True, eq=False)
+class _Flow:
+    consumer: str | None
+    segments: list[_Segment]
+    topics: dict[str, object] = field(default_factory=dict)
+    """For each topic of its steps, what `Tallies._state_of` returned when they were first counted."""
+    asked_ms: int = 0
     last: tuple[int, Tally] | None = None
     """The last count, and when it began."""
+    urgent_count: int = 0
+    """The number of counts in progress that must not wait, not even behind a poll that holds the `lock`."""
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class _Share:
+    """The part of the node's time that polls may spend on counting."""
+
+    def __init__(self, engine: BrokerEngine, waits: AsyncEngine) -> None:
+        self._clock, self._percent, self._waits = engine.clock, engine.limits.flow_polls_percent, waits
+        self._earned_at_ns = 0
+        """The monotonic time at which the share has covered all work so far."""
+        self._turn = asyncio.Lock()
+
+    @property
+    def wait_ms(self) -> int:
+        return max((self._earned_at_ns - self._clock.monotonic_ns()) // 1_000_000 - BURST_MS, 0)
+
+    def spend(self, began_ns: int) -> None:
+        took_ns = self._clock.monotonic_ns() - began_ns
+        self._earned_at_ns = max(self._earned_at_ns, began_ns) + took_ns * 100 // self._percent
+
+    async def wait_for_turn(self) -> None:
+        async with self._turn:
+            await self._waits.rest(self.wait_ms)
 
 
 class Tallies:
     """The counts of one node."""
 
-    def __init__(self, clock: Clock, waits: AsyncEngine, views: Callable[[str | None], StepViews]) -> None:
-        self._clock, self._waits, self._views = clock, waits, views
-        self._remembered: dict[tuple[Awaited, str | None], _Remembered] = {}
+    def __init__(self, engine: BrokerEngine, waits: AsyncEngine, views: Callable[[str | None], StepViews]) -> None:
+        self._engine, self._clock, self._waits, self._views = engine, engine.clock, waits, views
+        self._share = _Share(engine, waits)
+        self._flows: dict[tuple[Awaited, str | None], _Flow] = {}
+        """The flows of several segments, the one that was counted last at the end."""
+        self._watchers: dict[JobsChanged, list[_Segment]] = {}
+        self._size = 0
+        engine.listen(self._applied, frozenset((JobsChanged,)))
 
-    def forget(self) -> None:
-        """Forgets all counts, because a seek may have revived or replaced any of their steps."""
-        self._remembered = {}  # The counts in progress go on with the old dictionary.
+    async def count(self, start: Awaited, consumer: str | None, urgency: Urgency = Urgency.NOW) -> Tally:
+        """Counts these steps with all that descend from them. The caller must not change the result."""
+        key, asked_ms = (start, consumer), self._clock.monotonic_ms()
+        flow = self._flows.get(key)
+        if flow is not None and any(self._state_of(topic) != state for topic, state in flow.topics.items()):
+            self._forget(key)
+        flow = self._flows.pop(key, None) or _Flow(consumer, [_Segment(Walk(start.steps, start.order).stack)])
+        self._flows[key], flow.asked_ms = flow, asked_ms
+        is_lagging = urgency is Urgency.LAGGING_POLL and self._share.wait_ms > 0
+        if is_lagging and flow.last is not None and flow.last[0] > asked_ms - LAG_MS:
+            return flow.last[1]
+        flow.urgent_count += urgency is Urgency.NOW
+        try:
+            async with flow.lock:
+                if flow.last is None or flow.last[0] <= asked_ms:
+                    flow.last = self._clock.monotonic_ms(), await self._count(flow)
+                return flow.last[1]
+        finally:
+            flow.urgent_count -= urgency is Urgency.NOW
+            self._tidy(key, flow)
 
-    async def count(self, start: Awaited, consumer: str | None, *, may_lag: bool = False) -> Tally:
-        """Counts these steps with all that descend from them."""
-        key, asked_ms, remembered = (start, consumer), self._clock.monotonic_ms(), self._remembered
-        known = remembered.get(key)
-        if known is None or asked_ms - known.since_ms > REMEMBERED_MS:
-            remembered.pop(key, None)
-            known = _Remembered(asked_ms, (Walk(start.steps, start.order), Tally()))
-        async with known.lock:
-            if known.last is not None and known.last[0] > asked_ms - LAG_MS * may_lag:
-                return known.last[1]
-            began_ms, (walk, tally) = self._clock.monotonic_ms(), known.succeeded
-            walk, tally = walk.copy(), tally.copy()
-            while not self._count_some(known, walk, tally, self._views(consumer)):
-                remembered.setdefault(key, known)
-                if len(remembered) > REMEMBERED_MAX:
-                    del remembered[next(iter(remembered))]
-                await self._waits.rest(0)
-            known.last = began_ms, tally
-            return tally
+    async def _count(self, flow: _Flow) -> Tally:
+        segments, followed, is_pending = flow.segments, dict[Followed, None](), False
+        is_large, at, starts = bool(flow.topics), 0, dict[object, _Segment]()
+        while at < len(segments):
+            segment = segments[at]
+            if (
+                segment.is_outdated
+                or not (is_pending or segment.tally.status in ENDED)
+                or (segment.shared and not followed.keys().isdisjoint(segment.shared))
+            ):
+                if is_large:
+                    await (self._waits.rest(0) if flow.urgent_count else self._share.wait_for_turn())
+                began_ns = self._clock.monotonic_ns()
+                starts = starts or {_name_of(each.start): each for each in segments if each.start}
+                self._walk(flow, at, starts, followed)
+                if is_large and not flow.urgent_count:
+                    self._share.spend(began_ns)
+                is_large = True
+            elif segment.shared:
+                followed |= dict.fromkeys(segment.shared)
+            is_pending = is_pending or segment.tally.status not in ENDED
+            if at and not segment.watched and not (before := segments[at - 1]).watched:
+                before.tally, before.shared = _sum((before.tally, segment.tally)), [*before.shared, *segment.shared]
+                self._release(segments.pop(at))
+            else:
+                at += 1
+        began_ns, whole = self._clock.monotonic_ns(), _sum([each.tally for each in segments])
+        if len(segments) > 1 and not flow.urgent_count:
+            self._share.spend(began_ns)
+        return whole
 
-    @staticmethod
-    def _count_some(known: _Remembered, walk: Walk, tally: Tally, views: StepViews) -> bool:
-        """Returns whether the walk has ended."""
-        views.may_guess = not tally.has_ended
-        for seen in views.read(walk):
-            if tally.have_all_succeeded and seen.state.status != "acked":
-                known.succeeded = walk.copy(), tally.copy()
+    def _walk(self, flow: _Flow, at: int, starts: dict[object, _Segment], followed: dict[Followed, None]) -> None:
+        """Counts one segment again. If that has grown too long, its rest becomes a new segment."""
+        segments, views = flow.segments, self._views(flow.consumer)
+        segment, later = segments[at], None
+        walk, tally = Walk.at(segment.start, followed), Tally(ended_before=segment.start)
+
+        def is_at_end(branch: Branch) -> bool:
+            nonlocal later
+            found = starts.get((branch.steps, branch.done_count))
+            if found is not None and found is not segment and found.start == walk.stack:
+                later = found
+            # Like steps are read together up to a multiple of `PAGE_SIZE`, so only there can a later walk stop too.
+            return later is not None or (views.work >= SEGMENT_WORK and not branch.done_count % PAGE_SIZE)
+
+        for seen in views.read(walk, until=is_at_end):
             tally.add(seen, views)
             views.may_guess = not tally.has_ended
-        if tally.have_all_succeeded:
-            known.succeeded = walk.copy(), tally.copy()
-        return walk.branch is None
+        if later is None and walk.branch is not None:
+            segments.insert(at + 1, _Segment(walk.stack))
+        else:
+            end = len(segments) if later is None else segments.index(later, at)
+            for each in segments[at + 1 : end]:
+                self._release(each)
+            del segments[at + 1 : end]
+        self._release(segment)
+        segment.is_outdated, segment.tally, segment.shared = False, tally, walk.shared
+        if flow.topics or len(segments) > 1:
+            self._watch(flow, segment, list(views.watched))
+
+    def _watch(self, flow: _Flow, segment: _Segment, pages: Sequence[JobsChanged]) -> None:
+        segment.watched, segment.size = pages, len(pages) + len(segment.start) + len(segment.shared) + 1
+        self._size += segment.size
+        for page in pages:
+            self._watchers.setdefault(page, []).append(segment)
+        for topic in {*segment.tally.stages, *(page.topic for page in pages)} - flow.topics.keys():
+            flow.topics[topic] = self._state_of(topic)
+
+    def _release(self, segment: _Segment) -> None:
+        for page in segment.watched:
+            self._watchers[page].remove(segment)
+            if not self._watchers[page]:
+                del self._watchers[page]
+        self._size -= segment.size
+        segment.is_outdated, segment.watched, segment.size = True, (), 0
+
+    def _state_of(self, name: str) -> object:
+        """Returns a value that differs after all that can change a topic's steps without an event for their pages."""
+        state = self._engine.views().state
+        if (topic := state.topics.get(name)) is None:
+            return misplaced(state, name)
+        consumers = [each.number for each in topic.consumers.values()]  # A seek gives its consumer a new number.
+        return topic.number, topic.purged_ms, consumers, misplaced(state, name)
+
+    def _applied(self, events: Sequence[Event]) -> None:
+        if not events:  # A snapshot was installed.
+            for key in list(self._flows):
+                self._forget(key)
+        for event in events if self._watchers else ():
+            for segment in self._watchers.get(event, ()) if type(event) is JobsChanged else ():
+                segment.is_outdated = True
+
+    def _tidy(self, key: tuple[Awaited, str | None], counted: _Flow) -> None:
+        """Forgets this flow if it is small, and others that are idle or take too much memory."""
+        if self._flows.get(key) is not counted:
+            self._release_unless_counting(counted)
+        elif not counted.topics:
+            self._forget(key)
+        idle_ms = self._clock.monotonic_ms() - REMEMBERED_MS
+        while len(self._flows) > 1:
+            oldest = next(iter(self._flows))
+            if self._size <= REMEMBERED_MAX and self._flows[oldest].asked_ms > idle_ms:
+                return
+            self._forget(oldest)
+
+    def _forget(self, key: tuple[Awaited, str | None]) -> None:
+        self._release_unless_counting(self._flows.pop(key))
+
+    def _release_unless_counting(self, flow: _Flow) -> None:
+        """A count in progress goes on with its segments, and releases them at its end."""
+        for segment in () if flow.lock.locked() else flow.segments:
+            self._release(segment)
+
+
+def _name_of(start: Stack) -> tuple[Steps, int]:
+    return start[-1].steps, start[-1].done_count

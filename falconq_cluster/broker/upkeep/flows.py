@@ -207,12 +207,11 @@ class FlowRunner(Duty):
 
         The task's walk stays at that step, so that the next check sees whether the cancellations have taken effect.
         """
-        walk, first, marked = task.walk, None, set[Steps]()
+        walk, first = task.walk, None
         for seen in steps.read(walk, with_all_replaced=True):
             is_own = seen.job is not None and (not seen.branch.is_shared or seen.job.facts.first == row.first)
             found = list(_cancellations(seen.branch.job, seen.job)) if seen.job is not None and is_own else []
-            unmarked = [] if seen.branch.steps in marked else list(steps.unmarked(seen.branch.steps, row.first))
-            marked.add(seen.branch.steps)
+            unmarked = list(steps.unmarked(seen, row.first))
             if not found and not unmarked:
                 continue
             if first is None:

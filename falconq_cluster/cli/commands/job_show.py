@@ -131,7 +131,8 @@ def show_progress(found: FlowProgress, *, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    fields({"status": found.status} | ({"cancellation": found.cancellation} if found.cancellation else {}))
+    cancellation = {"cancellation": found.cancellation} if found.cancellation else {}
+    fields({"flow": found.flow_status, "status": found.status} | cancellation)
     echo("")
     rows = [
         (each.topic or "(no role for it)", each.total, each.succeeded, each.failed, each.unknown)

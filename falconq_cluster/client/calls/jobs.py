@@ -39,6 +39,10 @@ class JobPage(Answer, frozen=True):
     following: str | None = msgspec.field(name="next", default=None)
 
 
+class RetriedSteps(Changed, frozen=True):
+    following: str | None = msgspec.field(name="next", default=None)
+
+
 class _Workers(Answer, frozen=True):
     workers: list[ConnectedWorker]
 
@@ -147,17 +151,31 @@ def steps(
 
 
 def flow_progress(
-    topic: str, job_id: str, *, partition_key: Key | None = None, consumer: str | None = None, wait_ms: Duration = 0
-) -> Call[FlowProgress]:
-    """Counts the steps of a kept job, without their results. With `wait_ms`, it first waits for their end.
+    topic: str,
+    job_id: str,
+    *,
+    partition_key: Key | None = None,
+    consumer: str | None = None,
+    result_type: type[Result] | UnionType | None = None,
+    wait_ms: Duration = 0,
+) -> Call[FlowProgress[Result]]:
+    """Returns the status of a kept job's flow, the counts of its steps, and at last the result of its final job.
 
-    It suits a progress bar, and may lag by a second. The role `track` for the job's topic is enough.
+    It is cheap for any number of steps, so it suits a progress bar. With `wait_ms`, it first waits for the flow's end.
+    The role `track` for the job's topic is enough, but the result needs it for the final job's topic too.
     Raises: MessageNotFound if the outcome is not kept, or if the `partition_key` that you pass is not the job's.
     """
+    result_decoder(result_type)
+
+    def read(reply: Reply) -> FlowProgress[Result]:
+        found: FlowProgress[Result] = _read_progress(reply)
+        vars(found)["result_type"] = result_type
+        return found
+
     wait_ms = milliseconds(wait_ms)
     query = {"consumer": consumer, "partitionKey": key_text(partition_key), "waitMs": wait_ms or None}
     target = path("v1", "topics", topic, "messages", job_id, "steps", "progress", **query)
-    return since_release("0.6.0", "count steps", Call("GET", target, _read_progress, wait_s=wait_ms / 1000))
+    return since_release("0.6.0", "count steps", Call("GET", target, read, wait_s=wait_ms / 1000))
 
 
 def cancel_flow(topic: str, job_id: str, *, partition_key: Key | None = None) -> Call[FlowProgress]:
@@ -169,6 +187,13 @@ def cancel_flow(topic: str, job_id: str, *, partition_key: Key | None = None) ->
     """
     target = path("v1", "topics", topic, "messages", job_id, "steps", "cancel", partitionKey=key_text(partition_key))
     return since_release("0.6.0", "cancel flows", Call("POST", target, _read_progress))
+
+
+def retry_steps(topic: str, job_id: str, *, partition_key: Key | None, after: str | None) -> Call[RetriedSteps]:
+    """Retries one page of a flow's dead steps."""
+    query = {"partitionKey": key_text(partition_key), "after": after}
+    target = path("v1", "topics", topic, "messages", job_id, "steps", "retry", **query)
+    return since_release("0.7.0", "retry flows", Call("POST", target, reads(RetriedSteps), is_repeatable=False))
 
 
 def required_status(status: str | None) -> str:

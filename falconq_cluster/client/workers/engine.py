@@ -33,10 +33,10 @@ from falconq_cluster.client.calls.queues import Progress
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
 from falconq_cluster.client.identity import with_header, worker_header
+from falconq_cluster.client.job_info import JobSteps
 from falconq_cluster.client.reserve import Loan, headers_for
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.tracing import in_trace_of_message
-from falconq_cluster.client.waiting import results_of_awaited
 from falconq_cluster.client.workers.ahead import (
     AHEAD_S,
     BACK_PRESSURE_S,
@@ -148,7 +148,7 @@ class Engine:
             timeout_s=self.timeout_s,
             parallel_count=self._pull_count,
             on_no_room=partial(self._ahead.pause, REFUSED_S),
-            worker=WorkerLink(self._report, self._read_results),
+            worker=WorkerLink(self._report, self._read_steps),
         )
         self.forwards = Forwards(
             self._ask,
@@ -772,18 +772,16 @@ class Engine:
         if self._leases_of(job).report(progress):
             self._call(self._has_outcomes.set)
 
-    def _read_results(
-        self, job: Job, result_type: Any, consumer: str | None, after: str | None
-    ) -> Future[tuple[list[Any], str | None]]:
-        """Begins to read one page of the results before a final job, in its handler's thread."""
+    def _read_steps(self, job: Job, result_type: Any, consumer: str | None, after: str | None) -> Future[JobSteps]:
+        """Begins to read one page of the steps before a final job, in its handler's thread."""
         topic = self._source_of(job).topic
         call = steps(
             topic, job.id, consumer=consumer, result_type=result_type, count=RESULTS_PER_PAGE, after=after, awaited=True
         )
 
-        async def read() -> tuple[list[Any], str | None]:
-            page = await self._ask(call, self.timeout_s)
-            return results_of_awaited(page), page.following
+        async def read() -> JobSteps:
+            page: JobSteps = await self._ask(call, self.timeout_s)
+            return page
 
         assert self._loop is not None
         return asyncio.run_coroutine_threadsafe(read(), self._loop)

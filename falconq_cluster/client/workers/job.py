@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextvars import Context
+from functools import partial
+from itertools import chain
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypedDict, TypeVar
 
@@ -17,9 +19,10 @@ from falconq_cluster.client.calls.building import listed
 from falconq_cluster.client.calls.messages import NewMessage, encode_message, forward_encoded, in_trace, new_message
 from falconq_cluster.client.calls.queues import Completion, Progress
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.job_info import Result
+from falconq_cluster.client.job_info import JobStep, JobSteps, Result
 from falconq_cluster.client.results import PROGRESS_BYTES_MAX, check_storable
 from falconq_cluster.client.tracing import trace_headers
+from falconq_cluster.client.waiting import last_of_awaited, results_of_awaited
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -51,8 +54,8 @@ class WorkerLink(NamedTuple):
     """What a handler can ask of its worker, in the handler's thread."""
 
     report: Callable[[Job, Progress], None]
-    read_results: Callable[[Job, Any, str | None, str | None], Future[tuple[list[Any], str | None]]]
-    """Takes a final job, a result type, a consumer and a cursor, and gives one page of results and the next cursor."""
+    read_steps: Callable[[Job, Any, str | None, str | None], Future[JobSteps]]
+    """Takes a final job, a result type, a consumer and a cursor, and gives one page of the steps before that job."""
 
 
 class JobState(TypedDict, total=False):
@@ -148,6 +151,29 @@ class Job(Message, Generic[Body], frozen=True):
 
         return [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in messages]
 
+    def steps(
+        self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
+    ) -> Iterator[JobStep[Result]]:
+        """In a final job, yields the steps before it in the order of their forwards, whatever has become of them.
+
+        Each has its `index` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step that
+        has forwarded others, those are yielded with its `index`. Errors need the role `consume` for the step's topic.
+        If several consumers process the steps, `consumer` names the one that counts.
+        """
+        _refuse_copy(self, "steps")
+        last_of = last_of_awaited()
+        return chain.from_iterable(map(last_of, self._pages(result_type, consumer)))
+
+    async def steps_async(
+        self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
+    ) -> AsyncIterator[JobStep[Result]]:
+        """Like `steps`, for `async for` in an `async` handler."""
+        _refuse_copy(self, "steps_async")
+        last_of = last_of_awaited()
+        async for page in self._pages_async(result_type, consumer):
+            for each in last_of(page):
+                yield each
+
     def step_results(
         self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
     ) -> Iterator[Result]:
@@ -159,28 +185,29 @@ class Job(Message, Generic[Body], frozen=True):
         job's next try sees the result of a step that was retried meanwhile.
         """
         _refuse_copy(self, "step_results")
-        read = self.__dict__["worker"].read_results
-
-        def pages(results: list[Result], after: str | None) -> Iterator[Result]:
-            yield from results
-            while after is not None:
-                results, after = read(self, result_type, consumer, after).result()
-                yield from results
-
-        return pages(*read(self, result_type, consumer, None).result())
+        pages = map(results_of_awaited, self._pages(result_type, consumer))
+        return (each for page in chain([next(pages)], pages) for each in page)
 
     async def step_results_async(
         self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
     ) -> AsyncIterator[Result]:
         """Like `step_results`, for `async for` in an `async` handler."""
         _refuse_copy(self, "step_results_async")
-        read, after = self.__dict__["worker"].read_results, None
-        while True:
-            results, after = await asyncio.wrap_future(read(self, result_type, consumer, after))
-            for each in results:
+        async for page in self._pages_async(result_type, consumer):
+            for each in results_of_awaited(page):
                 yield each
-            if after is None:
-                return
+
+    def _pages(self, result_type: Any, consumer: str | None) -> Iterator[JobSteps]:
+        read = partial(self.__dict__["worker"].read_steps, self, result_type, consumer)
+        yield (page := read(None).result())
+        while page.following is not None:
+            yield (page := read(page.following).result())
+
+    async def _pages_async(self, result_type: Any, consumer: str | None) -> AsyncIterator[JobSteps]:
+        read = partial(self.__dict__["worker"].read_steps, self, result_type, consumer)
+        yield (page := await asyncio.wrap_future(read(None)))
+        while page.following is not None:
+            yield (page := await asyncio.wrap_future(read(page.following)))
 
     if TYPE_CHECKING:
 

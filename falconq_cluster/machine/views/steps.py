@@ -15,7 +15,7 @@ Rules (P25, P33):
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
@@ -24,10 +24,11 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.delivery.flows import NO_STATE, facts_key, task_key, topic_of
-from falconq_cluster.machine.delivery.outcomes import pages_of
 from falconq_cluster.machine.delivery.starts import starts_of
+from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import (
+    PAGE_BITS,
     PAGE_SIZE,
     Ending,
     EndsRow,
@@ -112,13 +113,32 @@ class Branch:
         return (*self.above, (self.position, 1))
 
 
+Stack = tuple[Branch, ...]
+"""Where a walk is: copies of its unfinished branches, which nobody changes."""
+Followed = tuple[Forwarded, bool]
+"""A forward whose steps a walk has visited, and whether they were replaced ones."""
+
+
 class Walk:
     """The state of a depth-first walk through some jobs and all the steps that descend from them."""
 
     def __init__(self, steps: Steps | None, order: Sequence[int] = ()) -> None:
         self._branches = [] if steps is None else [Branch(steps, order or range(steps.count))]
         """The stack of unfinished branches. The last one has the next step to visit."""
-        self._followed: dict[tuple[Forwarded, bool], None] = {}
+        self._followed: dict[Followed, None] = {}
+        self.shared: list[Followed] = []
+        """The forwards of several jobs whose steps this walk has entered."""
+
+    @classmethod
+    def at(cls, stack: Stack, followed: dict[Followed, None]) -> Walk:
+        """Returns a walk that goes on from there. It leaves out the `followed` forwards, and adds its own to them."""
+        walk = cls(None)
+        walk._branches, walk._followed = list(map(copy, stack)), followed
+        return walk
+
+    @property
+    def stack(self) -> Stack:
+        return tuple(map(copy, self._branches))
 
     @property
     def branch(self) -> Branch | None:
@@ -126,9 +146,7 @@ class Walk:
         return self._branches[-1] if self._branches else None
 
     def copy(self) -> Walk:
-        other = Walk(None)
-        other._branches, other._followed = list(map(copy, self._branches)), self._followed.copy()
-        return other
+        return Walk.at(tuple(self._branches), self._followed.copy())
 
     def skip(self, count: int) -> None:
         """Moves past `count` steps of the present branch, without visiting what they have forwarded."""
@@ -148,6 +166,7 @@ class Walk:
                 joint = parent.joint if final is None else Joint(final, parent.joint)
                 later.append(Branch(each.steps, each.order, first, path, depth, False, joint, *kind))
                 self._followed[each, is_replaced] = None
+                self.shared += [(each, is_replaced)] * each.links.is_shared
             first += len(each.order)
             if final is not None:
                 later.append(Branch(Steps.of(final), (0,), first, path, depth, True, parent.joint, *kind))
@@ -184,6 +203,18 @@ class Seen(NamedTuple):
         return self.state.status in ENDED and not self.is_elsewhere
 
     @property
+    def is_last(self) -> bool:
+        """Whether its result is one of the flow's: it has forwarded nothing, and no final job waits for it."""
+        return not self.forwards and self.branch.joint is None and not self.branch.is_replaced
+
+    @property
+    def pages(self) -> dict[int, int]:
+        """The pages of these steps, each with the number in the id of one of them."""
+        steps, start = self.branch.steps, self.branch.done_count
+        numbers = (steps.number + each for each in self.branch.order[start : start + self.step_count])
+        return {number >> PAGE_BITS: number for number in numbers}
+
+    @property
     def is_elsewhere(self) -> bool:
         return self.state.reason is _MOVED
 
@@ -194,16 +225,17 @@ class Seen(NamedTuple):
 
 
 class _Skimmed(NamedTuple):
-    """What the stored outcome rows show of some steps, without a lookup of each.
-
-    Each integer has a bit for each step.
-    """
+    """What the rows of one page show of its steps, without a lookup of each. Each integer has a bit for each step."""
 
     ended: dict[Status, int]
     open: int
     """The steps with no recorded end. An expiry, a purge or a consumer's start may still have ended them."""
     noted: int
     """The steps that have a `NotesRow`, and so may have forwarded further steps."""
+
+    def plain(self, status: Status) -> int:
+        """Returns the steps that have forwarded nothing, and have this status or, for `waiting`, no recorded end."""
+        return self.open if status == "waiting" else self.ended.get(status, 0) & ~self.noted
 
 
 class StepViews:
@@ -222,7 +254,10 @@ class StepViews:
 
         The guess can't change the overall status once any step is known to wait.
         """
-        self._skimmed: dict[Steps, _Skimmed] = {}
+        self.watched: dict[JobsChanged, None] = {}
+        """The events that may change the steps which were read and have not succeeded."""
+        self._skimmed: dict[tuple[int, int, int], _Skimmed] = {}
+        self._checked_marks: dict[tuple[int, int, int, JobRef], None] = {}
         self._has_succeeded: dict[JobRef, bool] = {}
 
     def flow_state(self, first: JobRef) -> FlowState:
@@ -238,13 +273,15 @@ class StepViews:
         topic = topic_of(self._state, job)
         return topic is not None and self._reader.get(task_key(topic, job)) is not None
 
-    def unmarked(self, steps: Steps, first: JobRef) -> Iterator[JobRef]:
+    def unmarked(self, seen: Seen, first: JobRef) -> Iterator[JobRef]:
         """Yields one of these steps for each page that does not say yet that the flow of `first` is cancelled."""
-        refused, topic = misplaced(self._state, steps.topic), topic_of(self._state, steps)
-        if topic is None or (refused and refused.code == WRONG_SHARD):
+        steps = seen.branch.steps
+        if (topic := topic_of(self._state, steps)) is None or seen.is_elsewhere:
             return
-        for _, number, _ in pages_of(steps.number, steps.count):
-            self.work += _NOTES_WORK
+        for page, number in seen.pages.items():
+            if (key := (topic.number, steps.log_index, page, first)) in self._checked_marks:
+                continue
+            self._checked_marks[key], self.work = None, self.work + _NOTES_WORK
             facts = self._row(facts_key(topic, steps.log_index, number), FactsRow) or FactsRow()
             if any(flow.first == first and not flow.is_cancelled for _, flow in facts.flows):
                 yield steps.job(number - steps.number)
@@ -258,6 +295,11 @@ class StepViews:
             consumer = self._consumer if self._consumer in topic.consumers else None
             job = self._jobs.follow(step.topic, step.log_index, step.number, None, consumer)
         self.work += _FOLLOW_WORK + (0 if job is None else _CONSUMER_WORK * len(job.consumers))
+        if job is None or job.together.status != "acked":
+            # The latest message of a redriven job is in another page.
+            for each in {step.id, *(each.id for each in (job.consumers if job else ()))}:
+                log_index, number = map(int, each.split("."))
+                self.watched[JobsChanged(step.topic, log_index, number >> PAGE_BITS)] = None
         if job is None or not job.keep_ms:
             return Seen(branch, JobState(consumer="", status="unknown", id=step.id, reason=reason))
         forwards = [each.forwarded for each in job.consumers if each.forwarded]
@@ -287,15 +329,19 @@ class StepViews:
             joint, self.work = joint.outer, self.work + 1
         return False
 
-    def read(self, walk: Walk, *, with_all_replaced: bool = False) -> Iterator[Seen]:
-        """Yields steps until the walk ends or this iteration's work is used up.
+    def read(
+        self, walk: Walk, *, with_all_replaced: bool = False, until: Callable[[Branch], bool] = lambda _: False
+    ) -> Iterator[Seen]:
+        """Yields steps until the walk ends, `until` is true for its branch, or this iteration's work is used up.
 
         By default, a replaced step is yielded only while it can still run.
 
         The walk moves past a step only when the caller asks for the next one.
         """
-        while (branch := walk.branch) is not None and self.work < WORK_MAX:
+        while (branch := walk.branch) is not None and not until(branch) and self.work < WORK_MAX:
             seen = self._next(branch)
+            for page in seen.pages if seen.state.status != "acked" else ():
+                self.watched[JobsChanged(branch.steps.topic, branch.steps.log_index, page)] = None
             if not branch.is_replaced or with_all_replaced or self._can_run(seen):
                 yield seen
             if seen.forwards or seen.replaced:
@@ -316,36 +362,32 @@ class StepViews:
         topic = topic_of(self._state, branch.steps)
         if topic is None or misplaced(self._state, topic.name) is not None:
             return self.follow(branch)
-        if (skimmed := self._skimmed.get(branch.steps)) is None:
-            skimmed = self._skimmed[branch.steps] = self._skim(topic, branch.steps)
-        order, start = branch.order, branch.done_count
-        may_guess = self.may_guess and not branch.is_replaced
-        known: dict[Status, int] = skimmed.ended | {"waiting": skimmed.open} if may_guess else skimmed.ended
-        status = next((status for status, members in known.items() if members >> order[start] & 1), None)
+        steps, order, start = branch.steps, branch.order, branch.done_count
+        page, member = divmod(steps.number + order[start], PAGE_SIZE)
+        skimmed = self._skim(topic, steps.log_index, page)
+        status = next((status for status, members in skimmed.ended.items() if members >> member & 1), None)
+        if status is None and self.may_guess and not branch.is_replaced and skimmed.open >> member & 1:
+            status = "waiting"
         if status is None:
             return self.follow(branch)
         self.work += 2
         state = JobState(consumer="", status=status, id=branch.job.id)
-        plain = known[status] & ~skimmed.noted if status in ENDED else known[status]
-        if not plain >> order[start] & 1:
+        if not (plain := skimmed.plain(status)) >> member & 1:
             return Seen(branch, state, 1, None, *self._forwards(topic, branch.job))
-        end = next((at for at in range(start, len(order)) if not plain >> order[at] & 1), len(order))
-        return Seen(branch, state, end - start)
+        count = 1
+        for place in order[start + 1 : start - start % PAGE_SIZE + PAGE_SIZE]:
+            if (number := steps.number + place) >> PAGE_BITS != page:
+                page = number >> PAGE_BITS
+                plain = self._skim(topic, steps.log_index, page).plain(status)
+            if not plain >> number % PAGE_SIZE & 1:
+                break
+            count += 1
+        return Seen(branch, state, count)
 
-    def _skim(self, topic: TopicState, steps: Steps) -> _Skimmed:
-        ended: dict[Status, int] = defaultdict(int)
-        still_open = noted = 0
-        for page, first, _ in pages_of(steps.number, steps.count):
-            found, skipped, shift = (
-                self._skim_page(topic, steps.log_index, page),
-                first % PAGE_SIZE,
-                first - steps.number,
-            )
-            for status, members in found.ended.items():
-                ended[status] |= members >> skipped << shift
-            still_open |= found.open >> skipped << shift
-            noted |= found.noted >> skipped << shift
-        return _Skimmed(ended, still_open, noted)
+    def _skim(self, topic: TopicState, log_index: int, page: int) -> _Skimmed:
+        if (skimmed := self._skimmed.get(key := (topic.number, log_index, page))) is None:
+            skimmed = self._skimmed[key] = self._skim_page(topic, log_index, page)
+        return skimmed
 
     def _skim_page(self, topic: TopicState, log_index: int, page: int) -> _Skimmed:
         jobs = self._row(keys.job_key(keys.JOBS, topic.number, log_index, page), JobsRow) or JobsRow()

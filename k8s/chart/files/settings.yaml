@@ -84,6 +84,7 @@ result_bytes_max: {"expected": "a whole number from 0 to 1048576, or a size with
 progress_bytes_max: {"expected": "a whole number from 0 to 16384, or a size with a unit", "min": 0, "max": 16384, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}
 job_steps_max: {"expected": "a whole number from 1 to 10000", "min": 1, "max": 10000, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 flow_steps_max: {"expected": "a whole number from 1 to 1000000", "min": 1, "max": 1000000, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
+flow_polls_percent: {"expected": "a whole number from 1 to 100", "min": 1, "max": 100, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 schedules_max: {"expected": "a whole number of at least 0", "min": 0, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 schedule_bytes_max: {"expected": "a whole number from 1024 to 1048576, or a size with a unit", "min": 1024, "max": 1048576, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}
 schedule_late_ms_max: {"expected": "a whole number of at least 1000, or a duration with a unit", "min": 1000, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}

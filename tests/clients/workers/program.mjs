@@ -80,14 +80,19 @@ const steps = {
     const next = (_, number) => ({ message: { name: `${job.message.name}.${number}`, steps: [], padding: "x".repeat(size) } });
     job.forward(to, Array.from({ length: count }, next));
   },
-  join(lists, _, job) {
+  join(lists, _, job, last) {
     job.forward(topic, lists.map((steps, number) => ({ message: { name: `step ${number}`, steps } })));
-    job.setFinalJob(topic, { message: { name: "final", steps: [["gather"]] } });
+    job.setFinalJob(topic, { message: { name: "final", steps: [[last ?? "gather"]] } });
   },
   async gather(_, __, job) {
     const results = [];
     for await (const each of job.stepResults()) results.push(each?.slice(0, 4) ?? null);
     report("gathered", { results });
+  },
+  async list(_, __, job) {
+    const steps = [];
+    for await (const step of job.steps()) steps.push([step.index, step.status, step.failure ?? step.result]);
+    report("listed", { steps });
   },
   publish: (to, _, job) => client.publish(to, job.message.name),
   cancelled() {
@@ -106,9 +111,9 @@ async function handle(job) {
   const { message, signal, jobId, progress = null } = job;
   report("started", { name: message.name, tenant: tenant(), jobId, progress });
   let result;
-  for (const [step, argument] of message.steps) {
+  for (const [step, argument, last] of message.steps) {
     if (step in results) result = results[step](argument);
-    else await steps[step](argument, signal, job);
+    else await steps[step](argument, signal, job, last);
   }
   report("ended", { name: message.name });
   return result;

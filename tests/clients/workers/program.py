@@ -93,7 +93,7 @@ def freeze():
         time.sleep(POLL_S)
 
 
-def take(job, step, argument=None):
+def take(job, step, argument=None, last="gather"):
     if step == "block":
         report("blocking")
     if step in ("sleep", "block"):
@@ -125,9 +125,11 @@ def take(job, step, argument=None):
         job.forward(to, [{"name": name, "steps": [], "padding": "x" * size} for name in names])
     elif step == "join":
         job.forward(ARGUMENT["topic"], [{"name": f"step {n}", "steps": steps} for n, steps in enumerate(argument)])
-        job.set_final_job(ARGUMENT["topic"], {"name": "final", "steps": [["gather"]]})
+        job.set_final_job(ARGUMENT["topic"], {"name": "final", "steps": [[last]]})
     elif step == "gather":
         report("gathered", results=[each and each[:4] for each in job.step_results()])
+    elif step == "list":
+        report("listed", steps=[[each.index, each.status, each.failure or each.result] for each in job.steps()])
     elif step == "publish":
         CLIENTS[0].publish(argument, job.message["name"])
     elif step == "cancelled":
@@ -187,6 +189,9 @@ async def handle_async(job):
             await CLIENTS[0].publish(arguments[0], job.message["name"])
         elif step == "gather":
             report("gathered", results=[each and each[:4] async for each in job.step_results_async()])
+        elif step == "list":
+            steps = [[each.index, each.status, each.failure or each.result] async for each in job.steps_async()]
+            report("listed", steps=steps)
         elif step == "offload":
             await asyncio.to_thread(freeze)
         elif step == "heed":

@@ -27,6 +27,18 @@ def test_a_final_job_fails_with_the_reason_of_a_dead_step(stage):
     assert worker.events("gathered") == []
 
 
+def test_a_final_job_lists_its_steps_with_their_indexes_results_and_failures(stage):
+    rows = [[["return", 7]], [["join", [[["reject"]]], "list"]], [["reject"]]]
+    [first] = stage.publish(["join", rows, "list"], is_kept=True)
+    worker = stage.start()
+    worker.wait_for("both final jobs have run", lambda: len(worker.events("listed")) == 2)
+    assert [each["steps"] for each in worker.events("listed")] == [
+        [[0, "dead", "it is hopeless"]],
+        [[0, "acked", 7], [1, "acked", None], [2, "dead", "it is hopeless"]],
+    ]
+    assert stage.client.flow_progress(stage.topic, first, wait_ms=20_000).flow_status == "succeeded"
+
+
 def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage):
     [first] = stage.publish(["wait"], ["join", [[], []]], is_kept=True)
     worker = stage.start()

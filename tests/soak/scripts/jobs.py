@@ -70,6 +70,7 @@ async def stepping(client: Client) -> None:
         return
     first, cancelled, flow = (place["id"] for place in placed)
     await client.request("POST", f"{CONSUMER}/jobs/cancel", json={"ids": [cancelled]})
+    await client.request("POST", f"/messages/{flow}/steps/retry")
     while (await client.request("POST", f"/messages/{flow}/steps/cancel")).body["cancellation"] == "pending":
         pass  # Each request waits for a few seconds.
     end = time.monotonic() + WORK_SECONDS

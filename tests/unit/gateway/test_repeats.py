@@ -72,8 +72,8 @@ KEYED = {
 """What test_retries.py, test_forward.py and tests/cluster/guides/recipes.py repeat, and by what."""
 OF_SHARDS = ("/v1/shards", "/v1/families")
 """These routes need several shards; tests/cluster/shards/test_splitting.py repeats them."""
-WITH_TIMERS = {("POST", "/v1/topics/{topic}/messages/{id}/steps/cancel")}
-"""This waits for the leader's upkeep, so tests/cluster/jobs/test_flows.py repeats it."""
+WITH_TIMERS = {("POST", f"/v1/topics/{{topic}}/messages/{{id}}/steps/{each}") for each in ("cancel", "retry")}
+"""These wait for the leader's upkeep, so tests/cluster/jobs/test_flows.py and tests/unit/jobs repeat them."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
 """What is leased is delivered again when its lease ends, not to a repeat."""
 

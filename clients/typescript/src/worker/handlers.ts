@@ -14,7 +14,7 @@ import { DELAY_MS_MAX } from "../waiting.js";
 import { callAs } from "./callers.js";
 import { NO_ROOM_MS, type RefusedJobs } from "./draining.js";
 import { type Forwards, ForwardTimeout } from "./forwards.js";
-import { jobOf } from "./job.js";
+import { jobOf, type StepReader } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
 import {
@@ -31,7 +31,7 @@ import type { LeaseAhead } from "./pull-size.js";
 import { inCopiesOfContext } from "./runtime.js";
 import { Awaits, namedCaller } from "./stacks.js";
 import type { Suspects } from "./suspects.js";
-import type { Handler, Options, Queue } from "./types.js";
+import type { Handler, Options } from "./types.js";
 
 /** A job that was leased ahead is released after it has waited this long for a free handler. */
 const AHEAD_WAIT_MS = 50;
@@ -66,7 +66,7 @@ export interface Surroundings {
   options: Options;
   leases: Leases;
   forwards: Forwards;
-  stepResults: Queue["stepResults"];
+  stepReader: StepReader;
   ahead: LeaseAhead;
   suspects: Suspects;
   /** Only a drain has this. */
@@ -239,7 +239,7 @@ export class Handlers<T> {
     const awaits = Number.isFinite(options.timeLimitMs) ? Awaits.ifAffordable() : undefined;
     const running = { delivery, lease, sequence, awaits, startedAt: performance.now(), warnAtMs: options.warnAfterMs };
     const caller = { queue: name, running: this.#running, hasEnded: false };
-    const call = () => callAs(caller, () => this.#handler(jobOf(delivery, lease, leases, this.#around.stepResults)));
+    const call = () => callAs(caller, () => this.#handler(jobOf(delivery, lease, leases, this.#around.stepReader)));
     this.#running.add(running);
     this.#checkLater(running);
     try {

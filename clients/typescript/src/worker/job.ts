@@ -1,6 +1,7 @@
 /** The delivery as a handler gets it. */
 
 import { messageFields } from "../encoding.js";
+import { awaitedResults, awaitedSteps, jobName, type ReadPage } from "../jobs.js";
 import { toJson } from "../json.js";
 import type { Delivery, NewMessage } from "../types.js";
 import type { Lease } from "./lease.js";
@@ -8,7 +9,9 @@ import type { Leases } from "./leases.js";
 import { progressText } from "./progress.js";
 import type { ForwardOptions, Job, Queue } from "./types.js";
 
-export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, results: Queue["stepResults"]): Job<T> {
+export type StepReader = Pick<Queue, "topic" | "readSteps">;
+
+export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, queue: StepReader): Job<T> {
   const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
   const job = Object.defineProperty(delivery, "signal", {
     get: () => lease.signal,
@@ -22,12 +25,19 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, re
   };
   const forward: Job["forward"] = (to, messages, options) => addForward(delivery, lease, to, messages, options);
   const setFinalJob: Job["setFinalJob"] = (to, message, options) => addFinal(delivery, lease, to, message, options);
-  const stepResults: Job["stepResults"] = (options) => results(delivery.id, lease.signal, options?.consumer);
+  const stepResults: Job["stepResults"] = (options) =>
+    awaitedResults(jobName(queue.topic, delivery.id), pageReader(queue, delivery.id, lease, options?.consumer));
+  const steps: Job["steps"] = (options) => awaitedSteps(pageReader(queue, delivery.id, lease, options?.consumer));
   // These are not enumerable, because a job with a function could not be posted to another thread.
   Object.defineProperty(job, "setProgress", { value: setProgress, writable: true });
   Object.defineProperty(job, "setFinalJob", { value: setFinalJob, writable: true });
   Object.defineProperty(job, "stepResults", { value: stepResults, writable: true });
+  Object.defineProperty(job, "steps", { value: steps, writable: true });
   return Object.defineProperty(job, "forward", { value: forward, writable: true });
+}
+
+function pageReader<R>(queue: StepReader, id: string, { signal }: Lease, consumer?: string): ReadPage<R> {
+  return (after) => queue.readSteps<R>(id, { signal, consumer, after });
 }
 
 /** Returns the JSON of each message. */

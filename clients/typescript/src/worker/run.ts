@@ -88,7 +88,7 @@ export class Run<T> {
       options,
       leases: this.#leases,
       forwards: this.#forwards,
-      stepResults: queue.stepResults,
+      stepReader: queue,
       ahead: this.#ahead,
       suspects: this.#suspects,
       refused: isDrain ? new RefusedJobs() : undefined,

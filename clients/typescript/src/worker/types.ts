@@ -1,7 +1,17 @@
 /** What a program gives to a worker and gets from it, and what a worker needs of its client. */
 
 import type { Call, Target } from "../transport.js";
-import type { CallOptions, Delivery, Logger, NewMessage, PullOptions, Settled, Settlement } from "../types.js";
+import type {
+  AwaitedStep,
+  CallOptions,
+  Delivery,
+  JobSteps,
+  Logger,
+  NewMessage,
+  PullOptions,
+  Settled,
+  Settlement,
+} from "../types.js";
 
 export interface Job<T = unknown> extends Delivery<T> {
   /**
@@ -33,6 +43,12 @@ export interface Job<T = unknown> extends Delivery<T> {
    * If several consumers process the steps, `consumer` names the one whose results count.
    */
   stepResults<R = unknown>(options?: { consumer?: string }): AsyncIterable<R>;
+  /**
+   * In a final job, yields the steps before it in the order of their forwards, whatever has become of them.
+   * Each has its `index` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step that has
+   * forwarded others, those are yielded with its `index`. Errors need the role `consume` for the step's topic.
+   */
+  steps<R = unknown>(options?: { consumer?: string }): AsyncIterable<AwaitedStep<R>>;
 }
 
 /** What is published together with an acknowledgement. Each text is the JSON of a message. */
@@ -132,7 +148,8 @@ export interface Queue<T = unknown> {
   pull(options: PullOptions & Pick<Settlement, "ack">, extras: PullExtras): Promise<Pulled<T>>;
   settle(settlement: Settlement, options: CallOptions): Promise<Settled>;
   forward(leaseId: string, forwarded: Forwarded, options: Pick<Call, "signal" | "mayPause">): Promise<unknown>;
-  stepResults<R>(id: string, signal: AbortSignal, consumer?: string): AsyncIterable<R>;
+  /** Reads one page of the steps before a final job. */
+  readSteps<R>(id: string, options: { signal: AbortSignal; consumer?: string; after?: string }): Promise<JobSteps<R>>;
   /** Returns where another thread can post a settlement. */
   settleTargets(): Target[];
   readTopic(options: CallOptions, isFresh?: boolean): Promise<Settings>;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Annotated, Literal, cast, get_args
 
@@ -11,7 +12,9 @@ from msgspec.structs import replace
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX, JobPage, JobsRequest
+from falconq_cluster.broker.api.message import LookupRequest, MessageId
 from falconq_cluster.broker.api.response import JSON, Response
+from falconq_cluster.broker.api.steps import StepsRequest
 from falconq_cluster.broker.jobs.lists import WORKERS_LISTED_MAX
 from falconq_cluster.broker.jobs.workers import CONNECTED_MS
 from falconq_cluster.errors import bad_field
@@ -31,6 +34,7 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.flows import FlowSummaryAnswer, flow_fields
 from falconq_cluster.gateway.rendering.jobs import duration_ms, shown_time
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
@@ -47,6 +51,7 @@ from falconq_cluster.gateway.routes.jobs.selections import (
     read_letters_request,
     selection_of,
 )
+from falconq_cluster.gateway.routes.jobs.steps import reader_check
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, job_id_of
 from falconq_cluster.machine.views.job_lists import ListedJob, LiveStatus
 from falconq_cluster.times import rfc3339
@@ -59,6 +64,11 @@ STATUS = Choice(
 )
 MAX = Number(name="max", text="Maximum number of jobs in the response.", least=1, most=500, default=100)
 AFTER = Text(name="after", text="`next` of the previous page.")
+FLOWS = Choice(
+    name="flows",
+    text="Whether each `acked` job that has steps comes with their counts in `flow`.",
+    choices=("false", "true"),
+)
 
 
 class StoredDeadLetterAnswer(msgspec.Struct, frozen=True):
@@ -97,6 +107,9 @@ class ListedJobAnswer(msgspec.Struct, frozen=True, kw_only=True, rename="camel")
     progress: Annotated[msgspec.Raw | msgspec.UnsetType, describe("Its last progress; absent without one.")] = (
         msgspec.UNSET
     )
+    flow: Annotated[
+        FlowSummaryAnswer | None, describe("With `flows`, its steps, if it has any and the token may count them.")
+    ] = None
     has_message: Annotated[bool, describe("Whether the message is stored. Otherwise it and its headers are null.")] = (
         True
     )
@@ -175,7 +188,7 @@ LIST = _read(
     "pages leave out what was published or has died since the first. Dead jobs are listed the "
     "oldest first, and `acked` ones, of which only those with `keepOutcomeMs` are known, the last published first. "
     "The others are listed by level, the most urgent first, and then by partition and offset.",
-    parameters=(STATUS, KEY, ERROR, MAX, AFTER, CONSISTENCY),
+    parameters=(STATUS, KEY, ERROR, FLOWS, MAX, AFTER, CONSISTENCY),
     replies=(HttpReply(text="One page.", body=JobPageAnswer, headers=("Link",)),),
 )
 RETRY = _action(
@@ -247,7 +260,18 @@ class JobRoutes(Routes):
             page = await self._service.jobs.page(replace(asked, end=end))
             following = None if page.following is None else token_of("_".join(map(str, page.following)), end)
             jobs = [self._shown(asked, page, each) for each in page.jobs]
-            return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
+            if query.choice(FLOWS) != "true":
+                return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
+        for at, each in enumerate(page.jobs):  # A count may wait for its turn, so it must not hold up other reads.
+            if each.state.forwarded is not None:
+                jobs[at] = replace(jobs[at], flow=await self._flow(request, jobs[at].id))
+        return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
+
+    async def _flow(self, request: Request, job_id: str) -> FlowSummaryAnswer | None:
+        await asyncio.sleep(0)
+        job = LookupRequest(topic=request.topic, id=MessageId.of(job_id), deadline_ms=request.deadline_ms)
+        found = await self._service.steps.summary(StepsRequest(job=job, check_topic=reader_check(request)))
+        return None if found is None else FlowSummaryAnswer(**flow_fields(request.caller, found))
 
     async def _dead(self, request: Request, limit: int) -> Response:
         topic, consumer = request.topic, request.variable("consumer")
@@ -327,7 +351,7 @@ class JobRoutes(Routes):
 
 
 def _page_response(request: Request, limit: int, page: JobPageAnswer, index: int) -> Response:
-    headers = next_page(request, limit, page.next, STATUS, KEY, ERROR)
+    headers = next_page(request, limit, page.next, STATUS, KEY, ERROR, FLOWS)
     return Response(encode(page), index=index, headers=headers)
 
 

@@ -116,12 +116,13 @@ def page_token(page: DeadLetterPage, end: int | None) -> str | None:
     return token_of(("" if partition < 0 else f"{offset}-{partition}") + ("q" if page.follows_in_queue else ""), end)
 
 
-def selection_of(request: Request, queues: QueueManager, ids: Sequence[str]) -> Selection:
-    """Raises: bad_request."""
+def selection_of(request: Request, queues: QueueManager, ids: Sequence[str], topic: str = "") -> Selection:
+    """Selects jobs of this topic, by default that of the request. Raises: bad_request."""
+    topic = topic or request.topic
     return Selection(
-        topic=request.topic,
+        topic=topic,
         ids=read_ids(ids),
         deadline_ms=request.deadline_ms,
-        check_topic=lambda holder: check_may_return(request.caller, holder, request.topic),
+        check_topic=lambda holder: check_may_return(request.caller, holder, topic),
         check_queue=partial(queues.check_may_redrive, request.caller),
     )

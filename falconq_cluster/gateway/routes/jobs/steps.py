@@ -1,4 +1,4 @@
-"""The routes that list, count and cancel a job with all its steps: /v1/topics/{topic}/messages/{id}/steps."""
+"""The routes that list, count, retry and cancel a job's steps: /v1/topics/{topic}/messages/{id}/steps."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ import msgspec
 
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.broker.api.job_lists import SELECTION_MAX
 from falconq_cluster.broker.api.message import LookupRequest
 from falconq_cluster.broker.api.response import Response
-from falconq_cluster.broker.api.steps import FIRST_PAGE, Cancellation, FlowProgress, JobStep, StepsRequest
+from falconq_cluster.broker.api.steps import FIRST_PAGE, FlowProgress, JobStep, StepsRequest
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import (
     MIN_INDEX,
@@ -32,6 +33,7 @@ from falconq_cluster.gateway.declarations import (
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.flows import Ended, FlowProgressAnswer, WholeStatus, flow_fields
 from falconq_cluster.gateway.rendering.jobs import (
     ForwardedAnswer,
     JobFields,
@@ -42,22 +44,15 @@ from falconq_cluster.gateway.rendering.jobs import (
 )
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
 from falconq_cluster.gateway.routes.jobs.by_id import PARTITION_KEY, check_may_learn, read_message_id, wait_parameter
-from falconq_cluster.machine.views.jobs import ORDER, Forwarded
+from falconq_cluster.gateway.routes.jobs.selections import FailedJobAnswer, selection_of
+from falconq_cluster.machine.views.jobs import Forwarded
 from falconq_cluster.machine.views.steps import Path
 
 T = TypeVar("T")
 RENDERED_AT_ONCE = 200
 _PATH = re.compile(r"[0-9]{1,9}(x[1-9][0-9]{0,8})?(-[0-9]{1,9}(x[1-9][0-9]{0,8})?)*", re.ASCII)
+_NO_SINGLE_RESULT = "the flow ends in several jobs; name a final job that joins them, or read the results of its steps"
 _READERS = Role.CONSUME, Role.PUBLISH, Role.TRACK
-
-WholeStatus = Annotated[
-    str,
-    describe(
-        "The first of this list that any step has, apart from failed ones whose final job has succeeded.",
-        enum=list(ORDER),
-    ),
-]
-Ended = Annotated[bool, describe("Whether all steps have ended.")]
 
 
 class StepAnswer(JobFields, frozen=True, rename="camel"):
@@ -106,30 +101,20 @@ class StepsAnswer(msgspec.Struct, frozen=True):
     ] = msgspec.field(name="next")
 
 
-class StageAnswer(msgspec.Struct, frozen=True):
-    """The steps in one topic."""
+class FailedStepAnswer(FailedJobAnswer, frozen=True):
+    """A dead step that could not be retried."""
 
-    topic: Annotated[str | None, describe("Topic name; null if the token has no role for it.")]
-    total: Annotated[int, describe("Number of steps that exist so far.")]
-    succeeded: Annotated[int, describe("Number of those that are `acked`.")]
-    failed: Annotated[int, describe("Number of those that have ended without success.")]
-    unknown: Annotated[int, describe("Number of those whose outcome is gone, or in another shard.")]
+    topic: Annotated[str, describe("Its topic.")]
 
 
-class FlowProgressAnswer(msgspec.Struct, frozen=True):
-    """How far a job and its steps are. The job itself counts as a step."""
+class RetriedStepsAnswer(msgspec.Struct, frozen=True):
+    """The outcome of a retry of dead steps."""
 
-    status: WholeStatus
-    ended: Ended
-    total: Annotated[int, describe("Number of steps that exist so far.")]
-    succeeded: Annotated[int, describe("Number of those that are `acked`.")]
-    failed: Annotated[int, describe("Number of those that have ended without success.")]
-    unknown: Annotated[int, describe("Number of those whose outcome is gone, or in another shard.")]
-    stages: Annotated[list[StageAnswer], describe("The same for each topic, beginning with that of the job.")]
-    cancellation: Annotated[
-        Cancellation | None,
-        describe("Null unless the flow was cancelled. Once that is `effective`, no step starts any more."),
-    ]
+    count: Annotated[int, describe("Number of steps that were retried.")]
+    failed: Annotated[list[FailedStepAnswer], describe("The other dead steps of this page.")]
+    following: Annotated[
+        str | None, describe("Value of `after` for the request that retries further dead steps; null without any.")
+    ] = msgspec.field(name="next")
 
 
 CONSUMER = Name(name="consumer", text="In each topic that has a consumer of this name, only that one counts.")
@@ -161,9 +146,11 @@ STEPS = _read(
 )
 PROGRESS = _read(
     id="getFlowProgress",
-    summary="Count the steps of a job",
-    text="The job needs `keepOutcomeMs`. Without a wait, the counts of a large flow may lag by a second. A token needs "
-    "the role `track` for the job's topic, or else `consume` or `publish` for the topic of every step.",
+    summary="Get the status, the counts and the result of a flow",
+    text="The job needs `keepOutcomeMs`. Once polls have used up `flow_polls_percent` of the node's time, they take "
+    "turns, and one without a wait may get counts that are five seconds old. A token needs the role `track` for the "
+    "job's topic, or else `consume` or `publish` for the topic of every step. For the result, it needs one of those "
+    "roles for the topic of the final job.",
     parameters=(CONSUMER, PARTITION_KEY),
     replies=(HttpReply(text="The counts.", body=FlowProgressAnswer),),
 )
@@ -183,6 +170,27 @@ CANCEL = HttpOperation(
     replies=(HttpReply(text="The counts after the cancellation.", body=FlowProgressAnswer),),
     problems=(*_NOT_FOUND, "request_timeout", "body_too_large", "index_not_reached", *PROBLEMS_OF_WRITES),
 )
+RETRY = HttpOperation(
+    id="retryFlow",
+    summary="Retry the dead steps of a job",
+    on_retry="fewer steps, and retries a step that has died again",
+    tag="Messages",
+    role=Role.MANAGE,
+    text=f"The job needs `keepOutcomeMs`. One request retries up to {SELECTION_MAX} steps, each for the consumers in "
+    "which it has died, so repeat it with `next` until that is null. A final job that has succeeded does not run "
+    "again. A token needs the role `manage` for the topic of each dead step too.",
+    parameters=(PARTITION_KEY, AFTER),
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The outcome.", body=RetriedStepsAnswer),),
+    problems=(
+        *_NOT_FOUND,
+        "consumer_not_found",
+        "request_timeout",
+        "body_too_large",
+        "index_not_reached",
+        *PROBLEMS_OF_WRITES,
+    ),
+)
 
 
 class StepRoutes(Routes):
@@ -197,6 +205,7 @@ class StepRoutes(Routes):
             Route(READ, path, self.steps, steps),
             Route(READ, f"{path}/progress", self.progress, progress),
             Route(("POST",), f"{path}/cancel", self.cancel, CANCEL),
+            Route(("POST",), f"{path}/retry", self.retry, RETRY),
         ]
 
     async def steps(self, request: Request) -> Response:
@@ -224,7 +233,7 @@ class StepRoutes(Routes):
     async def progress(self, request: Request) -> Response:
         query = request.parameters
         job = self._lookup(request, query.name(CONSUMER), query.number_or_default(self._wait))
-        asked = StepsRequest(job=job, check_topic=_unless_tracking(request, _READERS))
+        asked = StepsRequest(job=job, check_topic=reader_check(request))
         return _progress_response(request, await self._asked(request, self._service.steps.progress, asked))
 
     async def cancel(self, request: Request) -> Response:
@@ -232,6 +241,25 @@ class StepRoutes(Routes):
         asked = StepsRequest(job=self._lookup(request), check_topic=_unless_tracking(request, (Role.MANAGE,)))
         await self._confirm_token(request)
         return _progress_response(request, await self._asked(request, self._service.steps.cancel, asked))
+
+    async def retry(self, request: Request) -> Response:
+        await refuse_body(request)
+        asked = StepsRequest(
+            job=self._lookup(request),
+            check_topic=partial(_check_topic, request.caller, (Role.MANAGE,)),
+            start=_read_path(request.parameters.text(AFTER)),
+        )
+        dead = await self._asked(request, self._service.steps.dead, asked)
+        count, failed, index = 0, list[FailedStepAnswer](), 0
+        for (topic, consumer), ids in dead.ids.items():
+            selection = selection_of(request, self._queues, ids, topic)
+            result = await self._service.selections.retry(selection, consumer, "dead")
+            failed += [
+                FailedStepAnswer(each.id, each.error.code.code, each.error.message, topic) for each in result.failed
+            ]
+            count, index = count + result.count, result.index
+        following = None if dead.following is None else _path_text(dead.following)
+        return Response(encode(RetriedStepsAnswer(count, failed, following)), index=index)
 
     @staticmethod
     def _lookup(request: Request, consumer: str | None = None, wait_ms: int = 0) -> LookupRequest:
@@ -273,6 +301,11 @@ def _unless_tracking(request: Request, roles: Sequence[Role]) -> Callable[[str],
     return partial(_check_topic, request.caller, roles)
 
 
+def reader_check(request: Request) -> Callable[[str], None]:
+    """Returns the check of each step's topic for a caller who counts the steps."""
+    return _unless_tracking(request, _READERS)
+
+
 def _read_path(text: str | None) -> Path | None:
     if text is None:
         return None
@@ -306,12 +339,15 @@ def _shown(caller: Caller, show_forward: Callable[[Forwarded], ForwardedAnswer |
 
 
 def _progress_response(request: Request, found: FlowProgress) -> Response:
-    stages = [
-        StageAnswer(
-            topic if request.caller.sees(topic) else None, each.total, each.succeeded, each.failed, each.unknown
-        )
-        for topic, each in found.stages.items()
-    ]
-    sums = {name: sum(getattr(each, name) for each in stages) for name in ("total", "succeeded", "failed", "unknown")}
-    shown = FlowProgressAnswer(found.status, found.has_ended, stages=stages, cancellation=found.cancellation, **sums)
+    result, error = None, None
+    if (last := found.last) is None:
+        error = _NO_SINGLE_RESULT if found.flow_status == "succeeded" else None
+    elif not any(request.caller.may(role, last.topic) for role in _READERS):
+        error = "the token needs the role 'track' for the topic of the final job"
+    elif last.is_shared:
+        error = "the result may be another job's, because its forward acknowledged several jobs and had no sources"
+    else:
+        result, error = last.job.result, last.job.result_error or last.job.state.reason or None
+    raw = msgspec.UNSET if result is None else msgspec.Raw(result)
+    shown = FlowProgressAnswer(**flow_fields(request.caller, found), result=raw, result_error=error)
     return Response(encode(shown), index=found.index)
