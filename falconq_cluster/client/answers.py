@@ -229,6 +229,8 @@ class Topic(Answer, frozen=True):
     """How full it is by the nearest limit that refuses publishes, where 1 is full, or None if it has no such limit."""
     lost_dead_letter_count: int = 0
     """The number of its dead letters that retention has dropped."""
+    consumer_count: int = 0
+    """The number of its consumers, each of which gets every message. Nodes before release 0.7.0 report 0."""
 
 
 class KeyBacklog(Answer, frozen=True):

@@ -102,4 +102,5 @@ def _topic(shown: dict[str, Any]) -> Topic:
         outcome_bytes=stored.get("outcomeBytes", 0),
         fill=stored.get("fill"),
         lost_dead_letter_count=stored.get("lostDeadLetters", 0),
+        consumer_count=stored.get("consumers", 0),
     )

@@ -460,6 +460,7 @@ def test_a_command_sets_the_only_consumer_without_its_name_and_warns_of_a_second
     assert "created consumer paced/default" in falconq("consumer set paced rate=1/min").stdout
     falconq("consumer set paced caller rate=1/min")
     assert "has 2 consumers" in caplog.text
+    assert "has 2 consumers" in falconq("topic show paced").stderr
 
 
 def test_a_command_without_a_name_does_not_take_an_applications_jobs(falconq, client):

@@ -45,6 +45,14 @@ async def publish(shards: Shards, topic: str, message: object = "m", *, through:
     return answer
 
 
+async def test_a_hyphen_stands_for_the_only_consumer_through_every_shard(shards: Shards) -> None:
+    await publish(shards, "unnamed")
+    consumers = "/v1/topics/unnamed/consumers"
+    assert (await shards.call(shards.node(), "PUT", f"{consumers}/mail", {})).status == 201
+    for name in NAMES:
+        assert (await shards.call(shards.node(name), "PUT", f"{consumers}/-", {"leaseMs": "1m"})).status == 200
+
+
 async def test_a_task_broker_acknowledges_with_its_pulls_or_else_apart(shards: Shards) -> None:
     def work(topics: list[str]) -> list[int]:
         with Client(shards.node().url, token=token) as client:
