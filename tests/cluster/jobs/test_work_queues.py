@@ -63,7 +63,7 @@ async def test_dead_letters_are_never_dropped_and_count_toward_the_limit_of_thei
 
     refused = await jobs.send("POST", "/messages", {"message": JOB})
     assert refused.body["code"] == "topic_full"
-    assert "dead letters" in refused.body["detail"]
+    assert "dead jobs" in refused.body["detail"]
     assert (await jobs.stored())["fill"] > 0.99
 
     retried_count = 0
