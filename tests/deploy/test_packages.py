@@ -31,6 +31,7 @@ TOP = (
     "LICENSE",
     "Makefile",
     "README.md",
+    "SECURITY.md",
     "mkdocs.yml",
     "pyproject.toml",
 )
