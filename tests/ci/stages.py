@@ -122,6 +122,12 @@ CORE = (
     Stage(name="model", about="Fifty seeds of the model", command=f"{IDLE} {MODEL} 1-50", slots=0),
     real("replication", "Elections, kills, partitions and clocks", cluster("replication")),
     real("guides", "The commands of the README and the guides", cluster("guides")),
+    Stage(
+        name="walk",
+        about="One queue from the README through the guides to production, with its autoscalers and alerts",
+        tests=cluster("walk"),
+        packages=(*BASICS, "nginx", "prometheus"),
+    ),
     real("delivery", "Leases, retries, order, fairness and rates", cluster("delivery")),
 )
 

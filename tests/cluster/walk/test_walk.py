@@ -1,0 +1,227 @@
+"""One queue goes the common path: the README, then the guides' examples on that same queue, and then production.
+
+The programs and commands are those of the pages. Only addresses, directories and the guides' topics are replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import sys
+import textwrap
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+from unittest import mock
+
+import pytest
+
+from falconq_cluster.client import Client, Worker
+from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.cluster.support.nginx import nginx
+from tests.cluster.support.pages import DOCS, FENCED, fenced, run, with_ports
+from tests.cluster.support.processes import node_environment
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.walk.monitoring import QUEUE, RULES, Monitoring
+
+ROOT = DOCS.parent
+README = (ROOT / "README.md").read_text()
+GUIDES = "publishing", "results", "unique-jobs", "tenants"
+"""Each opens with a whole program about one queue. The last one leaves a rate behind."""
+TOPIC = re.compile(r'\.(?:publish|worker)\("([\w.-]+)"')
+INDENTED = re.compile(r"(?:^ {4}.*\n(?:\n+(?= {4}))?)+", re.MULTILINE)
+TLS_TO_NODES = "proxy_pass https://falconq; proxy_ssl_verify on; proxy_ssl_name queue.example;"
+
+pytestmark = pytest.mark.needs("promtool")
+
+
+def block(page, words):
+    """Returns the page's only indented block that has these words."""
+    (found,) = [textwrap.dedent(each) for each in INDENTED.findall(page) if words in each]
+    return found
+
+
+def execute(program, variables):
+    """Runs a page's program in this process. A worker ends once it finds no job, as if its reader had stopped it."""
+    sys.modules["example"] = module = ModuleType("example")  # Annotations are resolved through this entry.
+    with mock.patch.dict(os.environ, variables), mock.patch.object(Worker, "run", Worker.drain):
+        try:
+            exec(compile(program, "<example>", "exec", dont_inherit=True), vars(module))
+        finally:
+            module.client.close()
+
+
+@dataclass
+class Walk:
+    """A reader, whose folder has `builder.py`."""
+
+    folder: Path
+    cluster: object
+    monitoring: Monitoring
+    has_tokens: bool = False
+
+    def variables(self, token):
+        secrets = {"FALCONQ_TOKEN_FILE": str(self.folder / f"{token}.token")} if self.has_tokens else {}
+        return {"FALCONQ_URL": self.monitoring.url, **secrets}
+
+    def client(self, token):
+        file = self.folder / f"{token}.token" if self.has_tokens else None
+        return Client(self.monitoring.url, token=file, timeout_s=DEADLINE_SECONDS)
+
+    @asynccontextmanager
+    async def readme_worker(self):
+        _, *arguments = block(README, "falconq worker").splitlines()[0].split()
+        environment = node_environment({}) | self.variables("builder")
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "falconq_cluster", *arguments, cwd=self.folder, env=environment
+        )
+        try:
+            yield
+            process.terminate()
+            assert await asyncio.wait_for(process.wait(), DEADLINE_SECONDS) == 0
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+
+    async def readme(self):
+        publish = block(README, "falconq publish").splitlines()[1]
+        variables = [f"{name}={value}" for name, value in self.variables("web").items()]
+        async with self.readme_worker():
+            with self.client("web") as client:
+
+                async def has_queue():
+                    return QUEUE in [each.name for each in client.topics()]
+
+                await until("the queue is declared", has_queue)
+            result = await run("env", *variables, "bash", "-ec", publish, folder=self.folder, cluster=self.cluster)
+        assert f"`{result.strip()}`" in README
+
+    async def guides(self):
+        """Runs each guide's first example. The README's way to make a worker then gets only what that has left."""
+        for guide in GUIDES:
+            example = next(text for kind, text in fenced(f"guides/{guide}.md", self.cluster) if kind == "python")
+            (topic,) = set(TOPIC.findall(example))
+            await asyncio.to_thread(execute, example.replace(f'"{topic}"', f'"{QUEUE}"'), self.variables("guides"))
+            with self.client("builder") as client:
+                worker = client.worker(QUEUE)
+                worker.handler(lambda _: None)
+
+                async def is_drained(worker=worker):
+                    await asyncio.to_thread(worker.drain)
+                    return not any(client.consumer(QUEUE).lag.values())
+
+                await until("no job waits", is_drained)
+                assert len(list(client.consumers(QUEUE))) == 1, f"{guide}.md has added a consumer"
+            await self.check_each_job_ran_once()
+
+    async def dead_workers(self):
+        """Publishes jobs of each priority while no worker runs, and then starts the README's."""
+        with self.client("web") as client:
+            levels = client.topic(QUEUE).settings["levels"]
+            for level in levels:
+                client.publish(QUEUE, {"build": 19}, priority=level, partition_key=level)
+
+        async def is_noticed():
+            await asyncio.sleep(2)  # It takes a minute, and a scrape of all nodes is not cheap.
+            return self.monitoring.total("falconq_consumer_unattended_messages") == len(levels)
+
+        await until("the leader reports the jobs that no worker takes", is_noticed)
+        self.monitoring.check(waiting=len(levels), alerts=["FalconQNoWorkers"])
+        async with self.readme_worker():
+            await self.check_each_job_ran_once()
+
+            async def is_resolved():
+                return not self.monitoring.total("falconq_consumer_unattended_messages")
+
+            await until("the leader has sampled the empty queue", is_resolved)
+            self.monitoring.check(waiting=0, alerts=[])
+
+    async def check_each_job_ran_once(self):
+        with self.client("web") as client:
+
+            async def is_empty():
+                return client.topic(QUEUE).stored_count == 0
+
+            await until("the queue is empty", is_empty)
+            assert client.topic(QUEUE).dead_letter_count == 0
+        published, delivered, acked = (
+            self.monitoring.total(f"falconq_topic_{word}_messages_total")
+            for word in ("published", "delivered", "acked")
+        )
+        assert published == delivered == acked > 0
+
+
+async def test_the_readme_s_queue_stays_one_queue_through_the_guides(cluster, tmp_path):
+    (tmp_path / "builder.py").write_text(FENCED.search(with_ports(README, cluster))[2])
+    nodes = [node.url for node in cluster.nodes.values()]
+    walk = Walk(tmp_path, cluster, Monitoring(nodes[0], nodes))
+    await walk.readme()
+    await walk.guides()
+    await walk.dead_workers()
+
+
+async def install_as_with_systemd(page, cluster, folder):
+    """Starts the nodes with the production files, and creates the tokens and the queue. Returns the nodes' URLs."""
+    shutil.copytree(ROOT / "deploy/production", folder / "deploy/production")
+    secrets = block(page, "falconq certs init").replace("10.0.0.$n", "127.0.0.1")
+    await run("bash", "-ec", secrets, folder=folder, cluster=cluster)
+    declarations, urls = block(page, "tokens.sh"), []
+    for number, (name, node) in enumerate(cluster.nodes.items(), 1):
+        (own := folder / name).mkdir()
+        for file in ("cluster-secret", "admin-token", "certs/ca.crt"):
+            shutil.copy(folder / file, own)
+        for kind in ("crt", "key"):
+            shutil.copy(folder / f"certs/{name}.{kind}", own / f"node.{kind}")
+        settings = (ROOT / "deploy/production/falconq.toml").read_text()
+        (own / "falconq.toml").write_text(settings.replace("/etc/falconq", str(own)))
+        node.settings |= {"config": own / "falconq.toml", "cluster_secret": ""}
+        node.start()
+        urls.append(node.url.replace("http:", "https:"))
+        declarations = declarations.replace(f"https://10.0.0.{number}:8080", urls[-1])
+    with Client(urls, token=folder / "admin-token", ca_file=str(folder / "certs/ca.crt")) as client:
+
+        async def is_formed():
+            view = await asyncio.to_thread(client.within(DEADLINE_SECONDS).cluster)
+            return view.cluster_version == LATEST_VERSION
+
+        await until("the cluster has formed", is_formed)
+    # The guides' examples publish, consume and change settings in one program.
+    roles = " ".join(f"--role {role}:{QUEUE}" for role in ("publish", "consume", "manage"))
+    script = f"""{declarations}
+        head -c 32 /dev/urandom | base64 > guides.token
+        FALCONQ_TOKEN_FILE=admin-token falconq token create guides {roles} --secret-file guides.token"""
+    await run("bash", "-ec", script, folder=folder, cluster=cluster)
+    return urls
+
+
+async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy(make_cluster, tmp_path):
+    page, cluster = (DOCS / "operate/production.md").read_text(), make_cluster()
+    urls = await install_as_with_systemd(page, cluster, tmp_path)
+    for file in (*RULES, tmp_path / "certs/ca.crt", ROOT / "deploy/production/prometheus.yml"):
+        shutil.copy(file, tmp_path)
+    await run("promtool", "check", "config", "prometheus.yml", folder=tmp_path, cluster=cluster)
+
+    proxy = next(text for kind, text in fenced("operate/proxies.md", cluster) if kind == "nginx")
+    upstream, locations = re.fullmatch(r"(.*)server \{\s*listen 8080;(.*)\}\s*", proxy, re.DOTALL).groups()
+    trusted = f"proxy_ssl_trusted_certificate {tmp_path}/certs/ca.crt;"
+    locations = locations.replace("proxy_pass http://falconq;", TLS_TO_NODES + trusted)
+    with nginx(tmp_path, [], locations, http=upstream) as url:
+        (tmp_path / "builder.py").write_text(block(page, "@worker.handler"))
+        walk = Walk(tmp_path, cluster, Monitoring(url, urls, tmp_path), has_tokens=True)
+        await walk.readme()
+        async with walk.readme_worker():
+            await asyncio.to_thread(
+                execute,
+                "from falconq_cluster.client import Client\n" + block(page, "client.wait"),
+                walk.variables("web"),
+            )
+        with walk.client("deploy") as client:
+            assert client.consumer(QUEUE).rate["messages"] == 20
+            settings = client.topic(QUEUE).settings
+            assert (settings["workQueue"], settings["defaultPriority"]) == (True, "normal")
+        await walk.guides()
+        await walk.dead_workers()
