@@ -203,8 +203,9 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         "precondition_failed",
         412,
         "The resource does not meet the condition",
-        cause="It lacks the version that `If-Match` or `If-None-Match` requires.",
-        remedy="Get it again, and decide again.",
+        cause="It lacks the version that `If-Match` or `If-None-Match` requires, or its state does not allow the "
+        "request, as when a flow has no kept outcome.",
+        remedy="Do what the error's text says. After a changed version, get the resource again, and decide again.",
     ),
     ErrorCode(
         "body_too_large",
