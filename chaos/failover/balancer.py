@@ -42,7 +42,7 @@ class Balancer:
         failure_count = 0
         while True:
             begin = time.monotonic()
-            failure_count = 0 if await self._is_ready(node) else failure_count + 1
+            failure_count = 0 if await self.is_ready(node) else failure_count + 1
             if failure_count == FAILURE_THRESHOLD:
                 self._ready.remove(node)
                 await self._write_rules()
@@ -52,7 +52,7 @@ class Balancer:
                 await self._write_rules()
             await asyncio.sleep(begin + PERIOD_SECONDS - time.monotonic())
 
-    async def _is_ready(self, node: str) -> bool:
+    async def is_ready(self, node: str) -> bool:
         url, timeout = f"http://{self._sandbox.addresses[node]}:{HTTP}/readyz", aiohttp.ClientTimeout(TIMEOUT_SECONDS)
         try:
             async with aiohttp.request("GET", url, timeout=timeout) as response:

@@ -3,7 +3,7 @@
 1. The faulty node is chosen, and all users begin there. The nodes' metrics must confirm that.
 2. The busy workers get their jobs. The waiting ones get none until the fault is in force, because a worker with a write
    under way would notice the fault through that write.
-3. Halfway through the fault, the leadership moves between two sound nodes. The faulty one must not win its users back.
+3. Halfway through the fault, the leadership moves between two sound nodes. That must not make the faulty one ready.
 4. After the fault, the queues are drained, which shows every job whose acknowledgement was lost.
 5. The pauses are held against their limits, and the ordinary judge checks the publishers' messages.
 """
@@ -23,7 +23,7 @@ from rich.console import Console
 from chaos.clients.meters import Meters, NoTypeScriptError, typescript_command
 from chaos.clients.workloads import Clients
 from chaos.cluster.namespaces import Sandbox
-from chaos.experiment import Experiment
+from chaos.experiment import Experiment, Fault
 from chaos.failover.balancer import Balancer
 from chaos.failover.table import Row, table
 from chaos.failover.users import TYPESCRIPT_PROGRAM, UserError, Users
@@ -81,6 +81,7 @@ class FailoverRun(LocalCluster):
         self._users: Users | None = None
         self._is_last_try = is_last_try
         self._reasons: list[str] = []
+        self._problems: list[str] = []
 
     async def run(self, name: str, typescript: list[str]) -> Row:
         """Writes the history and the report into a directory of this name. Raises: MisplacedError."""
@@ -100,7 +101,7 @@ class FailoverRun(LocalCluster):
                 await clients.close()
         history = fold(read_history(target / "history.jsonl"))
         verdict = judge_history(history, REQUIRED)
-        row = Row(name, reasons=[*self._reasons, *verdict.reasons])
+        row = Row(name, problems=self._problems, reasons=[*self._reasons, *verdict.reasons])
         if self._users is not None:
             row.repeat_count, row.stranded_count = self._users.repeat_count, self._users.stranded_count
         row.problems += [f"{anomaly.code}: {anomaly.summary}" for anomaly in verdict.anomalies]
@@ -143,7 +144,8 @@ class FailoverRun(LocalCluster):
                 async with self.injected(experiment, experiment.name, fault, clients, faulty):
                     tasks.create_task(balancer.pin(None))
                     tasks.create_task(users.feed(is_over))
-                    await asyncio.gather(asyncio.sleep(fault.seconds), self._move_leader(clients, sound, fault.seconds))
+                    async with in_background(self._move_leader(clients, sound, fault)):
+                        await asyncio.sleep(fault.seconds)
                 await self.until(f"the cluster has recovered from {experiment.name}", clients.are_ready)
                 await asyncio.sleep(SETTLE_SECONDS / 2)
                 # Once no more jobs come, the wait for one stranded job would look like a pause of its worker.
@@ -156,19 +158,27 @@ class FailoverRun(LocalCluster):
         await self.until("the nodes have applied the same index", clients.have_converged)
         await clients.record_stored(self.nodes)
 
-    async def _move_leader(self, clients: Clients, sound: str, fault_seconds: float) -> None:
-        """Has another sound node lead from the middle of the fault on, unless the faulty node still leads then."""
-        if fault_seconds < MOVE_SECONDS_MIN:
+    async def _move_leader(self, clients: Clients, sound: str, fault: Fault) -> None:
+        """Has another sound node lead from the middle of the fault on, unless the faulty node still leads then.
+
+        A faulty node that was unready must stay so until this is cancelled, unless its fault comes and goes.
+        """
+        if fault.seconds < MOVE_SECONDS_MIN:
             return
-        await asyncio.sleep(fault_seconds / 2)
-        leader = (await clients.view(sound) or {}).get("leader")
-        if leader != self._node:
-            to = next(name for name in self.nodes if name not in (leader, self._node))
-            kind, reply, _ = await clients.request("POST", sound, "/v1/cluster/leader", json={"to": to})
-            if kind == "ok":
-                self.console.print(f"  the leadership has moved from {leader} to {to}")
-            else:
-                self._reasons.append(f"the leadership did not move to {to}: {reply.get('detail')}")
+        await asyncio.sleep(fault.seconds / 2)
+        if (leader := (await clients.view(sound) or {}).get("leader")) == self._node:
+            return
+        to = next(name for name in self.nodes if name not in (leader, self._node))
+        self._reasons.append(unmoved := f"the leadership did not move to {to}")
+        was_ready = await self._balancer.is_ready(self._node)
+        if (await clients.request("POST", sound, "/v1/cluster/leader", json={"to": to}))[0] != "ok":
+            return
+        self._reasons.remove(unmoved)
+        self.console.print(f"  the leadership has moved from {leader} to {to}")
+        if not was_ready and "pulse" not in fault.spec:
+            while not await self._balancer.is_ready(self._node):
+                await asyncio.sleep(WATCH_SECONDS)
+            self._problems.append(f"{self._node} became ready again after the change of leader")
 
     async def _relays_leader(self, clients: Clients) -> str:
         for view in await asyncio.gather(*map(clients.view, self.relay_urls)):
