@@ -24,7 +24,7 @@ from falconq_cluster.client.workers.outcomes import (
     detached,
     refusal_for_room,
 )
-from falconq_cluster.client.workers.suspects import Suspects
+from falconq_cluster.client.workers.settings import Settings
 
 log = logging.getLogger("falconq.client")
 
@@ -51,14 +51,14 @@ class Sweeper:
             self._next_at = started_at + (time.thread_time() - cpu_s) / COLLECTION_SHARE
 
 
-def conclude(topic: str, suspects: Suspects, loan: Loan, work: Work, raised: Exception | None) -> BaseException | None:
+def conclude(topic: str, settings: Settings, loan: Loan, work: Work, raised: Exception | None) -> BaseException | None:
     """Logs the errors that a handler has raised or passed to `Job.fail`, and frees their frames.
 
     Returns the outcome for the `raised` exception, or None if the handler has raised none.
     """
     if isinstance(raised, Cancelled) and any(job.is_cancelled for job in jobs_of(work)):
         _clear_frames(raised)
-        conclude(topic, suspects, loan, work, None)
+        conclude(topic, settings, loan, work, None)
         return Released()  # This ends a cancelled job, and costs the others of its batch no try.
     errors: dict[int, tuple[Exception, Job]] = {}  # The jobs of a batch may share an error.
     for job in sorted(jobs_of(work), key=lambda job: job.is_cancelled):
@@ -71,7 +71,8 @@ def conclude(topic: str, suspects: Suspects, loan: Loan, work: Work, raised: Exc
     for error, job in errors.values():
         # Log in the context saved at the failure. Middleware has since reset variables that error trackers show.
         context = job.__dict__.pop("context", None) or contextvars.copy_context()
-        is_last_retry = isinstance(error, RetryLater) and suspects.is_last(job)
+        number, most = job.delivery_count - (job.crashes.lost_count if job.crashes else 0), settings.deliveries_max(job)
+        is_last_retry = isinstance(error, RetryLater) and 0 < most <= number
         if refusal := refusal_for_room(error):
             loan.cover(refusal._sender)  # noqa: SLF001
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
@@ -80,8 +81,10 @@ def conclude(topic: str, suspects: Suspects, loan: Loan, work: Work, raised: Exc
             context.run(log.warning, text, topic, job.id, refusal, exc_info=None if is_plain else error)
         elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
+            delivery = f"delivery {number}" + (f" of {most}" if most else "")
+            delivery += ", so it becomes a dead letter" if 0 < most <= number else ""
             write = log.warning if is_last_retry else log.error
-            context.run(write, text, topic, job.id, suspects.delivery_of(job), exc_info=error)
+            context.run(write, text, topic, job.id, delivery, exc_info=error)
     for error, _ in errors.values():
         _clear_frames(error)
     return outcome

@@ -1,24 +1,26 @@
-"""The inputs of an `Engine`, which is one run of a worker, and the interface that it offers its helper modules."""
+"""The inputs of an `Engine`, which is one run of a worker, and the state that all its parts share."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+import contextvars
+import math
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, TypeVar
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.spread import Spread
-from falconq_cluster.client.workers.forwards import Forwards
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
-from falconq_cluster.client.workers.pulls import Ask, Pulls
-from falconq_cluster.client.workers.runners import Ended, Runner
-from falconq_cluster.client.workers.suspects import Suspects
-from falconq_cluster.client.workers.watch import Watch
+from falconq_cluster.client.workers.pulls import Ask
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,40 +43,56 @@ class Plan:
     """The transport of `ask`, from which a supervisor learns how to reach the cluster."""
 
 
-class EngineView(Protocol):
-    """An `Engine`, as `stopping.py` and `isolation.py` see it. That class describes each member."""
+class RunState:
+    """What the parts of one engine share: where they work, and how they wake each other."""
 
-    plan: Plan
-    host: Host[Any]
-    source: Source
-    runner: Runner
-    watch: Watch
-    pulls: Pulls
-    forwards: Forwards
-    suspects: Suspects
-    has_moved: asyncio.Event
-    stop_s: float
-    timeout_s: float
-    is_draining: bool
-    is_aborted: bool
-    has_finished: bool
-    has_interrupted_jobs: bool
+    def __init__(self, plan: Plan, host: Host[Any], *, is_draining: bool) -> None:
+        topic = plan.topic
+        self.plan, self.options, self.host, self.is_draining = plan, plan.options, host, is_draining
+        self.is_spread = isinstance(topic, Spread)
+        self.source = Source(topic.name if isinstance(topic, Spread) else topic, plan.consumer or "")
+        """If the worker names no consumer, the consumer is "" until it has been looked up."""
+        self.sources = [self.source_of(each) for each in getattr(topic, "topics", [topic])]
+        """The topic and consumer of each topic to pull from."""
+        self.header = worker_header(plan.options.name, isolates=True)
+        self.timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
+        self.is_connected = False
+        """Whether the cluster has responded to the last pull."""
+        self.is_aborted = False
+        self.has_finished = False
+        """Whether the engine has stopped waiting for handlers, and for their outcomes to be sent."""
+        self.has_moved = asyncio.Event()
+        """This is set when a handler ends or leases are settled."""
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._context = contextvars.copy_context()
+        """The context of the callbacks that other threads schedule here, so that they don't see a job's variables."""
 
-    @property
-    def is_working(self) -> bool: ...
-    @property
-    def is_settled(self) -> bool: ...
-    @property
-    def unfinished_count(self) -> int: ...
-    @property
-    def held_count(self) -> int: ...
-    def is_handling(self, job: Job) -> bool: ...
-    def receive(self, jobs: Sequence[Job], *, is_ahead: bool) -> None: ...
-    def release_now(self, jobs: Iterable[Job]) -> None: ...
-    def release_waiting(self) -> None: ...
-    def collect(self) -> None: ...
-    def record(self, ended: Iterable[Ended]) -> None: ...
-    def wake(self) -> None: ...
-    def wake_soon(self) -> None: ...
-    async def wait_for_move(self, timeout_s: float | None = None) -> None: ...
-    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool: ...
+    def source_of(self, topic: str | None) -> Source:
+        """Returns the source of a job with this `topic`. Only the jobs of a `Spread` have one."""
+        return self.source if topic is None else self.source._replace(topic=topic)
+
+    def name_consumer(self, consumer: str) -> None:
+        self.source = self.source._replace(consumer=consumer)
+        self.sources[:] = [each._replace(consumer=consumer) for each in self.sources]
+
+    async def ask(self, call: Call[T], timeout_s: float) -> T:
+        return await self.plan.ask(with_header(call, self.header), timeout_s)
+
+    def call_soon(self, function: Callable[[], object]) -> None:
+        """Schedules the function in the engine's event loop. Any thread may call it."""
+        if self.loop is not None:
+            with suppress(RuntimeError):  # The loop is closed, so the run is over.
+                self.loop.call_soon_threadsafe(function, context=self._context)
+
+    async def wait_for_move(self, timeout_s: float | None = None) -> None:
+        self.has_moved.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.has_moved.wait()
+
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
+                while not condition():
+                    await self.wait_for_move()
+        return condition()

@@ -100,7 +100,7 @@ class Runner(ABC):
         self.leftovers: dict[int, Offloads] = {}
         """The work, as in pools, that finished calls have left running, by the `id` of each `Offloads`.
 
-        `Watch.look` removes the entries whose work has ended.
+        `HandlerWatch.look` removes the entries whose work has ended.
         """
         self._has_time_limit, self._reserve_headers = duty.has_time_limit, duty.reserve_headers
         pass_reserve_on()

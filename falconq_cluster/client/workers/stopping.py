@@ -8,10 +8,13 @@ import math
 import time
 from collections.abc import Sequence
 
+from falconq_cluster.client.workers.dispatcher import Dispatcher
+from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.leases import PAUSE_S
 from falconq_cluster.client.workers.options import STOP_S
 from falconq_cluster.client.workers.outcomes import Released
-from falconq_cluster.client.workers.plan import EngineView
+from falconq_cluster.client.workers.plan import RunState
+from falconq_cluster.client.workers.puller import Puller
 from falconq_cluster.client.workers.watch import CANCEL_S
 
 log = logging.getLogger("falconq.client")
@@ -22,87 +25,96 @@ FIRST_REPORT_S, REPORT_S = 1.0, 5.0
 """A stopping worker logs what it waits for after `FIRST_REPORT_S`, and then every `REPORT_S`."""
 
 
-async def finish(
-    engine: EngineView, pulls: Sequence[asyncio.Task[None]], keeping: Sequence[asyncio.Task[None]]
-) -> None:
-    """Lets handlers end, releases the jobs of those that take too long, and waits until everything is settled."""
-    engine.host.stop()
-    deadline = time.monotonic() + engine.stop_s
-    engine.release_waiting()
-    engine.wake()
-    last_pulls = asyncio.create_task(_end_pulls(engine, pulls, deadline))
-    last_pulls.add_done_callback(lambda _: engine.has_moved.set())
-    deadline = await _wait_for_jobs(engine, deadline)
-    await _end_handlers(engine)
-    await engine.wait_until(lambda: last_pulls.done() or engine.is_aborted, math.inf)
+class Stopping:
+    """The end of one run."""
 
-    def is_over() -> bool:
-        is_settled = engine.is_settled and last_pulls.done() and not engine.forwards
-        return is_settled or any(task.done() for task in keeping)
+    def __init__(self, state: RunState, keeper: Keeper, dispatcher: Dispatcher, puller: Puller) -> None:
+        self._state, self._keeper, self._dispatcher, self._puller = state, keeper, dispatcher, puller
+        # A thread can't be cancelled, so giving up on it cuts its job off at any point, without cleaning up.
+        default_s = STOP_S if dispatcher.runner.can_cancel or state.host.is_supervised else math.inf
+        self.stop_s = default_s if state.options.stop_s is None else state.options.stop_s
+        self.has_interrupted_jobs = False
+        """Whether it has given up a running job."""
 
-    patience_s = min(deadline + CANCEL_S + SETTLE_S - time.monotonic(), engine.timeout_s + PAUSE_S)
-    await engine.wait_until(lambda: is_over() or engine.is_aborted, patience_s - SETTLE_S)
-    await engine.wait_until(is_over, SETTLE_S / 2)
-    engine.forwards.release_all()
-    await engine.wait_until(is_over, SETTLE_S / 2)
-    last_pulls.cancel()
-    if engine.host.is_supervised and not engine.is_aborted:
-        # The supervisor settles the rest once it has killed this process. Until then, the leases must last.
-        engine.has_finished = True
-        engines = engine.host.engines
-        await engine.wait_until(
-            lambda: not engine.watch.pending_count or all(each.has_finished for each in engines), math.inf
-        )
-    elif count := engine.held_count:
-        topic = engine.source.topic
-        log.warning("%d messages of topic %s were not settled; their leases will expire.", count, topic)
+    async def finish(self, pulls: Sequence[asyncio.Task[None]], keeping: Sequence[asyncio.Task[None]]) -> None:
+        """Lets handlers end, releases the jobs of those that take too long, and waits until everything is settled."""
+        state, dispatcher = self._state, self._dispatcher
+        state.host.stop()
+        deadline = time.monotonic() + self.stop_s
+        dispatcher.release_waiting()
+        self._puller.wake()
+        last_pulls = asyncio.create_task(self._end_pulls(pulls, deadline))
+        last_pulls.add_done_callback(lambda _: state.has_moved.set())
+        deadline = await self._wait_for_jobs(deadline)
+        await self._end_handlers()
+        await state.wait_until(lambda: last_pulls.done() or state.is_aborted, math.inf)
 
+        def is_over() -> bool:
+            is_settled = self._keeper.is_settled and last_pulls.done() and not dispatcher.forwards
+            return is_settled or any(task.done() for task in keeping)
 
-async def _end_pulls(engine: EngineView, pulls: Sequence[asyncio.Task[None]], deadline: float) -> None:
-    """Waits for the pulls in progress, because their messages would otherwise be leased to nobody."""
-    _, pending = await asyncio.wait(pulls, timeout=engine.plan.options.wait_ms / 1000 + PAUSE_S)
-    while pending and time.monotonic() < min(engine.pulls.heard_at + PAUSE_S, deadline + CANCEL_S):
-        _, pending = await asyncio.wait(pending, timeout=PAUSE_S / 4)
-    for task in pending:
-        task.cancel()
-    await asyncio.wait(pulls)
+        patience_s = min(deadline + CANCEL_S + SETTLE_S - time.monotonic(), state.timeout_s + PAUSE_S)
+        await state.wait_until(lambda: is_over() or state.is_aborted, patience_s - SETTLE_S)
+        await state.wait_until(is_over, SETTLE_S / 2)
+        dispatcher.forwards.release_all()
+        await state.wait_until(is_over, SETTLE_S / 2)
+        last_pulls.cancel()
+        if state.host.is_supervised and not state.is_aborted:
+            # The supervisor settles the rest once it has killed this process. Until then, the leases must last.
+            state.has_finished = True
+            engines = state.host.engines
+            await state.wait_until(
+                lambda: not dispatcher.watch.pending_count or all(each.state.has_finished for each in engines), math.inf
+            )
+        elif count := self._keeper.held_count:
+            topic = state.source.topic
+            log.warning("%d messages of topic %s were not settled; their leases will expire.", count, topic)
 
+    async def _end_pulls(self, pulls: Sequence[asyncio.Task[None]], deadline: float) -> None:
+        """Waits for the pulls in progress, because their messages would otherwise be leased to nobody."""
+        _, pending = await asyncio.wait(pulls, timeout=self._state.options.wait_ms / 1000 + PAUSE_S)
+        while pending and time.monotonic() < min(self._puller.pulls.heard_at + PAUSE_S, deadline + CANCEL_S):
+            _, pending = await asyncio.wait(pending, timeout=PAUSE_S / 4)
+        for task in pending:
+            task.cancel()
+        await asyncio.wait(pulls)
 
-async def _wait_for_jobs(engine: EngineView, deadline: float) -> float:
-    """Waits for handlers and forwards until the deadline, and returns the deadline.
+    async def _wait_for_jobs(self, deadline: float) -> float:
+        """Waits for handlers and forwards until the deadline, and returns the deadline.
 
-    If the worker has no `stop_s` and only forwards remain, the deadline is lowered to `STOP_S` from then.
-    """
-    wait_s = FIRST_REPORT_S
-    while not await engine.wait_until(
-        lambda: engine.unfinished_count == engine.watch.pending_count or engine.is_aborted,
-        min(wait_s, deadline - time.monotonic()),
-    ):
-        running = engine.runner.running.copy().values()
-        if engine.plan.options.stop_s is None and engine.forwards and not running:
-            deadline = min(deadline, time.monotonic() + STOP_S)  # Unlike a thread, a forward can be ended safely.
-        if (left_s := deadline - time.monotonic()) <= 0:
-            break
-        if running or engine.forwards:
-            limit = "without a limit, which stop_s would set," if left_s == math.inf else f"up to {left_s:.0f} s"
-            awaited = engine.watch.described(running) if running else engine.forwards.described()
-            text = "The worker of topic %s is stopping, and waits %s for %s."
-            log.warning(text, engine.source.topic, limit, awaited)
-        wait_s = REPORT_S
-    return deadline
+        If the worker has no `stop_s` and only forwards remain, the deadline is lowered to `STOP_S` from then.
+        """
+        state, dispatcher = self._state, self._dispatcher
+        wait_s = FIRST_REPORT_S
+        while not await state.wait_until(
+            lambda: dispatcher.unfinished_count == dispatcher.watch.pending_count or state.is_aborted,
+            min(wait_s, deadline - time.monotonic()),
+        ):
+            running = dispatcher.runner.running.copy().values()
+            if state.options.stop_s is None and dispatcher.forwards and not running:
+                deadline = min(deadline, time.monotonic() + STOP_S)  # Unlike a thread, a forward can be ended safely.
+            if (left_s := deadline - time.monotonic()) <= 0:
+                break
+            if running or dispatcher.forwards:
+                limit = "without a limit, which stop_s would set," if left_s == math.inf else f"up to {left_s:.0f} s"
+                awaited = dispatcher.watch.described(running) if running else dispatcher.forwards.described()
+                text = "The worker of topic %s is stopping, and waits %s for %s."
+                log.warning(text, state.source.topic, limit, awaited)
+            wait_s = REPORT_S
+        return deadline
 
-
-async def _end_handlers(engine: EngineView) -> None:
-    """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""
-    if running := engine.runner.running.copy().values():
-        why = "must end now" if engine.is_aborted else f"has waited for its stop_s of {engine.stop_s:g} s"
-        text = "The worker of topic %s %s, and releases what still runs: %s."
-        log.warning(text, engine.source.topic, why, engine.watch.described(running))
-    for each in running:
-        engine.has_interrupted_jobs |= engine.watch.give_up(each, Released())
-    if engine.runner.can_cancel or engine.host.is_supervised:
-        await engine.wait_until(lambda: not engine.watch.is_patient or engine.is_aborted, CANCEL_S)
-    if engine.is_aborted or not engine.host.is_supervised:
-        engine.record(engine.watch.take_pending())
-    engine.collect()
-    engine.wake()
+    async def _end_handlers(self) -> None:
+        """Cancels the handlers that still run, and releases their jobs, unless a supervisor must end their work."""
+        state, dispatcher = self._state, self._dispatcher
+        if running := dispatcher.runner.running.copy().values():
+            why = "must end now" if state.is_aborted else f"has waited for its stop_s of {self.stop_s:g} s"
+            text = "The worker of topic %s %s, and releases what still runs: %s."
+            log.warning(text, state.source.topic, why, dispatcher.watch.described(running))
+        for each in running:
+            self.has_interrupted_jobs |= dispatcher.watch.give_up(each, Released())
+        if dispatcher.runner.can_cancel or state.host.is_supervised:
+            await state.wait_until(lambda: not dispatcher.watch.is_patient or state.is_aborted, CANCEL_S)
+        if state.is_aborted or not state.host.is_supervised:
+            dispatcher.record(dispatcher.watch.take_pending())
+        dispatcher.collect()
+        self._puller.wake()

@@ -51,7 +51,7 @@ class GivenUp:
     """Whether the engine has yet to get the outcome."""
 
 
-class Watch:
+class HandlerWatch:
     """Enforces the time limit of running handlers, and logs slow ones. The engine calls `look` every `interval_s`."""
 
     def __init__(self, runner: Runner, host: Host[Any], topic: str, options: WorkerOptions) -> None:

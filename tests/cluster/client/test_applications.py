@@ -16,7 +16,7 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client, LeasedMessage, NewMessage, Published, RetryLater, Spread
 from falconq_cluster.client.errors import Unreachable
-from falconq_cluster.client.workers import engine
+from falconq_cluster.client.workers import stopping
 from falconq_cluster.testing import make_job
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS
@@ -267,7 +267,7 @@ def test_a_refused_forward_fails_the_delivery(client, caplog):
 
 
 def test_a_stop_without_a_limit_for_handlers_has_one_for_a_forward_that_finds_no_room(client, monkeypatch):
-    monkeypatch.setattr(engine, "STOP_S", 0)
+    monkeypatch.setattr(stopping, "STOP_S", 0)
     client.publish_batch("invoices", [0] * 10)
     client.put_topic("invoices", {"retention": {"messages": 1}, "overflow": "reject"})
     client.publish("shop", 1)

@@ -8,7 +8,6 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.workers import isolation
-from falconq_cluster.client.workers.suspects import Suspects
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
@@ -31,9 +30,9 @@ def url(tmp_path):
 async def test_a_suspect_waits_for_the_job_of_another_run_and_is_announced_only_if_that_has_ended(
     url, monkeypatch, caplog, wait_s, expected
 ):
-    events, gate, announce = [], asyncio.Event(), Suspects.announce
+    events, gate, announce = [], asyncio.Event(), isolation.Isolation._announce
     monkeypatch.setattr(isolation, "ALONE_WAIT_S", wait_s)
-    monkeypatch.setattr(Suspects, "announce", lambda *args: events.append("announced") or announce(*args))
+    monkeypatch.setattr(isolation.Isolation, "_announce", lambda *args: events.append("announced") or announce(*args))
 
     async def handle(job):
         events.append(job.message)

@@ -15,7 +15,7 @@ from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader, TopicNotFound
-from falconq_cluster.client.workers import engine, stopping
+from falconq_cluster.client.workers import puller, stopping
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.base import run_workers
 from falconq_cluster.client.workers.host import Host
@@ -88,7 +88,7 @@ async def test_a_plain_function_gets_each_message_once_and_its_errors_are_those_
 async def test_a_pull_acknowledges_the_last_batch_only_if_all_of_it_is_done_and_no_ack_is_lost(
     trouble: str | None, concurrency: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(engine, "GATHER_S", 3600)  # However slow this machine is, the handlers count as quick.
+    monkeypatch.setattr(puller, "GATHER_S", 3600)  # However slow this machine is, the handlers count as quick.
     queue = Queue(0)
     pulls: list[dict[str, Any]] = []
 
@@ -276,7 +276,7 @@ async def test_several_pulls_are_under_way_and_never_ask_for_more_than_the_worke
 async def test_by_default_only_the_command_gives_up_on_a_plain_handler(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_supervised: bool, outcomes: set[str]
 ) -> None:
-    monkeypatch.setattr(engine, "STOP_S", 0.0)
+    monkeypatch.setattr(stopping, "STOP_S", 0.0)
     monkeypatch.setattr(stopping, "FIRST_REPORT_S", 0.01)
     queue, may_end = Queue(1), threading.Event()
     options = AsyncClient().worker("jobs", "builder", wait_ms=0)._plan.options

@@ -1,0 +1,314 @@
+"""The part of an engine that owns its unfinished jobs: it hands them to the handlers, and records their outcomes.
+
+- It handles the messages of an ordered key one after the other. Those that wait for their key occupy no handler.
+- It cancels a handler whose lease is lost or whose job is cancelled.
+- It keeps a job whose forward finds its target full (`forwards.py`). A drain postpones it instead (`draining.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Any
+
+from falconq_cluster.client.answers import Settled
+from falconq_cluster.client.calls.jobs import RESULTS_PER_PAGE, steps
+from falconq_cluster.client.job_info import JobSteps
+from falconq_cluster.client.reserve import Loan, headers_for
+from falconq_cluster.client.tracing import in_trace_of_message
+from falconq_cluster.client.workers.ahead import BACK_PRESSURE_S, OVERDUE_S, Ahead
+from falconq_cluster.client.workers.draining import RefusedJobs
+from falconq_cluster.client.workers.failures import Sweeper, conclude
+from falconq_cluster.client.workers.forwards import Forwards
+from falconq_cluster.client.workers.job import Job, jobs_of
+from falconq_cluster.client.workers.keeper import Keeper
+from falconq_cluster.client.workers.key_order import KeyOrder
+from falconq_cluster.client.workers.outcomes import NoRoom, Released
+from falconq_cluster.client.workers.plan import RunState
+from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
+from falconq_cluster.client.workers.settings import Settings
+from falconq_cluster.client.workers.watch import HandlersStuck, HandlerWatch
+
+log = logging.getLogger("falconq.client")
+
+COLLECT_S = 0.001
+"""While enough jobs wait to keep the handlers busy, the engine collects their outcomes at this interval.
+
+Waking it for each outcome would cost a switch of threads.
+"""
+
+
+class Dispatcher:
+    """The jobs of one run, from their pull until they have an outcome."""
+
+    on_room: Callable[[], None]
+    """Is called when jobs have ended. The puller sets it."""
+
+    def __init__(self, state: RunState, settings: Settings, keeper: Keeper, ahead: Ahead) -> None:
+        """Raises: TypeError if the handlers and the middleware don't fit together."""
+        self._state, self._keeper, self._ahead = state, keeper, ahead
+        options, handling = state.options, state.plan.handling
+        self._takes_batches = handling.takes_batches
+        handle, is_async = handling.chained()
+        if not self._takes_batches:
+            handle = in_trace_of_message(handle, lambda: state.source, is_async=is_async)
+        self.reserve_headers = headers_for(None if state.is_spread else state.source)
+        loan = Loan(self.reserve_headers, lambda: bool(self.runner.running))
+        duty = Duty(
+            handle=handle,
+            conclude=partial(conclude, state.source.topic, settings, loan),
+            on_ended=partial(state.call_soon, self.collect),
+            host=state.host,
+            count=options.concurrency,
+            has_time_limit=options.time_limit_s is not None,
+            reserve_headers=self.reserve_headers,
+        )
+        self.runner: Runner = Tasks(duty) if is_async else Threads(duty)
+        self.watch = HandlerWatch(self.runner, state.host, state.source.topic, options)
+        self.order = KeyOrder(settings.lease_ms)
+        self.forwards = Forwards(
+            state.ask,
+            {each.topic for each in state.sources},
+            timeout_s=state.timeout_s,
+            is_draining=state.is_draining,
+            send_progress=keeper.send_progress,
+            on_wait=self._forward_waits,
+            on_ended=self._forward_ended,
+        )
+        self._sweeper, self._refused = Sweeper(), RefusedJobs()
+        self._unfinished: dict[str, float] = {}
+        """The jobs that wait for a handler, run or are being forwarded: their lease ids, and since when."""
+        self._overdue: asyncio.TimerHandle | None = None
+        self._collecting: asyncio.TimerHandle | None = None
+        self.stuck: HandlersStuck | None = None
+        self.done_count = 0
+        """The number of messages whose handlers have succeeded."""
+        self.stopped = asyncio.Event()
+
+    def stop(self) -> None:
+        """Starts no further handler. Any thread may call it."""
+        self.runner.is_stopped = True
+        self._state.call_soon(self.stopped.set)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job is unfinished, or the cluster has yet to learn an outcome."""
+        return bool(self._unfinished) or not self._keeper.is_settled
+
+    @property
+    def is_working(self) -> bool:
+        """Like `is_busy`, but it ignores jobs whose forwards wait for room in one of this worker's own topics.
+
+        Those may end only after the worker has pulled further jobs.
+        """
+        return self.placed_count > 0 or not self._keeper.is_settled
+
+    @property
+    def unfinished_count(self) -> int:
+        return len(self._unfinished)
+
+    def is_handling(self, job: Job) -> bool:
+        """Returns whether the job waits for a handler or runs. It is false once its forward only waits for a retry."""
+        return job.lease.id in self._unfinished and not self.forwards.is_waiting(job.lease.id)
+
+    @property
+    def placed_count(self) -> int:
+        """The number of unfinished jobs, without those whose forwards wait for room in this worker's own topics."""
+        return len(self._unfinished) - self.forwards.aside_count
+
+    def receive(self, jobs: Sequence[Job]) -> None:
+        """Begins the jobs of one pull, except for those that must wait for an earlier one of their ordered key."""
+        ready, outdated = self.order.admit(jobs)
+        self._keeper.release(outdated)
+        self._begin(ready)
+
+    def _begin(self, jobs: Sequence[Job]) -> None:
+        if not jobs:
+            return
+        now = time.monotonic()
+        self._unfinished.update(dict.fromkeys([job.lease.id for job in jobs], now))
+        if self._state.is_draining and self._refused and not (jobs := self._without_refused(jobs)):
+            return
+        count = 0 if self.runner.is_stopped else min(len(jobs), self._state.host.jobs_left)
+        self._state.host.jobs_left -= count
+        if count < len(jobs):
+            self.record([(job, Released()) for job in jobs[count:]])
+            if not (jobs := jobs[:count]):
+                return
+        self._ahead.pace.begun(now)
+        self.runner.begin([list(jobs)] if self._takes_batches else jobs)
+        if self._overdue is None and self.placed_count > self._state.options.concurrency:
+            self._overdue = asyncio.get_running_loop().call_later(OVERDUE_S, self._release_overdue)
+
+    def _without_refused(self, jobs: Sequence[Job]) -> Sequence[Job]:
+        """Returns the jobs that a drain may run, and postpones the others again."""
+        may_run = partial(self._refused.may_run, done_count=self.done_count)
+        ready = list(filter(may_run, jobs))
+        self.record([(job, NoRoom()) for job in jobs if not may_run(job)])
+        return ready
+
+    def release_waiting(self) -> None:
+        """Releases every job that has not started."""
+        self._keeper.release(self.order.take_all_waiting())
+        self.record([(work, Released()) for work in self.runner.take_waiting()])
+
+    def _release_overdue(self) -> None:
+        """Releases the jobs that were leased ahead if the first of them has waited for too long."""
+        self.collect()
+        self._overdue = None
+        ahead_count = self.placed_count - self._state.options.concurrency
+        try:
+            since = self._unfinished[jobs_of(self.runner.waiting[0])[0].lease.id]
+        except IndexError:
+            return
+        if ahead_count <= 0:
+            return
+        if (left_s := since + OVERDUE_S - time.monotonic()) > 0:
+            self._overdue = asyncio.get_running_loop().call_later(left_s, self._release_overdue)
+        else:
+            self._ahead.pace.forget()
+            self.record([(work, Released()) for work in self.runner.take_waiting(ahead_count)])
+
+    def collect(self) -> None:
+        if self._collecting is not None:
+            self._collecting.cancel()
+        has_stock = self.runner.has_stock
+        self._collecting = asyncio.get_running_loop().call_later(COLLECT_S, self.collect) if has_stock else None
+        if ended := self.runner.take_ended(will_return=has_stock):
+            is_busy = bool(self.runner.waiting or self.runner.running)
+            self._ahead.pace.ended(len(ended), time.monotonic(), is_busy=is_busy)
+            self.record(ended)
+        if self.watch.given_up and (ended := self.watch.take_ended()):
+            self.record(ended)
+
+    def record(self, ended: Iterable[Ended]) -> None:
+        """Records the outcomes of handlers, and begins the jobs that have waited for them."""
+        if self._takes_batches:
+            ended = [(job, error) for work, error in ended for job in jobs_of(work)]
+        topic, by_topic = self._state.source.topic, self._keeper.leases
+        acks: defaultdict[str | None, list[str]] = defaultdict(list)
+        following: list[Job] = []
+        for job, raised in ended:
+            state = job.__dict__  # Its properties would cost as much as the rest of this loop.
+            lease_id, error, leases = job.lease.id, state.get("failure", raised), by_topic[job.topic]
+            if error is None and "forwarded" in state and lease_id in leases:
+                # The job is unfinished until the response, so that the next message of its key waits for it.
+                self.forwards.begin(job, self._state.source_of(job.topic), leases)
+                continue
+            del self._unfinished[lease_id]
+            if job.ordering is not None:
+                following += self._following(job, is_done=error is None and lease_id in leases)
+            if job.keeps_outcome and error is None and (completion := state.get("completion")) is not None:
+                self.done_count += 1
+                if completion.result_error is not None:
+                    log.warning("Message %s of topic %s has succeeded, but %s", job.id, topic, completion.result_error)
+                leases.finish_with(completion)
+            elif error is None:
+                acks[job.topic].append(lease_id)
+            else:
+                if self._state.is_draining:
+                    error = self._refused.outcome(job, error, self.done_count)
+                leases.finish(lease_id, error)
+                self._sweeper.is_due |= isinstance(error, Exception)
+        for name, lease_ids in acks.items():
+            self._keeper.leases[name].acknowledge(self._state.source_of(name), lease_ids)
+            self.done_count += len(lease_ids)
+        self._begin(following)
+        self.on_room()
+
+    def _following(self, job: Job, *, is_done: bool) -> Sequence[Job]:
+        """Returns the jobs that have waited for this one's key. After a failure it releases them instead."""
+        following, rest = self.order.ended(job, may_continue=is_done and not self.runner.is_stopped)
+        self._keeper.release(rest)
+        return following
+
+    def _forward_waits(self, is_aside: bool) -> None:  # noqa: FBT001
+        if not is_aside:
+            self._ahead.pause(BACK_PRESSURE_S)  # However quick the handlers are, more jobs would only wait too.
+        self._state.has_moved.set()
+
+    def _forward_ended(self, job: Job, error: BaseException | None) -> None:
+        if error is not None:
+            self.record([(job, error)])
+            return
+        del self._unfinished[job.lease.id]
+        self._state.host.settled([job.lease.id])
+        self._begin(self._following(job, is_done=True))
+        self.done_count += 1
+        self.on_room()
+
+    async def watch_handlers(self) -> None:
+        while True:
+            await asyncio.sleep(self.watch.interval_s)
+            self._sweeper.sweep()
+            if due := self.watch.take_ended():
+                self.record(due)
+            self._stop_if_stuck()  # This precedes `look`, so that handlers which it cancels get time to end.
+            due = self.watch.look()
+            if self.watch.is_starved:
+                self._stop_if_stuck()  # Stop first, or this worker would pull the released job into its full pool.
+            if due:
+                self.record(due)
+            if self.runner.is_stopped:
+                self._state.has_moved.set()  # A stop also waits for deadlines and other engines, which set no event.
+
+    def _stop_if_stuck(self) -> None:
+        if not self.runner.is_stopped and (stuck := self.watch.stuck()) is not None:
+            fate = " in this process, which will be replaced" if self._state.host.is_supervised else ""
+            log.error("The worker stops%s, because %s.", fate, stuck)
+            self.stuck = stuck
+            self.stop()
+
+    def kept(self, extended: Sequence[str], sent_at: float, result: Settled, lost: list[str]) -> None:
+        """Takes a response of the keeper, and ends the jobs that are cancelled or have lost their leases."""
+        self.order.extended(extended, sent_at=sent_at, lost=lost)
+        if result.cancelled:
+            self._cancel(set(result.cancelled))
+        self.forwards.give_up(lost)
+        if lost and not self._takes_batches:
+            self._give_up(set(lost))
+
+    def _give_up(self, lease_ids: Collection[str]) -> None:
+        """Cancels the handlers of lost leases, and starts none for those that still wait."""
+        self._drop_waiting(lease_ids)
+        for running in self.runner.running.copy().values():
+            if running[0].lease.id in lease_ids:
+                self.runner.cancel(running)
+
+    def _cancel(self, lease_ids: Collection[str]) -> None:
+        """Tells each running handler once that its job is cancelled, and releases the cancelled jobs that still wait.
+
+        A batch handler is interrupted only if all of its jobs are cancelled.
+        """
+        self._keeper.release_now(self.order.take(lease_ids))
+        self.forwards.give_up(lease_ids)
+        if not self._takes_batches:
+            self._drop_waiting(lease_ids)
+        for running in self.runner.running.copy().values():
+            jobs = jobs_of(running[0])
+            told = [job for job in jobs if job.lease.id in lease_ids and not job.is_cancelled]
+            for job in told:
+                text = "Message %s of topic %s was cancelled, and its handler is told."
+                log.info(text, job.id, self._state.source.topic)
+                job.__dict__.update({"cancel_requested": True, "is_cancelled": True})
+            if told and all(job.is_cancelled for job in jobs):
+                self.runner.cancel(running)
+
+    def _drop_waiting(self, lease_ids: Collection[str]) -> None:
+        waiting = self.runner.take_waiting()
+        self.runner.begin([job for job in waiting if job.lease.id not in lease_ids])
+        self.record([(job, Released()) for job in waiting if job.lease.id in lease_ids])
+
+    def read_steps(self, job: Job, result_type: Any, consumer: str | None, after: str | None) -> Future[JobSteps]:
+        """Begins to read one page of the steps before a final job, in its handler's thread."""
+        topic = self._state.source_of(job.topic).topic
+        call = steps(
+            topic, job.id, consumer=consumer, result_type=result_type, count=RESULTS_PER_PAGE, after=after, awaited=True
+        )
+        assert self._state.loop is not None
+        return asyncio.run_coroutine_threadsafe(self._state.ask(call, self._state.timeout_s), self._state.loop)

@@ -1,0 +1,257 @@
+"""The part of an engine that owns its pulls: when to send one, for how many jobs, and with which acknowledgements.
+
+- It leases only what the worker can start now or within milliseconds, which leaves the rest to other workers.
+- It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, UnknownOutcome
+from falconq_cluster.client.workers.ahead import REFUSED_S, Ahead
+from falconq_cluster.client.workers.dispatcher import Dispatcher
+from falconq_cluster.client.workers.isolation import PROCESS, Isolation
+from falconq_cluster.client.workers.job import Job, WorkerLink
+from falconq_cluster.client.workers.keeper import Keeper
+from falconq_cluster.client.workers.leases import PAUSE_S, as_ranges, is_transient
+from falconq_cluster.client.workers.naming import no_consumer
+from falconq_cluster.client.workers.options import WAIT_MS
+from falconq_cluster.client.workers.plan import RunState
+from falconq_cluster.client.workers.pulls import Pulled, Pulls
+from falconq_cluster.client.workers.settings import SETTINGS_S, Settings
+
+log = logging.getLogger("falconq.client")
+
+GATHER_S = 0.003
+"""How long the outcomes of finished handlers wait for those of the others, so that they share a request.
+
+It is about the time of one request. Without this wait, fast handlers split their batch into ever smaller pulls and
+acks.
+"""
+PAUSING_S, SPREAD_PAUSING_S = 5.0, 1.0
+"""How long pulls wait for the response to a handler's pause. In a spread, a shard that is down must not stop others."""
+FAILING_S = 1.0
+"""How long a worker leases no jobs ahead after it has received a job that keeps failing."""
+
+
+class Puller:
+    """The pulls of one run. The host knows them by the `engine` to which they belong."""
+
+    def __init__(
+        self, engine: object, state: RunState, settings: Settings, keeper: Keeper, ahead: Ahead, dispatcher: Dispatcher
+    ) -> None:
+        self._engine, self._state, self._settings = engine, state, settings
+        self._keeper, self._ahead, self._dispatcher = keeper, ahead, dispatcher
+        self.isolation = Isolation(state, settings, keeper, dispatcher, self.wake)
+        dispatcher.on_room = self._gather
+        # A drain ends at an empty pull, so it uses only one. A parallel pull might be about to bring more work.
+        self.loop_count = 1 if state.is_draining else math.ceil(state.options.concurrency / state.options.pull_max)
+        self.pulls = Pulls(
+            state.ask,
+            state.sources,
+            is_spread=state.is_spread,
+            lease_ms=settings.lease_ms,
+            timeout_s=state.timeout_s,
+            parallel_count=self.loop_count,
+            on_no_room=partial(ahead.pause, REFUSED_S),
+            worker=WorkerLink(keeper.report, dispatcher.read_steps),
+        )
+        self._unanswered: list[str] = []
+        """The ids of pulls whose responses were lost. The next pulls reuse them, to get any jobs that were leased."""
+        self._requested_count = 0
+        """The number of messages that the pulls in progress may return."""
+        self._recent: deque[tuple[Sequence[str], Sequence[str]]] = deque(maxlen=self.loop_count + 1)
+        """The lease ids of the last pulls, singly and as ranges."""
+        self._has_backlog = False
+        """Whether the last pull got all that it asked for."""
+        self._gathering: asyncio.TimerHandle | None = None
+
+    async def pull(self) -> None:
+        """Pulls until the worker is stopped, or a drain finds nothing. `loop_count` of these run at a time."""
+        await self._settings.is_read.wait()
+        last = Pulled()
+        while not self._dispatcher.runner.is_stopped:
+            count, ahead_count = self._room()
+            if not count:
+                await self._state.wait_for_move()
+                continue
+            if (left_s := self._pausing_left_s()) > 0:  # A pull could overtake the pause, and lease its jobs.
+                await self._state.wait_for_move(left_s)
+                continue
+            was_idle = self._is_idle
+            self._requested_count += count
+            try:
+                last = await self._next_jobs(last, count, is_ahead=ahead_count > 0)
+                jobs, suspect = await self.isolation.screen(last.jobs)
+            except ProblemError as error:
+                self._state.is_connected = False
+                if self._state.plan.consumer is None and isinstance(error, ConsumerNotFound):
+                    raise no_consumer(self._state.source.topic) from error
+                if self._state.is_draining or not is_transient(error):
+                    raise
+                log.warning("A pull from topic %s failed, and will be retried: %s", self._state.source.topic, error)
+                await asyncio.sleep(PAUSE_S)
+                continue
+            finally:
+                self._requested_count -= count
+            self._state.is_connected = True
+            had_backlog, self._has_backlog = self._has_backlog, len(last.jobs) == count
+            if had_backlog and not last.jobs:
+                self._gather()  # No further pull is about to take the acks along.
+            if suspect is not None:
+                await self.isolation.run_alone(suspect, partial(self._hand_over, [suspect], is_ahead=False))
+            elif last.jobs:
+                self._hand_over(jobs, is_ahead=ahead_count > 0)
+                self._state.has_moved.clear()
+                self._gather()
+                await self._state.has_moved.wait()  # Quick handlers end meanwhile, so the next pull carries their acks.
+            elif was_idle:  # Otherwise a handler or an outcome may have made more messages available since.
+                self._ahead.pace.forget()  # The next jobs may be of another kind, and other workers are idle too.
+                if self._state.is_draining and not last.is_rate_limited:
+                    return
+            elif self._state.is_draining and not last.is_rate_limited and not self._is_idle:
+                await self._state.wait_for_move(self._state.options.wait_ms / 1000)
+
+    @property
+    def _is_idle(self) -> bool:
+        return not self._dispatcher.unfinished_count and not any(self._keeper.leases.values())
+
+    def _pausing_left_s(self) -> float:
+        since = max(leases.pausing_since for leases in self._keeper.leases.values())
+        return since + (SPREAD_PAUSING_S if self._state.is_spread else PAUSING_S) - time.monotonic()
+
+    def _room(self) -> tuple[int, int]:
+        """Returns how many jobs to pull now, and how many the worker may hold beyond its concurrency."""
+        options, ahead_count = self._state.options, self._ahead.count(time.monotonic())
+        count = options.concurrency + ahead_count - self._dispatcher.placed_count - self._requested_count
+        # Pull once half of the jobs leased in advance have started. The rest keep the handlers busy meanwhile.
+        is_enough = count >= min(ahead_count // 2, options.pull_max)
+        if (PROCESS.is_isolating and not self._state.is_draining) or self._dispatcher.forwards.is_full:
+            is_enough = False
+        for leases in self._keeper.leases.values():
+            # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
+            if leases.is_congested and not (leases.is_failing and self._state.is_spread):
+                is_enough = False
+        return min(count, options.pull_max, self._state.host.jobs_left) if is_enough else 0, ahead_count
+
+    async def _next_jobs(self, last: Pulled, count: int, *, is_ahead: bool) -> Pulled:
+        """Pulls up to `count` jobs, and sends acks in the same request if it can.
+
+        It sends those of the `last` pull's jobs if all of them have succeeded. While the worker leases beyond its
+        concurrency (`is_ahead`), it sends whichever acks are waiting.
+        """
+        source, done = self._state.sources[0], list[str]()
+        leases = next(iter(self._keeper.leases.values()))
+        ack: Sequence[str] = ()
+        if self._state.is_spread or self._unanswered:
+            pass
+        elif last.leases and (done := leases.take_acks(source, last.lease_ids)):
+            ack = last.leases
+        elif is_ahead:
+            done = leases.take_acks(source)
+            # Most often these are the jobs of one recent pull, whose ranges the node has named.
+            ack = next((ranges for ids, ranges in self._recent if ids == done), ()) or as_ranges(done)
+        if not done:
+            wait_ms = self._state.options.wait_ms
+            if self._state.is_draining:
+                wait_ms = (wait_ms or WAIT_MS) if last.is_rate_limited else 0
+            return await self._lease(count, wait_ms=wait_ms)
+        has_failed = True
+        try:
+            pulled = await self._lease(count, wait_ms=0, ack=ack)
+            has_failed = pulled.has_failed_acks
+            return pulled
+        finally:
+            leases.acks_sent(source, done, failed=done if has_failed else ())
+            self._state.has_moved.set()
+            if has_failed:
+                self._keeper.has_outcomes.set()
+
+    async def _lease(self, count: int, *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
+        """Sends one pull, and begins to extend its leases.
+
+        The `host` is told the pull's id first, so that a supervisor can find the leases if this process dies meanwhile.
+        """
+        host, lease_ms = self._state.host, self._settings.lease_ms
+        sent_at, is_retry = time.monotonic(), bool(self._unanswered)
+        pull_id = self._unanswered.pop() if is_retry else new_key()
+        if not self._state.is_spread:
+            host.pull_sent(self._engine, self._state.source, pull_id, count)
+        try:
+            pulled = await self.pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id, is_retry=is_retry)
+        except ProblemError as error:
+            if host.pull_ended(pull_id) and (is_retry or isinstance(error, UnknownOutcome)):
+                self._unanswered.append(pull_id)
+            raise
+        if lease_ms < self._settings.lease_ms:  # These leases are shorter than the next, so they are extended at once.
+            sent_at = -math.inf
+            self._keeper.has_outcomes.set()
+        if pulled.jobs:
+            self._recent.append((pulled.lease_ids, pulled.leases))
+        for topic, jobs in self._by_topic(pulled.jobs).items():
+            source = self._state.source_of(topic)
+            lease_ids = [job.lease.id for job in jobs] if topic else pulled.lease_ids
+            host.received(self._engine, source, jobs, lease_ids)
+            self._keeper.leases[topic].hold(source, lease_ids, since=sent_at)
+        if host.pull_ended(pull_id):
+            return pulled
+        self._keeper.release_now(pulled.jobs)
+        return Pulled(has_failed_acks=pulled.has_failed_acks)
+
+    def _by_topic(self, jobs: Sequence[Job]) -> Mapping[str | None, Sequence[Job]]:
+        if not self._state.is_spread:
+            return {None: jobs} if jobs else {}
+        groups: defaultdict[str | None, list[Job]] = defaultdict(list)
+        for job in jobs:
+            groups[job.topic].append(job)
+        return groups
+
+    def _hand_over(self, jobs: Sequence[Job], *, is_ahead: bool) -> None:
+        """Gives the jobs to the dispatcher. Jobs with an order end the leasing ahead for a while.
+
+        So does a job that keeps failing in a cluster before version 12, and it is released if it was leased ahead. It
+        may kill its process, and the jobs that are leased beside it would then become dead letters with it.
+        """
+        guesses = self.isolation.guesses
+        if jobs and jobs[0].ordering is not None:
+            self._ahead.pause(SETTINGS_S)
+        elif guesses.are_needed and (failing := list(filter(guesses.keeps_failing, jobs))):
+            self._ahead.pause(FAILING_S)
+            if is_ahead:
+                self._keeper.release_now(failing)
+                jobs = [job for job in jobs if not guesses.keeps_failing(job)]
+        self._dispatcher.receive(jobs)
+
+    def _gather(self) -> None:
+        """Wakes the tasks that pull and settle, once all handlers have ended or after `GATHER_S`.
+
+        While the worker leases beyond its concurrency, a pull is instead woken as soon as there is room, and carries
+        the acks. If more jobs are waiting in the topic, that holds even when all handlers have ended, since the next
+        pull is then about to be sent.
+        """
+        count, ahead_count = self._room()
+        is_ahead = ahead_count > 0 and not self._dispatcher.runner.is_stopped
+        if not self._dispatcher.placed_count and not (is_ahead and self._has_backlog):
+            self.wake()
+        elif is_ahead:
+            self._keeper.has_outcomes.set()
+            if count:
+                self._state.has_moved.set()
+        elif self._gathering is None:
+            self._gathering = asyncio.get_running_loop().call_later(GATHER_S, self.wake)
+
+    def wake(self) -> None:
+        """Lets the pulls and the settlement go on. Only the engines' loop may call it."""
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+        self._state.has_moved.set()  # The pull wakes first, so that it can carry the acks.
+        self._keeper.flush()
