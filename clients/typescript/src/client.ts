@@ -553,6 +553,8 @@ export class Client {
           .map((node) => ({ url: `${node.url}${path}/ack`, headers: { ...node.headers, ...headers } })),
       readTopic: (call, isFresh) => read(topicPath(topic) + (isFresh ? query(FRESH) : ""), call),
       readConsumer: (call, isFresh) => read(path + (isFresh ? query(FRESH) : ""), call),
+      readClusterVersion: async (call) =>
+        ((await transport.ask({ ...call, path: "/v1/cluster" })).body as { clusterVersion?: number }).clusterVersion,
       readJob: (id, call) => this.job(topic, id, { ...call, consumer }),
     };
   }

@@ -36,7 +36,7 @@ class Link(socketserver.ThreadingTCPServer):
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.pull_counts: list[int] = []
         self.forward_sizes: list[int] = []
-        self.extension_count = self.lookup_count = 0
+        self.extension_count = self.lookup_count = self.job_lookup_count = 0
         self.refusal: bytes | None = None
         """The response that all requests get instead of the node's."""
         self.forward_refusal: bytes | None = None
@@ -74,6 +74,7 @@ class Link(socketserver.ThreadingTCPServer):
         self.pull_counts += map(int, re.findall(rb'"max":(\d+)[,}]', part))
         self.extension_count += b'"extend":[{' in part
         self.lookup_count += b"/consumers?" in part
+        self.job_lookup_count += part.startswith(b"GET") and b"/messages/" in part
         if b"/forward HTTP/" not in part:
             return self.refusal
         self.forward_sizes.append(size := int(re.findall(rb"(?i)content-length: (\d+)", part)[0]))

@@ -290,7 +290,21 @@ def test_a_suspect_that_is_killed_after_its_worker_was_asked_to_stop_has_not_cra
     assert [each.id for each in stage.client.pull(stage.topic, CONSUMER, wait_ms=20_000)] == [job_id]
 
 
-def test_a_suspect_that_does_no_harm_runs_alone_only_once(stage):
+@once_per_language
+def test_jobs_that_keep_failing_cause_no_lookup_and_do_not_run_alone(stage):
+    stage.declare({"maxDeliveries": 10, "retry": {"minMs": 0, "maxMs": 0}}, None)
+    stage.publish(count=20)
+    for _ in range(2):
+        pulled = stage.client.pull(stage.topic, CONSUMER, count=20)
+        stage.client.settle(stage.topic, CONSUMER, nack=[Nack(each.lease.id) for each in pulled])
+    link = stage.link()
+    worker = stage.start(program={"url": link.url})
+    worker.wait_for_starts(20)
+    assert (link.job_lookup_count, worker.logged("alone")) == (0, [])
+
+
+def test_at_a_node_of_0_5_0_a_suspect_that_does_no_harm_runs_alone_only_once(stage):
+    stage = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
     stage.declare({"retry": {"minMs": 0, "maxMs": 0}})
     [job_id] = stage.publish(["give", "postpone"])
     for _ in range(2):
@@ -567,7 +581,8 @@ def test_a_stop_releases_the_jobs_that_were_leased_ahead(stage):
     stage.assert_released(len(stage.names) - len(worker.events("ended")))
 
 
-def test_nothing_is_leased_ahead_while_jobs_keep_failing(stage):
+def test_at_a_node_of_0_5_0_nothing_is_leased_ahead_while_jobs_keep_failing(stage):
+    stage = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
     stage.declare({"retry": {"minMs": 0, "maxMs": 0}}, None)
     stage.publish(count=60)
     for _ in range(2):

@@ -14,8 +14,11 @@ import pytest
 from falconq_cluster.client import AsyncClient, Client, Nack
 from falconq_cluster.client.workers import runners
 from tests.clients.workers.link import link
+from tests.cluster.support.processes import Node, free_ports
+from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
+from tests.history import RELEASE_0_5_0
 
 
 @pytest.fixture(scope="module")
@@ -49,10 +52,25 @@ async def test_an_async_handler_that_awaits_the_stop_does_not_wait_for_itself(no
         assert await worker.drain() == 1
 
 
+@pytest.fixture(scope="module")
+def old_node(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("old")
+    started = Node("n1", directory, *free_ports(2))
+    started.start(**earlier_release(RELEASE_0_5_0, directory).environment)
+    yield started
+    started.kill()
+
+
+@pytest.fixture
+def old_client(old_node):
+    with Client(old_node.url, timeout_s=DEADLINE_SECONDS) as made:
+        yield made
+
+
 @pytest.mark.parametrize(("deliveries_max", "failed_count"), [(2, 1), (10, 2)])
-def test_jobs_that_keep_failing_are_not_leased_ahead(node, client, deliveries_max, failed_count):
+def test_at_a_node_of_0_5_0_failing_jobs_are_not_leased_ahead(old_node, old_client, deliveries_max, failed_count):
     """If one of them kills its process, the others would otherwise be dead-lettered with it."""
-    topic = f"suspects-{deliveries_max}"
+    client, topic = old_client, f"suspects-{deliveries_max}"
     client.put_topic(topic, {"maxDeliveries": deliveries_max, "retry": {"minMs": 0, "maxMs": 0}})
     client.publish_batch(topic, ["suspect"] * 20)
 
@@ -64,7 +82,7 @@ def test_jobs_that_keep_failing_are_not_leased_ahead(node, client, deliveries_ma
     held, in_flight = pull(), []
     assert len(held) == 20
 
-    with link(node.http_port, None) as watched, Client(watched.url, timeout_s=DEADLINE_SECONDS) as own:
+    with link(old_node.http_port, None) as watched, Client(watched.url, timeout_s=DEADLINE_SECONDS) as own:
         worker = own.worker(topic, "c", concurrency=1, wait_ms=100)
 
         @worker.handler

@@ -109,12 +109,12 @@ export class Handlers<T> {
 
   /** Takes the jobs of a pull, which may have asked for more than can start. */
   receive(leased: Leased<T>[], isAhead: boolean): void {
-    const { ahead } = this.#around;
+    const { ahead, suspects } = this.#around;
     const receivedAt = performance.now();
     const jobs: Leased<T>[] = [];
     for (const job of leased) {
       const { delivery } = job;
-      const isSuspect = ahead.suspects(delivery.deliveryCount);
+      const isSuspect = suspects.mustGuess && ahead.suspects(delivery.deliveryCount);
       if (isSuspect && isAhead && orderingKey(delivery) === undefined) this.#release([job]);
       else jobs.push(job);
     }

@@ -18,9 +18,14 @@ const LOOKUP_MS = 1000;
 /** So many jobs are looked up at a time. */
 const LOOKUPS_MAX = 10;
 const CLEARED_MAX = 1000;
+/** A cluster marks suspects from this version on. An older one is asked again later, since it may have been upgraded. */
+const MARKS = { version: 12, askEveryMs: 60_000 };
 
 /** It makes requests only for the first job, and for jobs that have failed before or can fail only once. */
 export class Suspects {
+  /** Whether the cluster is too old to mark suspects, or did not tell its version when it was asked. */
+  mustGuess = false;
+  #askVersionAt = Number.NEGATIVE_INFINITY;
   readonly #queue: Queue;
   /** The topic's `maxDeliveries`. It is 0 if there is none, and undefined until it is known. */
   #deliveriesMax: number | undefined;
@@ -64,8 +69,9 @@ export class Suspects {
     const returning = [...heads.values()].filter(
       ({ id, deliveryCount, crashes }) => !crashes && deliveryCount >= least && !this.#cleared.includes(id),
     );
+    if (returning.length > 0 && performance.now() >= this.#askVersionAt) await this.#askVersion();
     const endsAt = performance.now() + LOOKUP_MS;
-    while (returning.length > 0 && performance.now() < endsAt) {
+    while (this.mustGuess && returning.length > 0 && performance.now() < endsAt) {
       const part = returning.splice(0, LOOKUPS_MAX);
       const call = { timeoutMs: Math.max(Math.ceil(endsAt - performance.now()), 1) };
       const found = await Promise.allSettled(part.map(({ id }) => this.#queue.readJob(id, call)));
@@ -87,6 +93,12 @@ export class Suspects {
   /** Tells the cluster that the end of this process would no longer be the job's fault. */
   async withdraw({ lease }: Delivery): Promise<void> {
     await this.#queue.settle({ stopping: [lease.id] }, { timeoutMs: LOOKUP_MS }).catch(() => {});
+  }
+
+  async #askVersion(): Promise<void> {
+    const version = await this.#queue.readClusterVersion({ timeoutMs: LOOKUP_MS }).catch(() => 0);
+    this.mustGuess = (version ?? 0) < MARKS.version;
+    this.#askVersionAt = this.mustGuess ? performance.now() + MARKS.askEveryMs : Number.POSITIVE_INFINITY;
   }
 
   async #readLimit(): Promise<void> {

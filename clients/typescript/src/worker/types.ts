@@ -154,5 +154,6 @@ export interface Queue<T = unknown> {
   settleTargets(): Target[];
   readTopic(options: CallOptions, isFresh?: boolean): Promise<Settings>;
   readConsumer(options: CallOptions, isFresh?: boolean): Promise<Settings>;
+  readClusterVersion(options: CallOptions): Promise<number | undefined>;
   readJob(id: string, options: CallOptions): Promise<{ error?: string | null }>;
 }
