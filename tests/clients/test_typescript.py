@@ -1006,6 +1006,21 @@ def test_a_stop_releases_what_a_handler_gives_up_and_what_the_last_pull_brings(s
     assert {job.message: job.delivery_count for job in client.pull(topic, "c", count=9)} == {"begun": 1, "late": 1}
 
 
+def test_an_outcome_whose_first_try_has_arrived_causes_no_warning(script, client, topic):
+    text = """
+    await client.publish(topic, 1, KEEP);
+    let count = 0;
+    async function loseFirst(to, init) {
+      const response = await fetch(to, init);
+      return to.endsWith("/ack") && count++ === 0 ? new Response(null, { status: 502 }) : response;
+    }
+    await connect(url, { fetch: loseFirst }).worker(topic, "c", () => "result", { logger }).drain();
+    assert.deepEqual([count, logged], [2, []]);
+    """
+    script(text)
+    assert unsettled(client, topic) == 0
+
+
 def test_a_worker_outlasts_an_outage_and_then_settles_what_it_has_done(script, client, topic):
     client.publish(topic, "first")
     text = """

@@ -56,6 +56,8 @@ export interface Call extends WithUnits<CallOptions>, Judged {
   waitMs?: number;
   /** Whether the response is requested without compression. By default, `fetch` accepts gzip. */
   isUncompressed?: boolean;
+  /** Is called after each request that may have taken effect, although no response says so. */
+  onUnknown?: () => void;
   /** Sees each error that a response has brought, even if the request is then repeated. */
   onRefusal?: (error: FalconQError) => void;
 }
@@ -144,6 +146,7 @@ export class Transport {
       const response = outcome instanceof FalconQError ? undefined : outcome.response;
       const { error } = verdict;
       mayBeDone ||= error instanceof UnknownOutcome && methodOf(call) !== "GET";
+      if (error instanceof UnknownOutcome) call.onUnknown?.();
       if (pullId && mayBeDone) headers["Pull-Retry"] = "true";
       if (response) call.onRefusal?.(error);
       if (response) refusal = error;

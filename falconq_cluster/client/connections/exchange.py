@@ -92,6 +92,8 @@ class Call(Generic[T]):
     """Returns the bodies to try one after the other while a node of an earlier release does not know a field."""
     retry_headers: Mapping[str, str] | None = None
     """Further headers to send once a request may have taken effect."""
+    on_unknown: Callable[[], None] | None = None
+    """Is called after each request that may have taken effect, although no response says so."""
     on_part: Callable[[], None] | None = None
     """The asynchronous transport calls this whenever a part of the response arrives."""
     divide: Callable[[ProblemError], Division[T]] | None = None

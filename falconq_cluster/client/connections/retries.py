@@ -134,6 +134,8 @@ class _Tries:
         error, nodes, pause_s = retry.error, self._nodes, 0.0
         is_unknown = isinstance(error, UnknownOutcome)
         self._may_be_done |= is_unknown
+        if is_unknown and retry.call.on_unknown is not None:
+            retry.call.on_unknown()
         if isinstance(reply, Reply):
             self._refusal = error
             if retry.way == "later":

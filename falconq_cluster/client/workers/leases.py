@@ -17,10 +17,10 @@ import logging
 import math
 import re
 import time
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import compress, repeat
 from typing import NamedTuple
 
@@ -45,6 +45,8 @@ NO_PROGRESS_S = 60.0
 """If a node is too old to accept jobs' progress, none is sent for this long. By then it may have been upgraded."""
 BACKLOG_BYTES_MAX = 512 * 1024
 """Leases are not extended while their results wait, so a worker with more than this to send takes no further jobs."""
+GRANTS_MAX = 100
+"""A worker remembers so many of its last pulls and extensions, to tell whether a lease can have expired."""
 _LEASE_ID = re.compile(r"(\d+\.)(\d+)(\.\w+)")
 
 
@@ -87,6 +89,10 @@ class Leases:
         self._forwarding: set[str] = set()
         self._carried: dict[str, tuple[float, Source, Sequence[str]]] = {}
         """The acks that pulls in progress carry, by each pull's first ack: since when, their source, and the acks."""
+        self._grants: deque[tuple[float, Sequence[str]]] = deque(maxlen=GRANTS_MAX)
+        """Until when the leases of the last pulls and extensions last at least."""
+        self._repeated: set[str] = set()
+        """The leases whose outcomes an earlier request may have settled."""
         self._outcomes: defaultdict[Source, Outcomes] = defaultdict(Outcomes)
         self._unsettled_count = 0
         """Outcomes that are waiting or being sent."""
@@ -144,10 +150,12 @@ class Leases:
         """Whether outcomes are waiting for a request."""
         return self._settle_at < math.inf
 
-    def hold(self, source: Source, lease_ids: Iterable[str], *, since: float | None = None) -> None:
+    def hold(self, source: Source, lease_ids: Sequence[str], *, since: float | None = None) -> None:
         """Extends these leases until `finish` is called for them. They began at the monotonic time `since` or later."""
         with self._lock:
-            due_at = (time.monotonic() if since is None else since) + self._interval_s
+            since = time.monotonic() if since is None else since
+            self._grants.append((since + self._lease_ms / 1000, lease_ids))
+            due_at = since + self._interval_s
             for carried_at, _, _ in self._carried.values():
                 due_at = min(due_at, carried_at + self._interval_s)
             self._extend_at = min(self._extend_at, due_at) if self._held else due_at
@@ -245,7 +253,10 @@ class Leases:
                 self._carried.pop(acks[0], None)
             self._unsettled_count -= len(acks) - len(failed)
             self._on_settled(set(acks).difference(failed) if failed else acks)
+            if self._repeated:
+                self._repeated.difference_update(acks)
             if failed:
+                self._repeated.update(failed)
                 self._outcomes[source].ack += failed
                 self._settle_at = 0.0
 
@@ -292,6 +303,8 @@ class Leases:
         with self._lock:
             failed = (each for each in result.failed if each.id not in self._forwarding)
             lost = [each for each in failed if self._held.pop(each.id, None)]
+            if not result.failed:
+                self._grants.append((self._requested_at + self._lease_ms / 1000, request.extended))
         _warn(lost, topic, "lost its lease while it was processed")
         return [each.id for each in lost]
 
@@ -337,7 +350,20 @@ class Leases:
             complete=taken.complete,
         )
         # The parts of a refused request are queued here instead, so that extensions can go between them.
-        return LeaseRequest(source, replace(call, divide=None), taken)
+        return LeaseRequest(source, replace(call, divide=None, on_unknown=partial(self._repeat, taken)), taken)
+
+    def _repeat(self, outcomes: Outcomes) -> None:
+        with self._lock:
+            self._repeated.update(outcomes.lease_ids)
+
+    def _likely_lost(self, failed: Sequence[FailedLease]) -> Sequence[FailedLease]:
+        """Leaves out the leases that an earlier request has most likely settled, because they can't have expired."""
+        if not (failed and self._repeated):
+            return failed
+        with self._lock:
+            now = time.monotonic()
+            settled = self._repeated & {each for until, lease_ids in self._grants if now < until for each in lease_ids}
+        return [each for each in failed if each.code != "lease_lost" or each.id not in settled]
 
     def _take_due_progress(self, now: float) -> list[str]:
         if self._report_at <= now:
@@ -392,7 +418,7 @@ class Leases:
             what = "will be settled later" if is_retried else "could not be settled, and will be redelivered"
             log.warning("%d messages of topic %s %s: %s", len(outcomes), source.topic, what, result)
         else:
-            _warn(result.failed, source.topic, "may be redelivered")
+            _warn(self._likely_lost(result.failed), source.topic, "may be redelivered")
             if result.unpaused:
                 _warn_of_unpaused(source.topic)
         with self._lock:
@@ -405,6 +431,7 @@ class Leases:
                 if self._pausing:
                     for lease_id in outcomes.lease_ids:
                         self._pausing.pop(lease_id, None)
+                self._repeated.difference_update(outcomes.lease_ids if self._repeated else ())
                 self._on_settled(outcomes.lease_ids)
 
 

@@ -9,6 +9,7 @@ from falconq_cluster.client.answers import FailedLease, Settled
 from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.workers.leases import Leases, Source, as_ranges
 from falconq_cluster.testing import make_job
+from tests.unit.client.script import LOST, Script, problem
 
 SOURCE = Source("jobs", "workers")
 
@@ -25,6 +26,27 @@ def test_leases_that_fail_for_the_same_reason_share_one_warning(caplog):
         "A message of topic jobs may be redelivered (and 298 more): expired",
         "A message of topic jobs may be redelivered: purged",
     ]
+
+
+@pytest.mark.parametrize("is_carried", [False, True])
+@pytest.mark.parametrize(("took_s", "warns"), [(1, False), (31, True)])
+def test_a_repeated_ack_that_finds_its_lease_gone_warns_only_if_that_can_have_expired(
+    monkeypatch, caplog, is_carried, took_s, warns
+):
+    now = 1000.0
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    leases, gone = (
+        Leases(30_000),
+        problem("lease_lost", details={"ok": 0, "failed": [{"id": "a", "code": "lease_lost"}]}),
+    )
+    leases.hold(SOURCE, ["a"])
+    leases.acknowledge(SOURCE, ["a"])
+    if is_carried:
+        leases.acks_sent(SOURCE, leases.take_acks(SOURCE), failed=["a"])
+    request = leases.next_request()
+    now += took_s
+    leases.complete(request, Script().play(request.call, [gone] if is_carried else [LOST, gone]))
+    assert (leases.is_settled, "may be redelivered" in caplog.text) == (True, warns)
 
 
 def test_a_lease_is_extended_while_its_ack_waits_in_a_pull(monkeypatch):

@@ -25,7 +25,7 @@ import {
   withoutTracebacks,
 } from "./outcomes.js";
 import { Progress } from "./progress.js";
-import type { Options, Queue } from "./types.js";
+import type { Options, Queue, SettleOptions } from "./types.js";
 
 /** The number of leases that one request can take or settle. */
 export const LEASES_MAX = 400;
@@ -51,7 +51,7 @@ interface Outcome {
   bytes: number;
   /** The size that a request with this outcome must not exceed, unless it has no other. A refusal lowers it. */
   requestBytesMax: number;
-  /** Whether a pull that ended in an error has carried this ack, and may have settled it. */
+  /** Whether an earlier request may have settled it, although no response said so. */
   mayBeSettled?: boolean;
 }
 
@@ -300,7 +300,10 @@ export class Leases {
       try {
         if (sent.some(({ lease }) => this.#progress.has(lease)))
           await this.#progress.send(sent.map(({ lease }) => lease));
-        const { failed } = await this.#settle(settlement, { signal });
+        const onUnknown = () => {
+          for (const each of sent) each.mayBeSettled = true;
+        };
+        const { failed } = await this.#settle(settlement, { signal, onUnknown });
         const repeated = new Set(sent.filter(isRepeated).map(({ lease }) => lease.id));
         const lost = failed.filter(({ id }) => !repeated.has(id));
         if (lost[0]) this.#warn(lost.length, "may be redelivered", lost[0].detail);
@@ -378,7 +381,7 @@ export class Leases {
   }
 
   /** Leaves out what a node of an earlier release refuses: first the tracebacks, and then what 0.3.0 has added. */
-  async #settle(whole: Settlement, options: CallOptions): Promise<Settled> {
+  async #settle(whole: Settlement, options: SettleOptions): Promise<Settled> {
     const settlement = performance.now() < this.#noTracebacksUntil ? withoutTracebacks(whole) : whole;
     try {
       const settled = await this.#queue.settle(settlement, options);

@@ -126,6 +126,7 @@ export interface Pulled<T> {
   isRateLimited: boolean;
 }
 
+export type SettleOptions = CallOptions & Pick<Call, "onUnknown">;
 export type PullExtras = Pick<Call, "onRefusal" | "isUncompressed" | "headers" | "pullId" | "isPullRetry">;
 
 /** What a worker works on. */
@@ -146,7 +147,7 @@ export interface Queue<T = unknown> {
   urls: string[];
   timeoutMs: number;
   pull(options: PullOptions & Pick<Settlement, "ack">, extras: PullExtras): Promise<Pulled<T>>;
-  settle(settlement: Settlement, options: CallOptions): Promise<Settled>;
+  settle(settlement: Settlement, options: SettleOptions): Promise<Settled>;
   forward(leaseId: string, forwarded: Forwarded, options: Pick<Call, "signal" | "mayPause">): Promise<unknown>;
   /** Reads one page of the steps before a final job. */
   readSteps<R>(id: string, options: { signal: AbortSignal; consumer?: string; after?: string }): Promise<JobSteps<R>>;
