@@ -147,13 +147,13 @@ class AsyncProducer:
             pass
 
     async def _deliver(self, batch: list[Waiting]) -> None:
-        steps = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
-        with closing(steps), suppress(StopIteration):
-            call = next(steps)
+        calls = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
+        with closing(calls), suppress(StopIteration):
+            call = next(calls)
             while True:
                 result: Failures | ProblemError
                 try:
                     result = await self._ask(call)
                 except ProblemError as error:
                     result = error
-                call = steps.send(result)
+                call = calls.send(result)

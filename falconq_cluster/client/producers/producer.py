@@ -115,16 +115,16 @@ class Sender:
     def _send(self) -> None:
         while self._collected:
             batch = self._collected.take()
-            steps = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
-            with closing(steps), suppress(StopIteration):
-                call = next(steps)
+            calls = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
+            with closing(calls), suppress(StopIteration):
+                call = next(calls)
                 while True:
                     result: Failures | ProblemError
                     try:
                         result = self._ask(call)
                     except ProblemError as error:
                         result = error
-                    call = steps.send(result)
+                    call = calls.send(result)
 
     def _drop_inherited(self) -> None:
         if self._reports.forget_inherited():

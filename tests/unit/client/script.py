@@ -55,24 +55,24 @@ class Script:
 
     def play(self, call: Call[T], answers: Iterable[Reply | Broken], *, timeout_s: float = 30.0) -> T:
         """The call's result when nodes answer so, one after the other."""
-        steps = exchange(call, self.nodes, self.homes, timeout_s=timeout_s)
-        step = next(steps)
+        actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s)
+        action = next(actions)
         left = iter(answers)
         while True:
             answer = None
-            if isinstance(step, Pause):
-                self.pauses.append(step.seconds)
-                self.time += step.seconds
-            elif isinstance(step, Probe):
-                answer = self.probe(step)
+            if isinstance(action, Pause):
+                self.pauses.append(action.seconds)
+                self.time += action.seconds
+            elif isinstance(action, Probe):
+                answer = self.probe(action)
             else:
-                self.asked.append(step.node.url.removeprefix("http://"))
-                self.sent.append(step)
+                self.asked.append(action.node.url.removeprefix("http://"))
+                self.sent.append(action)
                 answer = next(left)
                 if answer is LOST or answer is SILENCE:
-                    self.time += step.timeout_s
+                    self.time += action.timeout_s
             try:
-                step = steps.send(answer)
+                action = actions.send(answer)
             except StopIteration as end:
                 assert next(left, None) is None, "the script goes on"
                 return end.value  # type: ignore[no-any-return]

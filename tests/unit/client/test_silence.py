@@ -39,11 +39,11 @@ class Scene(Script):
             self.a.health.heard(outcome if isinstance(outcome, str) else None, self.time, 0.001, is_probe=True)
         return reply({}) if isinstance(outcome, str) else outcome
 
-    def check(self, steps):
+    def check(self, actions):
         try:
-            step = next(steps)
+            action = next(actions)
             while True:
-                step = steps.send(self.probe(step))
+                action = actions.send(self.probe(action))
         except StopIteration:
             pass
 
@@ -244,9 +244,9 @@ def test_behind_a_balancer_a_retry_first_gets_a_connection_that_responds():
 def test_behind_a_balancer_a_retry_takes_that_connection_before_another_probe_can_close_it():
     scene = Scene(["n2"])
     scene.nodes.all = scene.nodes.all[:1]
-    steps = exchange(PUBLISH, scene.nodes, timeout_s=30)
-    next(steps)
-    assert [type(steps.send(outcome)) for outcome in (SILENCE, None, reply({}))] == [Pause, Probe, Send]
+    actions = exchange(PUBLISH, scene.nodes, timeout_s=30)
+    next(actions)
+    assert [type(actions.send(outcome)) for outcome in (SILENCE, None, reply({}))] == [Pause, Probe, Send]
 
 
 def test_only_a_request_that_waits_probes_as_seldom_as_a_crowded_node_asks():
