@@ -6,7 +6,7 @@ idempotency keys, so nothing is lost or stored twice.
 
 Rules:
 - Each row is a publish of its own, because the idempotency keys of a batch depend on the positions in it.
-- The rows of one topic and key form a *chain*. A row is sent only when the one before it is stored or refused.
+- The rows of a topic that share a key form a *chain*. A row is sent only when the one before it is stored or refused.
 - If the cluster refuses the message itself, the row gets an error, and its chain goes on without it.
 - After any other failure, the row stays, and its topic is paused while the other topics go on.
 """
@@ -59,15 +59,32 @@ class _Keys(msgspec.Struct, rename="camel"):
     unique_key: Any = None
 
 
+def _keys(row: Row) -> list[Hashable]:
+    """Returns what the row may have in common with others, or else its own key."""
+    try:
+        values = msgspec.structs.astuple(msgspec.json.decode(row.body, type=_Keys))
+    except (ValueError, RecursionError):  # The node will say what is wrong with it.
+        values = ()
+    return [(row.topic, kind, str(value)) for kind, value in enumerate(values) if value is not None] or [row.key]
+
+
 def chains(rows: Sequence[Row]) -> list[list[Row]]:
-    """Groups the rows that must be published one after the other. A row without any key is a chain by itself."""
+    """Groups the rows that must be published one after the other. A row with several keys joins their chains."""
+    joined_to: dict[Hashable, Hashable] = {}
+
+    def chain_of(key: Hashable) -> Hashable:
+        while key in joined_to:
+            key = joined_to[key]
+        return key
+
+    keys = [_keys(row) for row in rows]
+    for first, *others in keys:
+        for other in others:
+            if (joining := chain_of(other)) != (chain := chain_of(first)):
+                joined_to[joining] = chain
     grouped: defaultdict[Hashable, list[Row]] = defaultdict(list)
-    for row in rows:
-        try:
-            keys = msgspec.structs.astuple(msgspec.json.decode(row.body, type=_Keys))
-        except (ValueError, RecursionError):  # The node will say what is wrong with it.
-            keys = ()
-        grouped[next(((row.topic, str(key)) for key in keys if key is not None), row.key)].append(row)
+    for row, (first, *_) in zip(rows, keys, strict=True):
+        grouped[chain_of(first)].append(row)
     return list(grouped.values())
 
 

@@ -79,11 +79,16 @@ class Backlog(NamedTuple):
 
 def connection_string(url: str | None) -> str:
     """Returns libpq's settings for `DATABASE_URL`, which may name a driver as in SQLAlchemy. Raises: ValueError."""
-    given = None
-    with suppress(psycopg.Error):  # Its text may quote the password.
-        given = conninfo_to_dict(re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", url or ""))
+    given, url = None, re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", url or "")
+    # libpq ends a password at its first @ or /, and its errors would quote the rest as a host, a port or a database.
+    if not re.match(r"\w+://[^@/]*[@/][^?]*@", url):
+        with suppress(psycopg.Error):  # Its text may quote the password.
+            given = conninfo_to_dict(url)
     if not given:
-        raise ValueError("DATABASE_URL must be set to an address such as postgresql://user:password@host/database")
+        raise ValueError(
+            "DATABASE_URL must be set to an address such as postgresql://user:password@host/database, in which the "
+            "user and the password are percent-encoded, and which has only parameters that psql accepts"
+        )
     given.setdefault("connect_timeout", WAIT_S)
     given.setdefault("application_name", "falconq outbox")
     return make_conninfo("", **given | {"client_encoding": "UTF8"})

@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from falconq_cluster import outbox
 from falconq_cluster.outbox import command
 from falconq_cluster.outbox.relay import chains
-from falconq_cluster.outbox.table import Row
+from falconq_cluster.outbox.table import Row, connection_string
 
 
 def test_a_row_is_the_body_of_a_publish_in_the_current_trace():
@@ -27,6 +27,30 @@ def test_only_rows_with_the_same_topic_and_key_wait_for_each_other():
     alone = [outbox.row("b", 0, partition_key="k"), *[outbox.row("a", 0), ("a", "no JSON")] * 2]
     rows = [Row(number, f"key{number}", *each) for number, each in enumerate([*keyed, *keyed, *alone])]
     assert [[row.id for row in chain] for chain in chains(rows)] == [[0, 3], [1, 4], [2, 5], [6], [7], [8], [9], [10]]
+
+
+def test_a_row_with_two_keys_waits_for_the_rows_of_both():
+    keys = [("anna", "1"), ("bob", None), ("1", "anna"), ("bob", "1"), (None, "1"), ("anna", "2")]
+    bodies = [outbox.row("a", 0, partition_key=user, unique_key=document) for user, document in keys]
+    rows = [Row(number, f"key{number}", *each) for number, each in enumerate(bodies)]
+    assert [[row.id for row in chain] for chain in chains(rows)] == [[0, 1, 3, 4, 5], [2]]
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["postgresql://app:a@hidden@db/shop", "postgres://app:hidden/b@db/shop", "postgresql://app@db:hidden@db/shop"],
+)
+def test_an_address_is_refused_if_errors_would_quote_a_part_of_its_password(url):
+    with pytest.raises(ValueError, match="percent-encoded") as refusal:
+        connection_string(url)
+    assert "hidden" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    "url", ["postgresql://app:a%40b%2Fc@db/shop", "postgresql://db/shop?password=a@b/c", "host=db password=a@b/c"]
+)
+def test_a_password_may_have_any_characters(url):
+    assert "password=a@b/c" in connection_string(url).split()
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,8 @@ async def test_a_read_is_bounded_in_bytes_and_skips_the_rows_of_a_paused_topic(d
 
 
 def test_the_last_row_of_a_unique_key_is_the_one_that_stays(database, start_relay, falconq_url, falconq_client):
-    insert(database, [outbox.row("jobs", n, unique_key="page", if_waiting="replace") for n in range(100)])
+    options = {"unique_key": "page", "if_waiting": "replace"}
+    insert(database, [outbox.row("jobs", n, partition_key=n // 90 or None, **options) for n in range(100)])
     start_relay(falconq_url)
     wait_until_relayed(database)
     assert falconq_client.unique_job("jobs", "page").message == 99
