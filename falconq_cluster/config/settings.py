@@ -371,7 +371,7 @@ class Settings(FromAllSources):
     # Gateway.
     body_bytes_max: int = Field(MIB, ge=KIB, le=3 * MIB, description="Bytes of a request body (413 beyond it).")
     batch_bytes_max: int = Field(
-        4 * MIB, ge=KIB, le=16 * MIB, description="Bytes of the body of a batch of messages (413 beyond it)."
+        4 * MIB, ge=KIB, le=16 * MIB, description="Bytes of the body of a batch or a forward (413 beyond it)."
     )
     json_depth_max: int = Field(64, ge=8, le=200, description="Levels of nesting in a JSON body (400 beyond it).")
     sqs_body_bytes_max: int = Field(

@@ -48,3 +48,8 @@ class GatewayLimits:
             remembered_keys=self.token_remembered_keys_max,
             in_flight=self.token_in_flight_max,
         )
+
+    @property
+    def forward_bytes_max(self) -> int:
+        """A forward may be as large as a batch, and as any other request."""
+        return max(self.body_bytes_max, self.batch_bytes_max)

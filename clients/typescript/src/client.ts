@@ -182,7 +182,7 @@ export class Client {
     );
   }
 
-  /** Acknowledges up to 400 leases and publishes up to 400 messages to the topic `to`, atomically and exactly once. */
+  /** Acknowledges up to 400 leases and publishes up to 10,000 messages to the topic `to`, atomically and only once. */
   async forward(
     topic: string,
     consumer: string,

@@ -21,6 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import islice
 
 from falconq_cluster.broker.api.steps import StepCounts
 from falconq_cluster.broker.async_engine import AsyncEngine
@@ -223,7 +224,7 @@ class Tallies:
         def is_at_end(branch: Branch) -> bool:
             nonlocal later
             found = starts.get((branch.steps, branch.done_count))
-            if found is not None and found is not segment and found.start == walk.stack:
+            if found is not None and found.start == walk.stack and found in islice(segments, at + 1, None):
                 later = found
             # Like steps are read together up to a multiple of `PAGE_SIZE`, so only there can a later walk stop too.
             return later is not None or (views.work >= SEGMENT_WORK and not branch.done_count % PAGE_SIZE)

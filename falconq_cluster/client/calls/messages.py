@@ -231,7 +231,7 @@ def forward(
 ) -> Call[list[Published | ProblemError]]:
     """Acknowledges messages and publishes their results to the topic `to`, atomically and exactly once.
 
-    `leases` holds up to 400 lease ids, and `messages` up to 400 values or `NewMessage`s. If the leases belong to
+    `leases` holds up to 400 lease ids, and `messages` up to 10,000 values or `NewMessage`s. If the leases belong to
     several kept jobs, pass the lease that each message comes from in `sources`, so that each job has only its own
     steps. If they belong to one kept job, `final_job` may be a topic and a message, as for `Job.set_final_job`.
     Raises: LeaseLost.

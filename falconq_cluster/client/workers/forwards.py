@@ -28,7 +28,7 @@ from typing import TypeGuard
 from falconq_cluster.client.errors import DiskLow, LeaseLost, ProblemError, UnknownOutcome
 from falconq_cluster.client.workers.job import Job, forward_of, targets_of
 from falconq_cluster.client.workers.leases import Leases, Source, is_transient
-from falconq_cluster.client.workers.outcomes import NoRoom, Released
+from falconq_cluster.client.workers.outcomes import NoRoom, Rejected, Released
 from falconq_cluster.client.workers.pulls import Ask
 
 log = logging.getLogger("falconq.client")
@@ -45,6 +45,8 @@ JOB_BYTES = 4096
 """Each job counts toward `ASIDE_BYTES_MAX` with this much more than its data, for its Python objects."""
 LOG_S, LOGS_MAX = 60.0, 10
 """Within `LOG_S`, waiting forwards are logged once for each target and cause, and at most `LOGS_MAX` times in all."""
+HOPELESS = frozenset(("bad_request", "body_too_large", "precondition_failed"))
+"""These refuse the forward itself, so its job becomes a dead letter at once. A missing role or topic may yet come."""
 
 
 @dataclass(slots=True, eq=False)
@@ -266,6 +268,8 @@ class Forwards:
             log.info(text, topic, forward.target, time.monotonic() - line.since)
         if isinstance(error, Exception) and not isinstance(error, NoRoom):
             log.error("Message %s of topic %s could not be forwarded.", job.id, topic, exc_info=error)
+        if isinstance(error, ProblemError) and error.code.code in HOPELESS:
+            error = Rejected(f"its forward was refused: {error.message}", None)
         self._on_ended(job, error)
 
     def _count_aside(self, forward: _Forward, change: int) -> None:

@@ -33,9 +33,6 @@ else:
     Body = TypeVar("Body")
 
 
-FORWARDS_MAX = 400
-
-
 class Forward(NamedTuple):
     """The messages that are published together with a job's acknowledgement."""
 
@@ -106,23 +103,20 @@ class Job(Message, Generic[Body], frozen=True):
         """Has the worker publish values or `NewMessage`s to the topic `to`, atomically with this job's ack.
 
         Nothing is sent until the handler returns, so this is not awaited. If the handler raises, nothing is published.
-        A job can forward up to 400 messages, all to one topic. With `keep_key` and `keep_priority`, those that have
-        no partition key or priority of their own get this job's. With `keep_priority`, the topic `to` must have this
-        job's priority level. If the target has no room or the cluster is down, the job waits, and its try does not
-        fail.
+        A job can forward up to 10,000 messages or about 4 MiB, all to one topic. Beyond that, it becomes a dead letter.
+        With `keep_key` and `keep_priority`, messages without a partition key or priority of their own get this job's.
+        With `keep_priority`, the topic `to` must have this job's priority level. If the target has no room or the
+        cluster is down, the job waits, and its try does not fail.
         """
         _refuse_copy(self, "forward")
         given = listed(messages, "messages", of_messages=True)
         before = self.forwarded or Forward(to, [])
         if before.topic != to:
             raise ValueError(f"job {self.id} is already forwarded to {before.topic!r}, and can have only one target")
-        if len(before.messages) + len(given) > FORWARDS_MAX:
-            raise ValueError(
-                f"a job can forward at most {FORWARDS_MAX} messages; forward jobs that each forward a part"
-            )
         encoded = self._encoded(given, keep_key=keep_key, keep_priority=keep_priority)
         if given:
-            self.__dict__["forwarded"] = Forward(to, before.messages + given)
+            before.messages.extend(given)
+            self.__dict__["forwarded"] = before
             self.__dict__.setdefault("encoded", []).extend(encoded)
 
     def set_final_job(self, to: str, message: Any, *, keep_key: bool = False, keep_priority: bool = False) -> None:

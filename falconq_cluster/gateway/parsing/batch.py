@@ -125,6 +125,13 @@ async def read_in_steps(
     """Fills the batch by calling `read` with each message and its depth limit. Raises: bad_request."""
     parts = await (split_lines if is_lines else split_array)(body, count_max)
     check_count(len(parts), count_max)
+    await read_each(batch, parts, read, depth_max)
+
+
+async def read_each(
+    batch: PublishBatch, parts: list[bytes], read: Callable[[PublishBatch, bytes, int], None], depth_max: int
+) -> None:
+    """Adds each message or its error to the batch, and lets other work run in between."""
     step_bytes = 0
     for number, part in enumerate(parts, 1):
         try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from falconq_cluster.client import JobFailed
 from tests.clients.workers.harness import CONSUMER
 
@@ -37,6 +39,17 @@ def test_a_final_job_lists_its_steps_with_their_indexes_results_and_failures(sta
         [[0, "acked", 7], [1, "acked", None], [2, "dead", "it is hopeless"]],
     ]
     assert stage.client.flow_progress(stage.topic, first, wait_ms=20_000).flow_status == "succeeded"
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "reason"), [(10_001, 0, "at most 10000 messages"), (5_000, 1_000, "bytes")], ids=["many", "large"]
+)
+def test_a_forward_that_can_never_pass_makes_a_dead_letter_at_once(stage, count, size, reason):
+    [first] = stage.publish(["spawn", [f"{stage.topic}-rows", count, size]], is_kept=True)
+    worker = stage.start()
+    worker.wait_for("its forward has failed", lambda: worker.logged("could not be forwarded", levels=("error",)))
+    job = stage.client.job(stage.topic, first, wait_ms=20_000)
+    assert (job.status, job.tries, reason in job.reason) == ("dead", 1, True), job
 
 
 def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage):

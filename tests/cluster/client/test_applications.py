@@ -289,8 +289,6 @@ def test_a_job_for_a_unit_test_is_like_a_real_one(client):
     for name in ("message", "raw", "headers", "partition_key", "priority", "delivery_count", "forwarded"):
         assert getattr(made, name) == getattr(real, name)
     assert make_job(b"\xff").data == b"\xff"
-    with pytest.raises(ValueError, match="at most 400"):
-        made.forward("invoices", [1] * 401)
     made.forward("invoices", [1])
     made.forward("invoices", [2])
     assert made.forwarded == ("invoices", [1, 2])

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from falconq_cluster.broker.jobs import tallies
-from falconq_cluster.client import JobFailed, NoResult, Reject, RejectMessage
-from falconq_cluster.client.errors import Forbidden, PreconditionFailed
+from falconq_cluster.client import JobFailed, NewMessage, NoResult, Reject, RejectMessage
+from falconq_cluster.client.errors import BadRequest, Forbidden, PreconditionFailed
 from falconq_cluster.machine.views.steps import StepViews
 from falconq_cluster.testing import drain_flow, make_job
 from tests.unit.jobs.album import ADMIN, Album
@@ -168,6 +168,24 @@ def test_a_report_names_its_failed_rows_across_pages_and_further_stages(album, i
     rows = [[row, f"{row}{part}"] for row in range(40) for part in "ab"]
     rows[59], rows[6:8] = [29, "29b is invalid"], [[3, "3 is invalid"]]
     assert (found.flow_status, found.dead, found.result) == ("succeeded", 2, rows)
+
+
+@pytest.mark.slow
+def test_ten_thousand_steps_are_forwarded_atomically_and_once_and_can_be_cancelled(large):
+    first = large.client.publish(large.albums, "album", keep_outcome_ms="1h").id
+    [job], rows = large.take(large.albums), [{"row": number, "text": "x" * 200} for number in range(10_000)]
+    with pytest.raises(BadRequest, match="exclude each other"):
+        large.forward(large.albums, job, [*rows[1:], NewMessage("last", partition=0, partition_key="both")])
+    assert large.counts(first) == [(1, 0, 0)]
+    steps, again = (large.forward(large.albums, job, rows, final_job=(large.zips, "zip")) for _ in range(2))
+    assert (
+        [each.id for each in steps]
+        == [each.id for each in again]
+        == large.client.job(large.albums, first).forwarded.ids
+    )
+    assert large.client.job(large.photos, steps[7777].id).message == rows[7777]
+    large.cancel(first)
+    assert large.counts(first) == [(1, 1, 0), (10_000, 0, 10_000), (1, 0, 1)]
 
 
 def test_a_job_for_a_test_has_failed_steps_too():

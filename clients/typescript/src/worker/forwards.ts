@@ -22,6 +22,7 @@ import { FalconQError, isTransient, UnknownOutcome } from "../errors.js";
 import type { Delivery, Logger } from "../types.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
+import { RejectMessage } from "./outcomes.js";
 import type { Forwarded, Queue } from "./types.js";
 
 /** The pause between a line's probes doubles from the first time to the usual one, whatever `Retry-After` says. */
@@ -40,6 +41,14 @@ const LOGS_MAX = 10;
 
 /** A drain has given up on a forward. The text is that of the last refusal. */
 export class ForwardTimeout extends Error {}
+
+/** These refuse the forward itself, so its job becomes a dead letter at once. A missing role or topic may yet come. */
+const HOPELESS: readonly string[] = ["bad_request", "body_too_large", "precondition_failed"];
+
+export function rejectionIfHopeless(error: unknown): unknown {
+  const isHopeless = error instanceof FalconQError && HOPELESS.includes(error.code);
+  return isHopeless ? new RejectMessage(`its forward was refused: ${error.message}`) : error;
+}
 
 export interface Forward extends Forwarded {
   lease: Lease;

@@ -13,7 +13,7 @@ import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
 import { callAs } from "./callers.js";
 import { NO_ROOM_MS, type RefusedJobs } from "./draining.js";
-import { type Forwards, ForwardTimeout } from "./forwards.js";
+import { type Forwards, ForwardTimeout, rejectionIfHopeless } from "./forwards.js";
 import { jobOf, type StepReader } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
@@ -298,7 +298,7 @@ export class Handlers<T> {
         this.#postponeForRoom(running);
         const what = `The drain of ${name} can't forward message ${delivery.id}`;
         options.logger.warn(`${what}, and postpones it, which costs no try: ${error.message}`);
-      } else if (leases.finish(lease, outcomeOfError(lease.id, error))) {
+      } else if (leases.finish(lease, outcomeOfError(lease.id, rejectionIfHopeless(error)))) {
         options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded.`, error);
       }
       return false;

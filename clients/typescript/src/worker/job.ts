@@ -64,7 +64,7 @@ function addForward(
     throw new Error(`job ${delivery.id} is already forwarded to ${before.to}, and can have only one target`);
   }
   const texts = keptTexts(delivery, messages, options);
-  if (texts.length > 0) lease.forwarded = { ...before, to, texts: [...(before?.texts ?? []), ...texts] };
+  if (texts.length > 0) lease.forwarded = { ...before, to, texts: (before?.texts ?? []).concat(texts) };
 }
 
 function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMessage, options?: ForwardOptions): void {

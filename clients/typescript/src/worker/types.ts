@@ -25,7 +25,8 @@ export interface Job<T = unknown> extends Delivery<T> {
    */
   setProgress(value: unknown): void;
   /**
-   * Has the worker publish up to 400 messages to one topic, atomically with this job's acknowledgement.
+   * Has the worker publish up to 10,000 messages to one topic, atomically with this job's acknowledgement.
+   * If they are too many, or more than about 4 MiB, the job becomes a dead letter.
    * Each is an object, as in `publishBatch`: `job.forward("receipts", [{ message: receipt }])`.
    * Nothing is sent until the handler returns, so this is not awaited. If the handler throws, nothing is published.
    * If the target has no room or the cluster is down, the job waits, and its try does not fail.

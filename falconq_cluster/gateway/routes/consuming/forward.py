@@ -5,20 +5,25 @@ The leases are the idempotency key of the request, so a retry publishes nothing 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
-from itertools import chain
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.publish import NO_OPTIONS, ForwardRequest, PublishBatch
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.errors import FalconQError, bad_field, detached
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import MIN_INDEX, Body, HttpOperation, HttpReply, describe, reference
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
-from falconq_cluster.gateway.parsing.fields import read_name
+from falconq_cluster.gateway.parsing.batch import read_each
+from falconq_cluster.gateway.parsing.bodies import read_body
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
+from falconq_cluster.gateway.parsing.json_bounds import SLICE_BYTES, split_array
 from falconq_cluster.gateway.parsing.publish import PublishBody, read_message
 from falconq_cluster.gateway.rendering import answers
 from falconq_cluster.gateway.rendering.jobs import JobAddressAnswer
@@ -26,9 +31,13 @@ from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.gateway.routes.consuming.ack import LEASES_MAX, LeaseId
 from falconq_cluster.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
+from falconq_cluster.gateway.routes.publish_batch import RANGES_PER_ITERATION
 
-MESSAGES_MAX = 400
-"""The most messages that one forward may publish, which equals its limit on leases. Applying that many takes 5 ms."""
+MESSAGES_MAX = 10_000
+"""A forward is one log entry, whose planning and applying cost time for each message, however small it is.
+
+Each takes less than 100 ms for this many. The limits on the entry's bytes and record batches bound the other costs.
+"""
 
 
 Message = Annotated[msgspec.Raw, describe("", **reference(PublishBody))]
@@ -63,6 +72,11 @@ class ForwardBody(msgspec.Struct, rename="camel", forbid_unknown_fields=True, fr
     ] = None
 
 
+class _Messages(msgspec.Struct):
+    messages: msgspec.Raw
+
+
+_decode_messages = msgspec.json.Decoder(_Messages).decode
 EXAMPLE = {
     "ack": ["0.5.3f2a9c4e8b7d61500f1e2d3c4b5a6978"],
     "topic": "invoices",
@@ -93,42 +107,64 @@ class ForwardRoutes(Routes):
     """The handler of forwards."""
 
     def routes(self) -> list[Route]:
-        return [Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/forward", self.forward, FORWARD)]
+        pattern = "/v1/topics/{topic}/consumers/{consumer}/forward"
+        return [Route(("POST",), pattern, self.forward, FORWARD, body_bytes_max=self._limits.forward_bytes_max)]
 
     async def forward(self, request: Request) -> Response:
         """Responds with one result per message. An error means that nothing was acknowledged or published."""
         topic, consumer = request.topic, request.variable("consumer")
-        body = await self._read_body(request, ForwardBody)
+        body = await self._read_forward(request)
         _check_shape(body)
-        batch = self._batch(request, topic if body.topic is None else body.topic, "topic", body.messages)
-        final = None if body.final_job is None else self._final(request, body.final_job)
+        batch = await self._batch(request, topic if body.topic is None else body.topic, "topic", body.messages)
+        final = None if body.final_job is None else await self._final(request, body.final_job)
         await self._wait_min_index(request)
         forward = ForwardRequest(
             topic=topic, consumer=consumer, lease_ids=body.ack, results=batch, sources=body.sources or (), final=final
         )
         result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
         first = result.ranges[0].first
-        shown = answers.join_results(dict(chain.from_iterable(answers.result_texts(result))) if body.messages else {})
+        texts: dict[int, bytes] = {}
+        for count, part in enumerate(answers.result_texts(result) if body.messages else (), 1):
+            texts.update(part)
+            if count % RANGES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        shown = answers.join_results(texts)
         if final is not None:
             log_index, _, number = (first.id or "").partition(".")  # The final job has the id after those of the steps.
             address = JobAddressAnswer(final.topic, f"{log_index}.{int(number) + len(body.messages)}")
             shown = b'%b,"finalJob":%b}\n' % (shown.rstrip()[:-1], msgspec.json.encode(address))
         return Response(shown, index=first.index, headers=answers.REPLAYED if first.duplicate else {}, about=forward)
 
-    def _batch(self, request: Request, topic: str, field: str, messages: Sequence[msgspec.Raw]) -> PublishBatch:
+    async def _read_forward(self, request: Request) -> ForwardBody:
+        """Reads a large body without its messages, which `_batch` checks one by one, to keep iterations short."""
+        data, limits, messages = await request.body(), self._limits, b""
+        if len(data) > SLICE_BYTES:
+            with suppress(msgspec.DecodeError, RecursionError):
+                messages = bytes(_decode_messages(data).messages)
+        if len(messages) <= SLICE_BYTES or not messages.startswith(b"[") or data.count(messages) > 1:
+            messages = b"[]"
+        if len(data) - len(messages) > limits.body_bytes_max:
+            text = f"apart from a valid list of 'messages', the body may have {limits.body_bytes_max} bytes"
+            raise FalconQError("body_too_large", f"{text} (body_bytes_max)")
+        if messages == b"[]":
+            return await self._read_body(request, ForwardBody)
+        check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
+        body = read_body(data.replace(messages, b"[]"), ForwardBody, depth_max=limits.json_depth_max, example=_HINT)
+        if len(parts := await split_array(messages, MESSAGES_MAX)) > MESSAGES_MAX:
+            text = f"a forward has at most {MESSAGES_MAX} messages; give each step more work, or forward parts"
+            raise bad_field("messages", text)
+        return replace(body, messages=list(map(msgspec.Raw, parts)))
+
+    async def _batch(self, request: Request, topic: str, field: str, messages: Sequence[msgspec.Raw]) -> PublishBatch:
         batch = PublishBatch(read_name(topic, field), is_atomic=True)
         if messages and not request.caller.may(Role.PUBLISH, topic):
             raise forbidden(request.caller, Role.PUBLISH, topic)
-        for message in messages:
-            try:
-                read_message(batch, bytes(message), self._limits.json_depth_max)
-            except FalconQError as error:
-                batch.add_error(detached(error))
+        await read_each(batch, list(map(bytes, messages)), read_message, self._limits.json_depth_max)
         return batch
 
-    def _final(self, request: Request, body: FinalJobBody) -> PublishBatch:
+    async def _final(self, request: Request, body: FinalJobBody) -> PublishBatch:
         try:
-            batch = self._batch(request, body.topic, "finalJob.topic", [body.job])
+            batch = await self._batch(request, body.topic, "finalJob.topic", [body.job])
         except FalconQError as error:
             if error.code.code == "forbidden":
                 raise
