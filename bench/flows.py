@@ -1,7 +1,8 @@
-"""Runs the largest flow on one node whose steps are timed: `python -m bench flows`.
+"""Runs large flows on one node whose steps are timed: `python -m bench flows`.
 
-The job forwards parts, and each part forwards steps. The first step ends last, after a restart of the node, so that a
-new leader must walk through all steps at once. A flow of a hundredth of the size shows what does not grow with it.
+The first table is about the largest flow. Its first row ends last, after a restart of the node, so that a new leader
+must walk through all steps at once. The second is about polls of flows whose first row is dead or postponed, and the
+third about what watchers of such flows cost other jobs.
 """
 
 from __future__ import annotations
@@ -10,77 +11,182 @@ import asyncio
 import re
 import tempfile
 import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
+from statistics import median
+from typing import Any
 
 import aiohttp
 
 from bench.stalls.node import MeasuredNode
-from bench.stalls.states import HOUR_MS, PULLED, Topic
+from bench.stalls.states import HOUR_MS, PULLED, Topic, in_lanes
+from falconq_cluster.gateway.routes.consuming.forward import MESSAGES_MAX
 from falconq_cluster.machine.commands.flows import FLOW_STEPS_MAX
 
-FAN_OUT = 399
 QUIET_S = 3
+POLLS, ROWS_PER_POLL = 100, 20
+WATCHERS, WATCHED_STEPS, TURNS, TURN_S = 20, 6_400, 5, 3
+
+
+class Flow:
+    """A job that forwards parts, each of which forwards rows. Its topics are its own."""
+
+    def __init__(self, node: MeasuredNode, name: str) -> None:
+        self.node, self.id, self.row_count = node, "", 0
+        self.topics = [Topic(node, name + each) for each in ("", ".rows", ".calls", ".finals")]
+        self.jobs, self.rows, self.calls, self.finals = self.topics
+
+    async def begin(self, row_count: int, **settings: Any) -> None:
+        for topic in self.topics:
+            await topic.create(workQueue=True, fairness="key", **settings)
+        published = await self.node.call("POST", f"{self.jobs.path}/messages", {"message": 0, "keepOutcomeMs": HOUR_MS})
+        sizes = [min(MESSAGES_MAX, row_count - start) for start in range(0, row_count, MESSAGES_MAX)]
+        self.id, self.row_count = published["id"], row_count
+        final = {"topic": self.finals.name, "job": {"message": "final"}}
+        await _forward(self.jobs, await self.jobs.lease(1), self.jobs, len(sizes), finalJob=final)
+        for lease, size in zip(await self.jobs.lease(len(sizes)), sizes, strict=True):
+            await _forward(self.jobs, [lease], self.rows, size)
+
+    async def spoil(self, trouble: str) -> None:
+        """Makes the next row dead or postponed."""
+        kind, fields = ("reject", {}) if trouble == "dead" else ("postpone", {"delayMs": HOUR_MS})
+        await self.rows.settle(kind, await self.rows.lease(1), **fields)
+
+    async def run(self, count: int, *, is_forwarded: bool = False) -> None:
+        """Lets this many rows succeed. If `is_forwarded`, each does so by a further step of its own."""
+        while count > 0 and (leases := await self.rows.lease(min(count, PULLED * 10))):
+            count -= len(leases)
+            if is_forwarded:
+                await in_lanes(_forward(self.rows, [each], self.calls, 1) for each in leases)
+                await self.calls.settle("complete", await self.calls.lease(len(leases)), result=7)
+            else:
+                await self.rows.settle("complete", leases, result=7)
+
+    async def poll(self) -> Any:
+        return await self.node.call("GET", f"{self.jobs.path}/messages/{self.id}/steps/progress")
 
 
 async def measure(scale: float) -> str:
+    step_count = round((FLOW_STEPS_MAX - 20) * scale)
     lines = [
         (
-            "| steps | start of the final job, ms | longest step of the event loop, ms | memory of a new leader, MB "
-            "| slowest and median progress call, ms | reading all results, s |"
+            "| steps | longest step of the event loop in a forward, ms | and otherwise, ms "
+            "| start of the final job, ms | memory of a new leader, MB | reading all results, s |"
         ),
         "|---:|---:|---:|---:|---:|---:|",
+        await _largest(step_count),
+        "",
+        "| steps | each row forwards a step | first row | CPU time of the first poll, ms | and of a later one, ms |",
+        "|---:|---|---|---:|---:|",
     ]
+    for is_forwarded in (False, True):
+        lines += [await _polls(step_count, each, is_forwarded=is_forwarded) for each in ("dead", "postponed")]
+    lines += ["", "| other jobs/s alone | beside the watchers | CPU time of the watchers |", "|---:|---:|---:|"]
+    return "\n".join([*lines, await _watchers(round(WATCHED_STEPS * scale))])
+
+
+@asynccontextmanager
+async def _node() -> AsyncIterator[MeasuredNode]:
     async with aiohttp.ClientSession() as session:
-        for share in (0.01, 1):
-            with tempfile.TemporaryDirectory() as directory:
-                node = MeasuredNode(Path(directory), session)
-                try:
-                    lines.append(await _run(node, max(1, round(FLOW_STEPS_MAX * scale * share / (FAN_OUT + 1)))))
-                finally:
-                    node.close()
-    return "\n".join(lines)
+        with tempfile.TemporaryDirectory() as directory:
+            node = MeasuredNode(Path(directory), session)
+            try:
+                with node.period("the start"):
+                    await node.start()
+                yield node
+            finally:
+                node.close()
 
 
-async def _run(node: MeasuredNode, part_count: int) -> str:
-    jobs, steps, finals = topics = [Topic(node, name) for name in ("jobs", "jobs.steps", "jobs.finals")]
-    with node.period("the start"):
-        await node.start()
-        for topic in topics:
-            await topic.create(workQueue=True)
-    with node.period("the forwards"):
-        first = (await node.call("POST", f"{jobs.path}/messages", {"message": 0, "keepOutcomeMs": HOUR_MS}))["id"]
-        final = {"topic": finals.name, "job": {"message": "final"}}
-        await _forward(jobs, *await jobs.lease(1), jobs, part_count, finalJob=final)
-        for lease in await jobs.lease(part_count):
-            await _forward(jobs, lease, steps, FAN_OUT)
-    progress_ms, held = [], await steps.lease(1)
-    with node.period("the steps"):
-        while leases := await steps.lease(PULLED * 10):
-            await steps.settle("complete", leases, result=7)
+async def _largest(row_count: int) -> str:
+    async with _node() as node:
+        flow = Flow(node, "jobs")
+        with node.period("the forwards") as forwards:
+            await flow.begin(row_count)
+        with node.period("the steps"):
+            held = await flow.rows.lease(1)
+            await flow.run(row_count)
+        node.process.kill()
+        with node.period("a new leader's start"):
+            await node.start()
+        with node.period("the end"):
+            await asyncio.sleep(QUIET_S)
+            await flow.rows.settle("complete", held, result=7)
             began_s = time.monotonic()
-            await node.call("GET", f"{jobs.path}/messages/{first}/steps/progress")
-            progress_ms.append(1000 * (time.monotonic() - began_s))
-    node.process.kill()
-    with node.period("a new leader's start"):
-        await node.start()
-    with node.period("the end"):
+            [final] = (await node.call("POST", f"{flow.finals.consumer_path}/pull", {"waitMs": 20_000}))["deliveries"]
+            start_ms, memory_mb = 1000 * (time.monotonic() - began_s), _memory_mb(node)
+        with node.period("the results"):
+            began_s = time.monotonic()
+            assert await _sum_of_results(flow.finals, final["id"]) == 7 * row_count
+            reading_s = time.monotonic() - began_s
+        step_ms = max(each.step_ms for each in node.periods if not each.title.endswith(("start", "forwards")))
+        figures = f"{forwards.step_ms:.0f} | {step_ms:.0f} | {start_ms:.0f} | {memory_mb:.0f} | {reading_s:.1f}"
+        return f"| {row_count:,} | {figures} |"
+
+
+async def _polls(step_count: int, trouble: str, *, is_forwarded: bool) -> str:
+    """Polls a flow near its end, while a few rows succeed between the polls."""
+    async with _node() as node:
+        flow, costs_ms = Flow(node, "jobs"), []
+        await flow.begin(step_count // (1 + is_forwarded))
+        await flow.spoil(trouble)
+        await flow.run(flow.row_count - POLLS * ROWS_PER_POLL, is_forwarded=is_forwarded)
         await asyncio.sleep(QUIET_S)
-        await steps.settle("complete", held, result=7)
-        began_s = time.monotonic()
-        [final] = (await node.call("POST", f"{finals.consumer_path}/pull", {"waitMs": 20_000}))["deliveries"]
-        start_ms, memory_mb = 1000 * (time.monotonic() - began_s), _memory_mb(node)
-    with node.period("the results"):
-        began_s = time.monotonic()
-        assert await _sum_of_results(finals, final["id"]) == 7 * part_count * FAN_OUT
-        reading_s = time.monotonic() - began_s
-    step_ms = max(period.step_ms for period in node.periods if not period.title.endswith("start"))
-    progress = f"{max(progress_ms):.0f} and {sorted(progress_ms)[len(progress_ms) // 2]:.0f}"
-    count = part_count * (FAN_OUT + 1)
-    return f"| {count:,} | {start_ms:.0f} | {step_ms:.0f} | {memory_mb:.0f} | {progress} | {reading_s:.1f} |"
+        for _ in range(POLLS + 1):
+            began_ms = 1000 * node.cpu_s()
+            found = await flow.poll()
+            costs_ms.append(1000 * node.cpu_s() - began_ms)
+            await flow.run(ROWS_PER_POLL, is_forwarded=is_forwarded)
+        assert found["total"] - found["succeeded"] == 2, found  # The first row and the final job remain.
+        cells = "yes" if is_forwarded else "no", trouble, f"{costs_ms[0]:.0f}", f"{sum(costs_ms[1:]) / POLLS:.1f}"
+        return f"| {found['total']:,} | {' | '.join(cells)} |"
 
 
-async def _forward(source: Topic, lease: str, target: Topic, count: int, **fields: object) -> None:
-    body = {"ack": [lease], "topic": target.name, "messages": [{"message": n} for n in range(count)], **fields}
+async def _watchers(step_count: int) -> str:
+    """Each watcher polls a flow of its own once a second. Those flows go on as slowly in the turns without polls."""
+    async with _node() as node:
+        flows, others = [Flow(node, f"jobs{number}") for number in range(WATCHERS)], Topic(node, "others")
+        await others.create(workQueue=True)
+        for flow in flows:
+            await flow.begin(step_count // 2)
+            await flow.spoil("dead")
+            await flow.run(flow.row_count - 2 * TURNS * TURN_S - 2, is_forwarded=True)
+            await flow.poll()
+
+        async def tend(flow: Flow, *, is_watched: bool) -> None:
+            began_s = time.monotonic() + flows.index(flow) / WATCHERS
+            for second in range(TURN_S):
+                await asyncio.sleep(began_s + second - time.monotonic())
+                await flow.run(1, is_forwarded=True)
+                if is_watched:
+                    await flow.poll()
+
+        async def work(until_s: float) -> int:
+            count = 0
+            while time.monotonic() < until_s:
+                await others.publish(20)
+                await others.settle("ack", leases := await others.lease(20))
+                count += len(leases)
+            return count
+
+        rates: dict[bool, list[float]] = {False: [], True: []}
+        for is_watched in (False, True) * TURNS:
+            working = asyncio.gather(*(work(time.monotonic() + TURN_S) for _ in range(8)))
+            await asyncio.gather(*(tend(flow, is_watched=is_watched) for flow in flows))
+            rates[is_watched].append(sum(await working) / TURN_S)
+        cost_ms = 0.0
+        for flow in flows:
+            await flow.run(1, is_forwarded=True)
+            began_ms = 1000 * node.cpu_s()
+            await flow.poll()
+            cost_ms += 1000 * node.cpu_s() - began_ms
+        return f"| {median(rates[False]):,.0f} | {median(rates[True]):,.0f} | {cost_ms / 1000:.1%} |"
+
+
+async def _forward(source: Topic, leases: list[str], target: Topic, count: int, **fields: object) -> None:
+    messages = [{"message": {"row": n, "email": "someone@example.com"}, "partitionKey": "acme"} for n in range(count)]
+    body = {"ack": leases, "topic": target.name, "messages": messages, **fields}
     await source.node.call("POST", f"{source.consumer_path}/forward", body)
 
 

@@ -5,6 +5,7 @@ They are installed from the package index, which `make test-all` does not need.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -102,10 +103,9 @@ def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, tmp_path, mon
     shop, environment = tutorial
     web_port, port = free_ports(2)
     text = TUTORIAL.replace(":8000", f":{web_port}").replace(":8090", f":{port}")
-    _, start, url, declare, programs, order, retry = programs_without_fence(re.sub(r"(?s)```yaml.*?```", "", text))
+    _, start, url, declare, programs, order, large = programs_without_fence(re.sub(r"(?s)```yaml.*?```", "", text))
     [shown] = re.findall(r"^```text\n(.*?)^```$", TUTORIAL, re.MULTILINE | re.DOTALL)
     (make_token, serve), (web, workers) = start.strip().splitlines(), programs.strip().splitlines()
-    as_admin = f"{url}{declare.splitlines()[0]}\n"
     monkeypatch.chdir(shutil.copytree(shop, shop := tmp_path / "shop"))
 
     def in_a_terminal(command):
@@ -119,14 +119,9 @@ def test_the_commands_of_the_tutorial_print_what_it_says(tutorial, tmp_path, mon
             wait_for("the application listens", lambda: call("GET", web_port, "/openapi.json").status == 200)
             with in_a_terminal(workers):
                 assert shell(order, shop, environment) == shown
-                *place, ask = order.replace("cake", "soup").replace("6f1c", "7f1c").strip().splitlines()
-                job = shell("\n".join([*place, "echo $job"]), shop, environment).strip()
-                dead = f"{as_admin}falconq job list shop.items --status dead"
-                wait_for("the step is dead", lambda: "soup has no price" in shell(dead, shop, environment))
-            (file := shop / "billing.py").write_text(file.read_text().replace('{"tea"', '{"soup": 600, "tea"'))
-            with in_a_terminal(workers):
-                shell(f"{as_admin}{retry.strip()} --yes", shop, environment)
-                assert '"total_cents":1050' in shell(f"job={job}\n{ask}", shop, environment)
+                invoice = json.loads(shell(f"{{\n{large}}} 2>&1 | tail -1", shop, environment))["invoice"]
+    assert (invoice["total_cents"], invoice["failed_count"]) == (9_800 * 450, 200)
+    assert invoice["failures"] == {str(line): "soup has no price" for line in range(50, 10_001, 50)}
 
 
 DJANGO_TEST = """

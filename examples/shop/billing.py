@@ -8,6 +8,7 @@ from models import INVOICES, ITEMS, ORDERS, Invoice, Order
 from falconq_cluster.client import Client, Job, RejectMessage, Worker
 
 PRICES_CENTS = {"tea": 450, "cake": 380}
+FAILURES_MAX = 250  # A result has at most 64 KiB.
 
 
 def split(job: Job[Order]) -> None:
@@ -22,7 +23,15 @@ def price(job: Job[str]) -> int:
 
 
 def bill(job: Job[UUID]) -> Invoice:
-    return Invoice(order_id=job.message, total_cents=sum(job.step_results(int)))
+    invoice = Invoice(order_id=job.message)
+    for step in job.steps(int):
+        if step.failure is None:
+            invoice.total_cents += step.result
+            continue
+        invoice.failed_count += 1
+        if invoice.failed_count <= FAILURES_MAX:
+            invoice.failures[step.index + 1] = step.failure[:50]
+    return invoice
 
 
 def workers(client: Client | None = None) -> list[Worker[Any]]:

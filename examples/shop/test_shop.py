@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator
 from uuid import uuid4
 
 import pytest
-from billing import PRICES_CENTS, bill, workers
+from billing import bill, workers
 from fastapi.testclient import TestClient
-from models import INVOICES, ITEMS, ORDERS, Order
+from models import ORDERS, Order
 from web import app
 
 from falconq_cluster.client import Client
@@ -41,7 +41,7 @@ def test_an_order_that_is_sent_twice_gets_one_invoice(web: TestClient, billing: 
     job = place(web, TEA)
     assert place(web, TEA) == job
     assert drain_flow(billing, ORDERS, job, *workers(billing)).succeeded == 4
-    assert web.get(f"/jobs/{job}").json()["invoice"] == {"order_id": str(TEA.id), "total_cents": 830}
+    assert web.get(f"/jobs/{job}").json()["invoice"]["total_cents"] == 830
 
 
 def test_another_order_with_the_same_id_is_refused(web: TestClient) -> None:
@@ -54,20 +54,13 @@ def test_only_its_customer_sees_and_cancels_an_order(web: TestClient, billing: C
     orders.drain()
     for method in ("GET", "DELETE"):
         assert web.request(method, f"/jobs/{job}", headers={"Customer": "globex"}).status_code == 404
-    assert web.get(f"/jobs/{job}").json() == {"status": "waiting", "done": 1, "total": 4}
+    assert web.get(f"/jobs/{job}").json() == {"status": "running", "done": 1, "total": 4}
     assert web.delete(f"/jobs/{job}").json() == {"status": "cancelled"}
     assert items.drain() + invoices.drain() == 0
 
 
-def test_the_invoice_follows_once_a_dead_step_is_retried(
-    web: TestClient, billing: Client, falconq_client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    falconq_client.put_topic(INVOICES, {"maxDeliveries": 1})
-    job = place(web, Order(id=uuid4(), items=["tea", "soup"]))
-    assert drain_flow(billing, ORDERS, job, *workers(billing)).status == "dead"
-    monkeypatch.setitem(PRICES_CENTS, "soup", 600)
-    for topic in (ITEMS, INVOICES):
-        dead = falconq_client.jobs(topic, "billing", "dead")
-        falconq_client.retry_jobs(topic, "billing", [each.id for each in dead])
-    drain_flow(billing, ORDERS, job, *workers(billing))
-    assert web.get(f"/jobs/{job}").json()["invoice"]["total_cents"] == 1050
+def test_the_invoice_names_the_items_that_have_failed(web: TestClient, billing: Client) -> None:
+    job = place(web, Order(id=uuid4(), items=["tea", "soup", "cake"]))
+    assert drain_flow(billing, ORDERS, job, *workers(billing)).dead == 1
+    invoice = web.get(f"/jobs/{job}").json()["invoice"]
+    assert (invoice["total_cents"], invoice["failures"]) == (830, {"2": "soup has no price"})

@@ -39,16 +39,15 @@ async def place_order(order: Order, customer: Customer, queue: Queue, response: 
 
 @app.get("/jobs/{job_id}")
 async def show_order(job_id: str, customer: Customer, queue: Queue) -> dict[str, object]:
-    progress = await queue.flow_progress(ORDERS, job_id, partition_key=customer)
-    if progress.status != "acked":
-        return {"status": progress.status, "done": progress.succeeded, "total": progress.total}
-    [invoice] = (await queue.steps(ORDERS, job_id, partition_key=customer, result_type=Invoice)).results
-    return {"status": progress.status, "invoice": invoice}
+    flow = await queue.flow_progress(ORDERS, job_id, partition_key=customer, result_type=Invoice)
+    if flow.flow_status == "succeeded":
+        return {"status": flow.flow_status, "invoice": flow.result}
+    return {"status": flow.flow_status, "done": flow.succeeded + flow.failed, "total": flow.total}
 
 
 @app.delete("/jobs/{job_id}")
 async def cancel_order(job_id: str, customer: Customer, queue: Queue) -> dict[str, str]:
-    return {"status": (await queue.cancel_flow(ORDERS, job_id, partition_key=customer)).status}
+    return {"status": (await queue.cancel_flow(ORDERS, job_id, partition_key=customer)).flow_status}
 
 
 @app.exception_handler(ProblemError)

@@ -36,3 +36,18 @@ def test_a_schedule_skips_its_runs_until_the_steps_and_the_final_job_of_the_last
     wait_for_a_skipped_run(album)
     album.complete(*album.take(album.photos))
     assert [job.message for job in album.take(album.albums)] == ["all"]
+
+
+@pytest.mark.parametrize(("of_topic", "of_consumer"), [({}, {"ordering": "key"}), ({"maxInFlightPerKey": 1}, {})])
+def test_a_key_and_a_wait_end_with_the_first_job_of_a_flow(album, of_topic, of_consumer):
+    client, options = album.client, {"partition_key": "acme", "unique_key": "sync", "keep_outcome_ms": "1h"}
+    client.put_topic(album.albums, {"fairness": "key", **of_topic})
+    client.put_consumer(album.albums, "c", of_consumer)
+    first = client.publish(album.albums, "first", **options).id
+    [job] = album.take(album.albums)
+    assert client.publish(album.albums, "second", **options).id != first
+    assert client.pull(album.albums, "c") == []
+    album.forward(album.albums, job, [0])
+    assert not client.wait(album.albums, first).has_result
+    assert [each.message for each in album.take(album.albums)] == ["second"]
+    assert client.flow_progress(album.albums, first).flow_status == "running"
