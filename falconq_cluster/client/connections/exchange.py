@@ -59,9 +59,9 @@ class Broken:
     """Whether nothing came from the other machine, not even a refusal."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # A frozen one takes three times as long to create.
 class Call(Generic[T]):
-    """A request to any node, and the function that reads its response."""
+    """A request to any node, and the function that reads its response. Change only a copy, with `replace`."""
 
     method: str
     target: str
@@ -125,7 +125,7 @@ class Division(Generic[T]):
     join: Callable[[Sequence[T]], T]
 
 
-@dataclass(slots=True)  # A frozen one takes three times as long to create.
+@dataclass(slots=True)
 class Send:
     """Tells the transport to send the call to the node, and to wait for the response."""
 
