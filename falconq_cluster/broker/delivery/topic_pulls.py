@@ -20,7 +20,6 @@ from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.polls import ConsumerName, Poll, WorkWatch
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Pending
-from falconq_cluster.broker.room.fill import fill_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.format.records import RECORD_BYTES_MIN
 
@@ -178,7 +177,7 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         elif self._found:
             self._end_watches()
             if len(self._found) > 1:
-                self._found.sort(key=self._excess, reverse=True)
+                self._put_waiting_stages_last()
                 # Wake other polls of the later topics. They may have been left asleep because this pull was expected to
                 # take the messages, but it may reach its limit before it gets there.
                 self._dispatcher.wake_soon(dict.fromkeys(self._found[1:]))
@@ -189,11 +188,13 @@ class TopicsPull(Pending[Sequence[Deliveries] | FalconQError]):
         elif len(self._results) == len(self._consumers):
             self._end_empty()
 
-    def _excess(self, consumer: ConsumerName) -> float:
-        """Returns how far the topic is beyond its limit. A worker that went on filling it would wait for itself."""
-        state = self._engine.views().state
-        topic = state.topics.get(consumer[0])
-        return max(((topic and fill_of(state, topic)) or 0) - 1, 0)
+    def _put_waiting_stages_last(self) -> None:
+        """A worker that took more jobs which wait for room in another of its topics would wait for itself."""
+        if (waits := self._engine.room_waits).known:
+            topics = {topic for topic, _ in self._found}
+            self._found.sort(
+                key=lambda found: len({each.topic for each in waits.awaited_by(found[0])} & topics - {found[0]})
+            )
 
     def _take(self) -> None:
         """Leases from the next topic, as long as there is room in the response."""

@@ -104,7 +104,7 @@ class RoomWaits:
         if (wait := self._wait_of(target, errors[0], None)) is None:
             return
         self.record(wait)
-        further = tuple(self._awaited_by(wait.target)[:FURTHER_MAX])
+        further = tuple(self.awaited_by(wait.target)[:FURTHER_MAX])
         # In a circle no key is paused, because each pause could prolong the other for ever.
         refusals = () if self.closes_circle(source[0], target) else errors
         keys = {str(each.details[PAUSED_KEY]) for each in refusals if PAUSED_KEY in each.details}
@@ -148,7 +148,7 @@ class RoomWaits:
 
     def closes_circle(self, source: str, target: str) -> bool:
         """Whether `target` is `source` itself, or its jobs wait for room in `source`, directly or through others."""
-        return source == target or (bool(self.known) and any(each.topic == source for each in self._awaited_by(target)))
+        return source == target or (bool(self.known) and any(each.topic == source for each in self.awaited_by(target)))
 
     def has_room(self, topic: str, limit: str) -> bool:
         """Whether this limit is known to accept the writes into the topic again."""
@@ -162,7 +162,7 @@ class RoomWaits:
             if not wait.is_elsewhere
         )
 
-    def _awaited_by(self, topic: str) -> list[Shortage]:
+    def awaited_by(self, topic: str) -> list[Shortage]:
         """Returns what this topic's jobs wait for, directly or through further topics, the nearest first.
 
         A topic that is within its limits again holds nobody up. If its writes still counted as circular, they would use

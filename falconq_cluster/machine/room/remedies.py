@@ -31,7 +31,7 @@ def remedy(tx: Transaction, topic: TopicState, usage: Usage, outcome_bytes: int)
         return f"{who} is paused, so resume it"
     if _has_no_workers(tx, slowest):
         return f"{who} has no workers, so start one" + ("" if who == "it" else " or delete the consumer")
-    return f"{who} has a backlog, so wait for its workers"
+    return f"{who} has a backlog, so {'wait for its workers' if slowest.rates is None else 'raise its rate'}"
 
 
 def _has_no_workers(tx: Transaction, consumer: ConsumerState) -> bool:

@@ -159,7 +159,7 @@ def test_a_full_queue_drains_although_its_tasks_retry_and_chain_into_it(applicat
     assert (application.noted("ran"), application.states(*task_ids)) == (sorted(task_ids), {states.SUCCESS})
 
 
-@pytest.mark.parametrize(("options", "limit"), [("-c 2", 40), ("-P threads -c 4 --prefetch-multiplier 2", 64)])
+@pytest.mark.parametrize(("options", "limit"), [("-c 2", 40), ("-P threads -c 2 --prefetch-multiplier 2", 64)])
 def test_a_worker_of_both_stages_does_not_wait_for_itself(application, options, limit):
     second = f"{application.host}.second"
     application.task("plain", queue="second").delay()

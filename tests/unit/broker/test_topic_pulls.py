@@ -145,3 +145,12 @@ def test_a_waiting_pull_ends_when_one_of_its_consumers_is_deleted():
     rig.cluster["n1"].submit(DeleteConsumer(0, "a", "c"))
     rig.cluster.settle()
     assert waiting.got == []
+
+
+def test_only_a_topic_whose_jobs_wait_for_room_in_another_of_the_pull_goes_last():
+    rig = Rig("urgent", "first", "second")
+    for topic in ("urgent", "first", "second"):
+        rig.put(topic, "1", "2", "3")
+    rig.cluster["n2"].engine.room_waits.note("second", FalconQError("topic_full", "it is full"), ("first", "c"))
+    assert [rig.ask(*topics).got[0][0] for topics in (("urgent", "second"), ("first", "urgent"))] == ["urgent", "first"]
+    assert rig.ask("first", "second").got[0][0] == "second"

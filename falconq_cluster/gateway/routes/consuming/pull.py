@@ -184,7 +184,7 @@ class TopicsPullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, re
         Literal["listed", "fair"],
         describe(
             "`listed`: messages of the first topics go first. `fair`: the topics take turns. Default `listed`. "
-            "Either way, a topic that is beyond its size limit goes before the others."
+            "A topic whose jobs wait for room in another one of the pull goes last."
         ),
     ] = "listed"
     count: Annotated[
