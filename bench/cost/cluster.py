@@ -8,7 +8,7 @@ import ctypes
 import heapq
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,9 @@ SETTLE_S = 0.012
 """After this time without requests, only periodic timers are left."""
 UPKEEP_S, UPKEEP_STEP_NS = 4, 5_000_000
 """The leader forgets a path's jobs within this time."""
-START_S_MAX, PATH_S_MAX, COUNTED_S_MAX = 30, 2 + 3 * UPKEEP_S, 0.2
+PACED_STEP_NS = 250_000
+"""The step is longer for a load that pauses between its messages, but each of them still ends before the next."""
+START_S_MAX, PATH_S_MAX, COUNTED_S_MAX = 30, 6 + 3 * UPKEEP_S, 0.2
 
 
 class Loop(uvloop.Loop):
@@ -129,12 +131,16 @@ async def start_cluster(directory: Path) -> Ports:
         return Ports(HTTP_PORT + leader, SQS_PORT + leader)
 
 
-async def count_upkeep(loop: Loop, reports: Path) -> int:
+async def count_period(loop: Loop, reports: Path, step_ns: int, period: Awaitable[None]) -> int:
     """Lets time pass quickly, and returns the instructions that the nodes have executed meanwhile."""
-    before, loop.step_ns = instruction_count(reports), UPKEEP_STEP_NS
-    await asyncio.sleep(UPKEEP_S)
+    before, loop.step_ns = instruction_count(reports), step_ns
+    await period
     loop.step_ns = STEP_NS
     return instruction_count(reports) - before
+
+
+async def count_upkeep(loop: Loop, reports: Path) -> int:
+    return await count_period(loop, reports, UPKEEP_STEP_NS, asyncio.sleep(UPKEEP_S))
 
 
 async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> float:
@@ -148,11 +154,13 @@ async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> fl
         await count_upkeep(loop, reports)
     await load.prepare(path.count)
     await asyncio.sleep(SETTLE_S)
-    with loop.without_periodic_work():
-        async with asyncio.timeout(COUNTED_S_MAX):
-            before = instruction_count(reports)
-            await load.run(path.count)
-            count = instruction_count(reports) - before
+    if load.interval_s:  # The periodic work goes on, so that of an idle cluster is subtracted.
+        idle_count = await count_period(loop, reports, PACED_STEP_NS, asyncio.sleep(path.count * load.interval_s))
+        count = await count_period(loop, reports, PACED_STEP_NS, load.run(path.count)) - idle_count
+    else:
+        with loop.without_periodic_work():
+            async with asyncio.timeout(COUNTED_S_MAX):
+                count = await count_period(loop, reports, STEP_NS, load.run(path.count))
     if load.leaves_upkeep:  # The second period has only the work of an idle cluster.
         count += await count_upkeep(loop, reports) - await count_upkeep(loop, reports)
     await load.close(path.warm_up_count + path.count)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from bench.cost.loads import TEXTS, ClientLoad, Connection, Load, Ports, Pulls, batch_with
+from bench.cost.loads import SINGLES, TEXTS, ClientLoad, Connection, Load, Ports, Pulls, batch_with, head
 from bench.servers import BATCH, CONNECTIONS
 from falconq_cluster.client import AsyncClient, Job, JobUnknown, NewMessage
 from falconq_cluster.client.errors import MessageNotFound
@@ -50,6 +51,39 @@ class UniqueBatches(Load):
 
     async def _work(self, client: Connection, _count: int) -> None:
         await client.send(self._batch_head(), self._body)
+
+
+class IdleJobs(Load):
+    """Each job finds a pull that waits for it on a work queue, and is acknowledged before the next is published."""
+
+    settings = {"workQueue": True}  # noqa: RUF012
+    consumes = leaves_upkeep = True
+    interval_s = 0.05
+
+    async def prepare(self, count: int) -> None:
+        """The publishes are counted too."""
+
+    async def _work(self, client: Connection, count: int) -> None:
+        publish = head("POST", f"{self._target}/messages")
+        pull, ack = (head("POST", f"{self._consumer_target}/{verb}") for verb in ("pull", "ack"))
+
+        async def job(body: bytes) -> None:
+            pulled = client.send(pull, b'{"max":10,"waitMs":20000}')
+            await asyncio.sleep(self.interval_s / 5)
+            await self._admin.send(publish, body)
+            [lease] = json.loads(await pulled)["leases"]
+            await client.send(ack, b'{"ack":["%b"]}' % lease.encode())
+
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        for number, body in enumerate(SINGLES[:count], 1):
+            await job(body)
+            assert loop.time() < began + number * self.interval_s, "A job has taken longer than its interval."
+            await asyncio.sleep(began + number * self.interval_s - loop.time())
+
+    async def close(self, total_count: int) -> None:
+        assert (await self._admin.call("GET", self._target))["stored"]["messages"] == 0
+        await super().close(total_count)
 
 
 class RealJobs(ClientLoad):

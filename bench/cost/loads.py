@@ -82,6 +82,8 @@ class Load(ABC):
     settings: Mapping[str, object] = {}
     leaves_upkeep = False
     """The leader's later work on the messages counts too, until it has forgotten them."""
+    interval_s = 0.0
+    """The time from one message to the next, if the load is paced."""
 
     def __init__(self, ports: Ports, topic: str, client_count: int) -> None:
         self._ports, self._topic, self._client_count = ports, topic, client_count

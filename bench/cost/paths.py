@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from bench.cost.jobs import FairPulls, Flows, KeptBatches, KeptPulls, RealJobs, UniqueBatches
+from bench.cost.jobs import FairPulls, Flows, IdleJobs, KeptBatches, KeptPulls, RealJobs, UniqueBatches
 from bench.cost.loads import Batches, Load, Ports, Producer, Pulls, Singles, SqsReceives, SqsSends, Worker
 from bench.servers import BATCH_CONNECTIONS, CONNECTIONS, TAKEN, WORKERS
 
@@ -22,6 +22,8 @@ class MainPath:
 
 
 PATHS = {
+    # This path includes periodic work, so it comes before the others have left their topics.
+    "idle-job": MainPath("a job on an idle queue, until it is removed", IdleJobs, 1, 2, 40),
     "publish-alone": MainPath("one publish after the other", Singles, 1, 16, 32),
     "publish-single": MainPath("single publishes, 64 connections", Singles, CONNECTIONS, 128, 384),
     "publish-batch": MainPath("batches of 500", Batches, BATCH_CONNECTIONS, 2_000, 4_000),
