@@ -22,6 +22,7 @@ from bench import (
     moves,
     outbox,
     outcomes,
+    queues,
     shards,
     timed,
     unique,
@@ -38,20 +39,23 @@ from bench.stalls import run as stalls
 from falconq_cluster.node.open_files import raise_limit
 
 PEERS = {"NATS": Nats, "NATS-syncing": SyncingNats, "RabbitMQ": Rabbit, "moto": Moto}
+TURNS = {"speed": (compare.ROUNDS, compare.TURN_S), "queues": (queues.ROUNDS, queues.TURN_S)}
 
 
 def speed(options: argparse.Namespace) -> str:
     kinds: dict[str, Callable[[Path], Servers]] = {"FalconQ": FalconQ}
-    with tempfile.TemporaryDirectory() as tree:
-        if options.against:
-            kinds["earlier"] = partial(FalconQ, tree=export(options.against, Path(tree)))
-        for name in options.peers:
-            if shutil.which(PEERS[name].program):
-                kinds[name] = PEERS[name]
-            else:
-                print(f"{name} is left out, because {PEERS[name].program} is not on the path.", file=sys.stderr)
-        servers = compare.report(compare.measure(kinds, options.rounds, options.seconds, options.only))
-    return f"{servers}\n\n{of_workers(options, compare.WORKERS_FEWER)}".rstrip()
+    if options.against:
+        kinds["earlier"] = partial(FalconQ, tree=options.trees[options.against])
+    for name in options.peers:
+        if shutil.which(PEERS[name].program):
+            kinds[name] = PEERS[name]
+        else:
+            print(f"{name} is left out, because {PEERS[name].program} is not on the path.", file=sys.stderr)
+    servers = compare.report(compare.measure(kinds, options.rounds, options.seconds, options.only))
+    parts = [servers, of_workers(options, compare.WORKERS_FEWER)]
+    if options.peers:  # Without peers, the run only compares revisions, and should be short.
+        parts += queues.measure(options.trees, min(options.rounds, queues.ROUNDS), queues.TURN_S, options.only)
+    return "\n\n".join(filter(None, parts))
 
 
 def of_workers(options: argparse.Namespace, fewer: int = 1) -> str:
@@ -82,16 +86,17 @@ def cost_of_check(options: argparse.Namespace) -> str:
 
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
+    "queues": lambda options: "\n\n".join(queues.measure(options.trees, options.rounds, options.seconds, options.only)),
     "cost": instructions,
     "workers": of_workers,
-    "growth": lambda options: "\n".join(growth.measure(options.rounds, options.seconds)),
+    "growth": lambda options: "\n".join(growth.measure(options.trees, options.rounds, options.seconds, options.only)),
     "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
     "outcomes": lambda options: "\n".join(outcomes.measure(options.rounds, options.seconds)),
     "unique": lambda options: asyncio.run(unique.measure(options.scale)),
     "flows": lambda options: asyncio.run(flows.measure(options.scale)),
     "outbox": lambda options: "\n".join(outbox.measure(options.rounds, options.seconds, options.scale)),
-    "moves": lambda options: "\n".join(moves.measure(options.only)),
-    "shards": lambda options: "\n".join(shards.measure(options.rounds, 2 * options.seconds)),
+    "moves": lambda options: "\n".join(moves.measure(options.trees, options.only)),
+    "shards": lambda options: "\n".join(shards.measure(options.trees, options.rounds, 2 * options.seconds)),
     "timed": lambda options: asyncio.run(timed.measure(options.only)),
     "dashboard": lambda _: asyncio.run(dashboard.measure()),
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
@@ -103,7 +108,11 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench", description="Measures three nodes on this machine.")
     parser.add_argument("benchmark", nargs="?", choices=BENCHMARKS, default="speed")
-    parser.add_argument("--against", metavar="REVISION", help="also measure this revision of the repository")
+    parser.add_argument(
+        "--against",
+        metavar="REVISION",
+        help="also measure this revision, where that is possible",
+    )
     parser.add_argument("--peers", nargs="*", choices=PEERS, default=list(PEERS), help="other brokers, if installed")
     parser.add_argument(
         "--only",
@@ -111,8 +120,9 @@ def main() -> None:
         metavar="PATTERN",
         help="only the works whose titles match; for cost, the paths whose names do",
     )
-    parser.add_argument("--seconds", type=float, help=f"length of a turn; default {compare.TURN_S} for speed, else 2")
-    parser.add_argument("--rounds", type=int, help=f"turns of each server; default {compare.ROUNDS} for speed, else 3")
+    counts, lengths = (", ".join(f"{each[index]} for {name}" for name, each in TURNS.items()) for index in (0, 1))
+    parser.add_argument("--seconds", type=float, help=f"length of a turn; default {lengths}, else 2")
+    parser.add_argument("--rounds", type=int, help=f"turns of each server; default {counts}, else 3")
     of_stalls = parser.add_argument_group("stalls")
     of_stalls.add_argument(
         "--scale", type=float, default=1, help="share of the full size, also for unique, flows and outbox; default 1"
@@ -127,19 +137,23 @@ def main() -> None:
     of_cost.add_argument("--reason", default="", help="with --record, also raise figures, and say why they rise")
     parser.set_defaults(has_failed=False)
     options = parser.parse_args()
-    rounds, seconds = (compare.ROUNDS, compare.TURN_S) if options.benchmark == "speed" else (3, 2)
+    rounds, seconds = TURNS.get(options.benchmark, (3, 2))
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
     has_turns = options.benchmark not in ("stalls", "cost", "flows")
     if options.reason and not options.record:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:
         parser.error("valgrind is needed to count instructions.")
-    if has_turns and options.benchmark != "outbox" and shutil.which("wrk") is None:
+    if has_turns and options.benchmark not in ("outbox", "queues") and shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     raise_limit()
     head = compare.machine() + (f"; {options.rounds} turns of {options.seconds:g} s." if has_turns else ".")
-    text = f"{head}\n\n{BENCHMARKS[options.benchmark](options)}\n"
+    with tempfile.TemporaryDirectory() as earlier:
+        options.trees = {"this tree": ROOT}
+        if options.against:
+            options.trees[options.against] = export(options.against, Path(earlier))
+        text = f"{head}\n\n{BENCHMARKS[options.benchmark](options)}\n"
     print(text)
     target = ROOT / "build" / "bench"
     target.mkdir(parents=True, exist_ok=True)

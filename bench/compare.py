@@ -97,6 +97,15 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
     return {name: results[name] for name in sides}
 
 
+def in_turns(sides: Mapping[W, Callable[[], Figures]], rounds: int) -> dict[W, list[Figures]]:
+    """Gives each side one turn in each round, in random order."""
+    turns: dict[W, list[Figures]] = {name: [] for name in sides}
+    for _ in range(rounds):
+        for name in random.sample(list(sides), len(sides)):
+            turns[name].append(sides[name]())
+    return turns
+
+
 @contextmanager
 def noting_failure(results: Mapping[str, dict[W, list[Figures]]], name: str, title: W) -> Iterator[None]:
     """A work that fails costs only its own cell of the tables."""
@@ -109,6 +118,9 @@ def noting_failure(results: Mapping[str, dict[W, list[Figures]]], name: str, tit
 
 def total(turns: Sequence[Figures], key: str) -> float:
     """Returns a figure of all turns. Rates and costs are means, since the rare turn with a compaction must count."""
+    if key in ("p50", "p99") and "delays_ms" in turns[0]:
+        delays_ms = sorted(delay for turn in turns for delay in turn["delays_ms"])
+        return delays_ms[math.ceil(len(delays_ms) * int(key[1:]) / 100) - 1]
     if key == "cost":
         return statistics.fmean([turn[key] for turn in turns], [turn["rate"] or 1 for turn in turns])
     return (statistics.fmean if key == "rate" else statistics.median)([turn[key] for turn in turns])

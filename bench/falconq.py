@@ -1,4 +1,4 @@
-"""Three nodes of FalconQ Cluster, from this tree or an earlier one, and the loads that they are measured under."""
+"""Nodes of FalconQ Cluster, from this tree or an earlier one, and the loads that they are measured under."""
 
 from __future__ import annotations
 
@@ -63,20 +63,25 @@ def export(revision: str, tree: Path) -> Path:
 class FalconQ(Servers):
     """The nodes of one tree of this repository."""
 
-    def __init__(self, directory: Path, tree: Path = ROOT) -> None:
+    def __init__(self, directory: Path, tree: Path = ROOT, node_count: int = len(MEMBERS)) -> None:
         super().__init__(directory)
-        self._tree = tree
+        self._tree, self._members = tree, MEMBERS[:node_count]
 
     def release(self) -> str:
         return re.findall(r'__version__ = "(.*)"', (self._tree / "falconq_cluster/__init__.py").read_text())[0]
+
+    def serve(self, name: str, settings: Mapping[str, object]) -> None:
+        """Starts one node of this tree."""
+        environment = node_environment(settings) | {"PYTHONPATH": str(self._tree)}
+        self.spawn(name, sys.executable, "-m", "falconq_cluster", "serve", **environment)
 
     def start(self) -> None:
         ports = free_ports(3 * len(MEMBERS))
         sqs_addresses = [f"127.0.0.1:{port}" for port in ports[2 * len(MEMBERS) :]]
         has_sqs = (self._tree / "falconq_cluster/sqs").exists()
-        self._ports = ports[: len(MEMBERS)]
-        peers = ",".join(f"n{each}=127.0.0.1:{ports[len(MEMBERS) + each]}" for each in MEMBERS)
-        for member in MEMBERS:
+        self._ports = ports[: len(self._members)]
+        peers = ",".join(f"n{each}=127.0.0.1:{ports[len(MEMBERS) + each]}" for each in self._members)
+        for member in self._members:
             settings = {
                 "node_id": f"n{member}",
                 "data_dir": self.directory / str(member),
@@ -85,8 +90,7 @@ class FalconQ(Servers):
             }
             if has_sqs:
                 settings["sqs_address"] = sqs_addresses[member]
-            environment = node_environment(settings) | {"PYTHONPATH": str(self._tree)}
-            self.spawn(str(member), sys.executable, "-m", "falconq_cluster", "serve", **environment)
+            self.serve(str(member), settings)
         for port in self._ports:
             self.until("each node", partial(request, port, "/readyz"))
         self.leader = self.until("the leader", lambda: int(request(self._ports[0], "/v1/cluster")["leader"][1:]))
@@ -151,6 +155,11 @@ class FalconQ(Servers):
     def url(self) -> str:
         """The leader's address."""
         return self._url
+
+    @property
+    def urls(self) -> str:
+        """The addresses of all nodes, as a client takes them."""
+        return ",".join(f"http://127.0.0.1:{port}" for port in self._ports)
 
     def pull(self, count: int, connections: int, seconds: float, *, consumer: str = "") -> Load:
         """Counts the messages that the leader delivers, to new consumers or to the one named `<consumer>-0`."""

@@ -13,7 +13,8 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -22,7 +23,7 @@ from bench.falconq import ROOT
 from bench.stalls.states import in_lanes
 from falconq_cluster.client import AsyncClient
 from tests.cluster.support.clients import Http
-from tests.cluster.support.shards import running_shards
+from tests.cluster.support.shards import FIRST, Shards
 
 MESSAGE_BYTES, BATCH = 100_000, 10
 TIMEOUT_S = 600
@@ -34,48 +35,54 @@ TOPICS = LEASES = 20_000
 STEPS = "steps.jsonl"
 
 
-def measure(only: str, megabytes: int = 1000) -> Iterator[str]:
-    yield from ("| family | pause | slowest publish | whole move | longest step |", "|---|---:|---:|---:|---|")
+def measure(trees: Mapping[str, Path], only: str, megabytes: int = 1000) -> Iterator[str]:
+    yield from ("| family | of | pause | slowest publish | whole move | longest step |", "|---|---|---:|---:|---:|---|")
     with TemporaryDirectory() as directory:
-        yield from asyncio.run(_measure(Path(directory), only, megabytes))
+        yield from asyncio.run(_measure(Path(directory), trees, only, megabytes))
 
 
-async def _measure(directory: Path, only: str, megabytes: int) -> list[str]:
-    async with Http() as http, running_shards(directory, http, 1, 1, is_open=False) as shards:
-        for shard in shards:
-            shard.kill_all()
-            shard["n1"].wrapper = [sys.executable, "-m", "bench.stalls.meter", str(directory / STEPS)]
-            shard["n1"].start(PYTHONPATH=str(ROOT))
-            await shard.wait_ready()
-        async with AsyncClient(shards.node().url, timeout_s=TIMEOUT_S) as client:
+async def _measure(directory: Path, trees: Mapping[str, Path], only: str, megabytes: int) -> list[str]:
+    async def add_topics(client: AsyncClient) -> None:
+        await in_lanes(client.publish(f"topics.{number}", number) for number in range(TOPICS))
 
-            async def add_topics() -> None:
-                await in_lanes(client.publish(f"topics.{number}", number) for number in range(TOPICS))
+    async def add_leases(client: AsyncClient) -> None:
+        await client.put_topic("leases.held", {"maxInFlight": LEASES})
+        await in_lanes(client.publish_batch("leases.held", [0] * 100) for _ in range(LEASES // 100))
+        await in_lanes(client.pull("leases.held", "worker", lease_ms=3_600_000) for _ in range(LEASES))
 
-            async def add_leases() -> None:
-                await client.put_topic("leases.held", {"maxInFlight": LEASES})
-                await in_lanes(client.publish_batch("leases.held", [0] * 100) for _ in range(LEASES // 100))
-                await in_lanes(client.pull("leases.held", "worker", lease_ms=3_600_000) for _ in range(LEASES))
+    async def add_data(client: AsyncClient) -> None:
+        for _ in range(megabytes * 1_000_000 // (MESSAGE_BYTES * BATCH)):
+            await client.publish_batch("full.data", [os.urandom(MESSAGE_BYTES // 2).hex() for _ in range(BATCH)])
 
-            async def add_data() -> None:
-                for _ in range(megabytes * 1_000_000 // (MESSAGE_BYTES * BATCH)):
-                    await client.publish_batch(
-                        "full.data", [os.urandom(MESSAGE_BYTES // 2).hex() for _ in range(BATCH)]
-                    )
+    families = {
+        "empty": ("empty", None),
+        "leases": (f"with {LEASES:,} leases", add_leases),
+        "topics": (f"with {TOPICS:,} topics", add_topics),
+        "beside": (f"beside {megabytes:,} MB", add_data),
+        "full": (f"with {megabytes:,} MB", None),
+    }
+    async with AsyncExitStack() as stack:
+        folders = {name: directory / str(number) for number, name in enumerate(trees)}
+        clients = {name: await _start(stack, folders[name], tree) for name, tree in trees.items()}
+        rows = []
+        for family, (label, fill) in families.items():
+            for name, client in clients.items() if re.search(only, label) else ():
+                await (fill(client) if fill else asyncio.sleep(0))
+                rows.append(await _row(client, family, f"{label} | {name}", folders[name] / STEPS))
+        return rows
 
-            families = {
-                "empty": ("empty", None),
-                "leases": (f"with {LEASES:,} leases", add_leases),
-                "topics": (f"with {TOPICS:,} topics", add_topics),
-                "beside": (f"beside {megabytes:,} MB", add_data),
-                "full": (f"with {megabytes:,} MB", None),
-            }
-            rows = []
-            for family, (label, fill) in families.items():
-                if re.search(only, label):
-                    await (fill() if fill else asyncio.sleep(0))
-                    rows.append(await _row(client, family, label, directory / STEPS))
-            return rows
+
+async def _start(stack: AsyncExitStack, directory: Path, tree: Path) -> AsyncClient:
+    """Starts two shards of this tree, whose steps are recorded."""
+    shards = stack.enter_context(closing(Shards(directory, await stack.enter_async_context(Http()))))
+    for name in (FIRST, TARGETS[0]):
+        node = shards.make(name)["n1"]
+        # Without -P, the product would come from the working directory.
+        node.wrapper = [sys.executable, "-P", "-m", "bench.stalls.meter", str(directory / STEPS)]
+        node.start(PYTHONPATH=f"{tree}:{ROOT}")
+    await shards[FIRST].wait_ready()
+    await shards.add(TARGETS[0], is_open=False)
+    return await stack.enter_async_context(AsyncClient(shards.node().url, timeout_s=TIMEOUT_S))
 
 
 async def _row(client: AsyncClient, family: str, label: str, steps: Path) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 T = TypeVar("T")
 
@@ -32,8 +32,9 @@ READY_S = 90.0
 PAUSE_S = 0.05
 QUIET_S, LOOK_S, QUIET_SHARE = 3.0, 0.04, 0.2
 
-Figures = dict[str, float]
-"""`rate`: messages per second. `p50`, `p99`: ms per request. `cost`: µs of all servers per message. `pause`: ms."""
+Figures = dict[str, Any]
+"""`rate`: messages per second. `p50`, `p99`: ms per request. `cost`: µs of all servers per message. `pause`: ms.
+A turn with too few requests for percentiles of its own has the list `delays_ms` instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,14 +118,17 @@ class Servers(ABC):
             process.wait()
         self.processes.clear()
 
+    def owns(self, pid: str, status: Sequence[str]) -> bool:  # noqa: ARG002
+        """Whether a process is part of a server. `status` has the fields after its name in `/proc/PID/stat`."""
+        return any(process.pid == int(status[3]) for process in self.processes.values())
+
     def busy_s(self) -> float:
         """Returns the CPU time of all servers and their children so far."""
-        sessions = {process.pid for process in self.processes.values()}
         busy_s = 0.0
         for file in Path("/proc").glob("[0-9]*/stat"):
             with suppress(OSError):
                 fields = file.read_text().rpartition(")")[2].split()
-                if int(fields[3]) in sessions:
+                if self.owns(file.parent.name, fields):
                     # This is the id of the process's CPU clock. The ticks in the file are too coarse for a short turn.
                     busy_s += time.clock_gettime(~int(file.parent.name) << 3 | 2)
                     busy_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")

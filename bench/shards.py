@@ -9,19 +9,18 @@ from __future__ import annotations
 import json
 import os
 import statistics
-import sys
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from bench.compare import running
+from bench.compare import in_turns, running
 from bench.falconq import FalconQ
 from bench.load import request, wrk
 from bench.servers import MEMBERS, Figures, Load, texts
 from falconq_cluster.client import Client
-from tests.cluster.support.processes import free_ports, node_environment
+from tests.cluster.support.processes import free_ports
 
 SHARDS, CONNECTIONS = 4, 32
 """The connections are those of each member."""
@@ -35,8 +34,8 @@ IS_V1 = (CGROUPS / "cpu/cpu.cfs_quota_us").exists()
 class Shards(FalconQ):
     """Shards of three members, each in a cgroup of its own. The topic `fN` lives in shard N."""
 
-    def __init__(self, directory: Path, count: int) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, tree: Path, count: int) -> None:
+        super().__init__(directory, tree)
         self._http = [free_ports(len(MEMBERS)) for _ in range(count)]
         self._cgroups: list[Path] = []
 
@@ -51,7 +50,7 @@ class Shards(FalconQ):
                 if len(self._http) > 1:
                     settings |= {"shard": f"shard-{shard}", "shard_address": f"127.0.0.1:{between[shard][member]}"}
                     settings["directory"] = ",".join(f"127.0.0.1:{port}" for port in between[0])
-                self.spawn(name, sys.executable, "-m", "falconq_cluster", "serve", **node_environment(settings))
+                self.serve(name, settings)
                 self._confine(self.processes[name].pid)
         with Client(f"127.0.0.1:{self._http[0][0]}") as client:
             for shard, ports in enumerate(self._http):
@@ -122,38 +121,48 @@ def _is_pending(client: Client, name: str) -> bool:
     return any(shard.name == name for shard in client.shards().pending)
 
 
-def measure(rounds: int, seconds: float) -> Iterator[str]:
-    with running(partial(Shards, count=1)) as one, running(partial(Shards, count=SHARDS)) as four:
-        capped = {
-            "1 shard": partial(one.run, loaded_count=1, is_relayed=False, share=CORE_SHARE),
-            f"{SHARDS} shards, direct": partial(four.run, loaded_count=SHARDS, is_relayed=False, share=CORE_SHARE),
-            f"{SHARDS} shards, all relayed": partial(four.run, loaded_count=SHARDS, is_relayed=True, share=CORE_SHARE),
-        }
-        uncapped = {
-            "no shards": partial(one.run, loaded_count=1, is_relayed=False, share=None),
-            "to one shard, direct": partial(four.run, loaded_count=1, is_relayed=False, share=None),
-            "to one shard, relayed": partial(four.run, loaded_count=1, is_relayed=True, share=None),
-            f"to {SHARDS} shards, direct": partial(four.run, loaded_count=SHARDS, is_relayed=False, share=None),
-        }
-        for case in capped.values():
-            case(1, share=None)  # This warms the nodes up, and opens the relay's connections.
-        turns = defaultdict(list)
-        for _ in range(rounds):
-            for title, case in (capped | uncapped).items():
-                turns[title].append(case(seconds))
+CAPPED = {
+    "1 shard": (1, 1, False),
+    f"{SHARDS} shards, direct": (SHARDS, SHARDS, False),
+    f"{SHARDS} shards, all relayed": (SHARDS, SHARDS, True),
+}
+"""Title -> the shards of the cluster, those that get load, and whether it is relayed."""
+UNCAPPED = {
+    "no shards": (1, 1, False),
+    "to one shard, direct": (SHARDS, 1, False),
+    "to one shard, relayed": (SHARDS, 1, True),
+    f"to {SHARDS} shards, direct": (SHARDS, SHARDS, False),
+}
 
+
+def measure(trees: Mapping[str, Path], rounds: int, seconds: float) -> Iterator[str]:
+    cases: dict[tuple[str, str], Callable[[], Figures]] = {}
+    with ExitStack() as stack:
+        for name, tree in trees.items():
+            clusters = {n: stack.enter_context(running(partial(Shards, tree=tree, count=n))) for n in (1, SHARDS)}
+            for title, (count, loaded_count, is_relayed) in (CAPPED | UNCAPPED).items():
+                run = partial(clusters[count].run, loaded_count=loaded_count, is_relayed=is_relayed)
+                if title in CAPPED:
+                    run(1, share=None)  # This warms the nodes up, and opens the relay's connections.
+                cases[name, title] = partial(run, seconds, share=CORE_SHARE if title in CAPPED else None)
+        turns = in_turns(cases, rounds)
+    yield f"Each turn measures for {seconds:g} s here, with {CONNECTIONS} connections to each member."
+    for name in trees:
+        yield from _tables(name, {title: turns[name, title] for title in CAPPED | UNCAPPED})
+
+
+def _tables(name: str, turns: Mapping[str, list[Figures]]) -> Iterator[str]:
     def median(title: str, figure: str) -> float:
         return statistics.median(turn[figure] for turn in turns[title])
 
-    yield f"Each turn measures for {seconds:g} s here, with {CONNECTIONS} connections to each member.\n"
-    yield f"| each node capped at {CORE_SHARE} cores | publishes/s | range | against 1 shard | CPU µs each |"
+    yield f"\n| {name}, capped at {CORE_SHARE} cores | publishes/s | range | against 1 shard | CPU µs each |"
     yield "|---|---:|---:|---:|---:|"
-    for title in capped:
+    for title in CAPPED:
         rate, rates = median(title, "rate"), [turn["rate"] for turn in turns[title]]
         growth, cost = rate / median("1 shard", "rate"), median(title, "cost")
         yield f"| {title} | {rate:,.0f} | {min(rates):,.0f} to {max(rates):,.0f} | {growth:.2f} | {cost:.0f} |"
     yield "\n| not capped | CPU µs each, all nodes | against direct | computed publishes/s with a core for each node |"
     yield "|---|---:|---:|---:|"
-    for title in uncapped:
+    for title in UNCAPPED:
         cost, direct = median(title, "cost"), median("to one shard, direct", "cost")
         yield f"| {title} | {cost:.0f} | {cost / direct:.2f} | {median(title, 'computed'):,.0f} |"

@@ -74,8 +74,12 @@ def _serving(command: list[Any], port: int, options: dict[str, Any], stop: signa
             server.send_signal(stop)
 
 
+def initdb() -> str | Path | None:
+    """Returns the path of this program, or None if PostgreSQL is not installed."""
+    return shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+
+
 def _programs() -> Path:
-    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    if found is None:
+    if (found := initdb()) is None:
         leave_out("PostgreSQL is not installed (Debian: postgresql)")
     return Path(found).resolve().parent

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from bench import wires
-from bench.compare import ROUNDS, measure, ratio, report
+from bench.compare import ROUNDS, measure, ratio, report, total
 from bench.peers.nats import NatsWire
 from bench.peers.rabbitmq import PROPERTIES, RabbitWire, frame, method
 from bench.servers import BATCHES, PUBLISH, PULL, TAKEN, Load, Servers
@@ -150,3 +150,8 @@ def test_the_interval_of_a_ratio_shows_five_percent_although_the_machine_drifts_
     assert 1 < low < 1.05 < high
     _, low, high = ratio(turns(1), turns(1), "rate")
     assert low < 1 < high
+
+
+def test_the_percentiles_of_sparse_turns_are_those_of_all_their_jobs():
+    turns = [{"p50": 0, "p99": 0, "delays_ms": list(range(first, first + 50))} for first in (151, 1, 51, 101)]
+    assert (total(turns, "p50"), total(turns, "p99")) == (100, 198)

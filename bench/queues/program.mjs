@@ -1,0 +1,109 @@
+// A publisher or worker in Node.js: `program.mjs falconq|bullmq ADDRESS`. `sides.py` describes its commands.
+
+import { randomBytes } from "node:crypto";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const [kind, address] = process.argv.slice(2);
+const [JOB_BYTES, TIME_DIGITS, BATCH, CONCURRENCY] = [200, 20, 500, 10];
+const now = () => Number(process.hrtime.bigint()) / 1e9;
+const job = () =>
+  String(process.hrtime.bigint()).padStart(TIME_DIGITS, "0") + randomBytes((JOB_BYTES - TIME_DIGITS) / 2).toString("hex");
+
+// Each library opens a queue, whose `work` starts a worker and returns what stops it.
+const libraries = {
+  async falconq() {
+    const client = new (await import("falconq-cluster")).Client(address);
+    return async (name) => {
+      await client.putTopic(name, { workQueue: true });
+      return {
+        publish: (text) => client.publish(name, text),
+        publishBatch: (texts) => client.publishBatch(name, texts.map((message) => ({ message }))),
+        work(handle) {
+          const logger = { warn: console.warn, error: console.error };
+          const worker = client.worker(name, "workers", async ({ message }) => handle(message), { logger });
+          const running = worker.run();
+          return () => Promise.all([worker.stop(), running]);
+        },
+      };
+    };
+  },
+  async bullmq() {
+    const { Queue, Worker } = await import("bullmq");
+    const { hostname: host, port } = new URL(address);
+    const connection = { host, port: Number(port) };
+    return async (name) => {
+      const queue = new Queue(name, { connection, defaultJobOptions: { removeOnComplete: true } });
+      await queue.waitUntilReady();
+      return {
+        publish: (text) => queue.add("job", text),
+        publishBatch: (texts) => queue.addBulk(texts.map((data) => ({ name: "job", data }))),
+        work(handle) {
+          const worker = new Worker(name, async ({ data }) => handle(data), { connection, concurrency: CONCURRENCY });
+          return () => worker.close();
+        },
+      };
+    };
+  },
+};
+
+const open = await libraries[kind]();
+const queues = {};
+const queueOf = (name) => (queues[name] ??= open(name));
+let delaysMs = [];
+let wanted, hasAll, began, lastAt, stop;
+
+function handle(text) {
+  lastAt = now();
+  delaysMs.push(1000 * lastAt - Number(text.slice(0, TIME_DIGITS)) / 1e6);
+  if (delaysMs.length === wanted) hasAll?.();
+}
+
+const commands = {
+  async publish(name, lanes, seconds) {
+    const queue = await queueOf(name);
+    const first = now();
+    let count = 0;
+    async function lane() {
+      for (; now() < first + seconds; count++) await queue.publish(job());
+    }
+    await Promise.all(Array.from({ length: lanes }, lane));
+    return { count, seconds: now() - first };
+  },
+  async pace(name, pausesS) {
+    const queue = await queueOf(name);
+    let due = now();
+    for (const pauseS of pausesS) {
+      due += pauseS;
+      await sleep(Math.max(1000 * (due - now()), 0));
+      await queue.publish(job());
+    }
+  },
+  async fill(name, count) {
+    const queue = await queueOf(name);
+    for (let first = 0; first < count; first += BATCH) {
+      await queue.publishBatch(Array.from({ length: Math.min(BATCH, count - first) }, job));
+    }
+  },
+  async start(name) {
+    const queue = await queueOf(name);
+    began = now();
+    stop = queue.work(handle);
+  },
+  async handled(count) {
+    wanted = count;
+    if (delaysMs.length < count) await new Promise((resolve) => (hasAll = resolve));
+    const answer = { delaysMs, seconds: lastAt - began };
+    delaysMs = [];
+    return answer;
+  },
+  async stop() {
+    await stop();
+  },
+};
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const [name, ...rest] = JSON.parse(line);
+  console.log(JSON.stringify((await commands[name](...rest)) ?? null));
+}
+process.exit();

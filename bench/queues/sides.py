@@ -1,0 +1,122 @@
+"""Starts the servers of each job queue, with a publisher and a worker.
+
+Both are the same program, `program.py` or `program.mjs`, whose arguments are its library and the servers' address. It
+reads a command from each line, as a JSON array, answers with a line of JSON, and ends with its input.
+
+| command | what it does |
+|---|---|
+| `publish QUEUE LANES SECONDS` | Publishes so many single jobs at a time. It answers with `count` and `seconds`. |
+| `pace QUEUE PAUSES` | Publishes one job after each of these pauses, in seconds. |
+| `fill QUEUE COUNT` | Publishes in batches. |
+| `start QUEUE`, `stop` | Starts a worker, or stops it once it has acknowledged its jobs. |
+| `handled COUNT` | Waits for so many further jobs. It answers with their `delaysMs`, and `seconds` since `start`. |
+
+A job begins with the time of its publish, in nanoseconds of the monotonic clock that all processes share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from bench.compare import running
+from bench.falconq import ROOT, FalconQ
+from bench.outbox import install_pgqueuer
+from bench.peers.postgres import Postgres
+from bench.peers.redis import SyncingRedis
+from bench.servers import Servers
+from tests.clients import typescript
+from tests.clients.tools import MODULES
+from tests.cluster.support.postgres import initdb
+
+HERE = Path(__file__).parent
+BULLMQ, PGQUEUER, TYPESCRIPT = "BullMQ", "PGQueuer", "TypeScript, 1 node"
+ANSWER_S_MAX = 120
+
+
+class Program:
+    """A publisher or a worker."""
+
+    def __init__(self, stack: ExitStack, command: Sequence[str | Path], tree: Path) -> None:
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("FALCONQ_")}
+        environment["PYTHONPATH"] = str(tree)
+        self._process = subprocess.Popen(
+            command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=1, text=True
+        )
+        stack.callback(self._process.communicate)
+        stack.callback(self._process.kill)
+
+    def call(self, *command: object) -> Any:
+        watchdog = threading.Timer(ANSWER_S_MAX, self._process.kill)
+        watchdog.start()
+        try:
+            print(json.dumps(command), file=self._process.stdin)
+            if answer := self._process.stdout.readline():
+                return json.loads(answer)
+            raise ChildProcessError(f"The program failed in {command[0]}, or took more than {ANSWER_S_MAX} s.")
+        finally:
+            watchdog.cancel()
+
+
+class Side(NamedTuple):
+    """One column of the tables."""
+
+    title: str
+    servers: Servers
+    publisher: Program
+    worker: Program
+
+
+def name_of(tree: str, node_count: int) -> str:
+    return f"{tree}, {node_count} node{'s' * (node_count > 1)}"
+
+
+def start_sides(stack: ExitStack, trees: Mapping[str, Path]) -> dict[str, Side]:
+    """Returns the sides that are installed, and says what the others need."""
+    sides: dict[str, Side] = {}
+    python = (sys.executable, HERE / "program.py")
+
+    def start(make: Callable[[Path], Servers]) -> Any:
+        return stack.enter_context(running(make))
+
+    def add(name: str, servers: Servers, *command: str | Path, tree: Path = ROOT, detail: str = "") -> None:
+        sides[name] = Side(name + detail, servers, Program(stack, command, tree), Program(stack, command, tree))
+
+    def has(name: str, needs: str, *, is_there: object) -> bool:
+        if not is_there:
+            print(f"{name} is left out, because it needs {needs}.", file=sys.stderr)
+        return bool(is_there)
+
+    for name, tree in trees.items():
+        for count in (1, 3):
+            nodes = start(partial(FalconQ, tree=tree, node_count=count))
+            add(name_of(name, count), nodes, *python, "falconq", nodes.urls, tree=tree)
+    has_node = shutil.which("node")
+    if has(TYPESCRIPT, "`.ci/install tools node`", is_there=has_node and (MODULES / "typescript").exists()):
+        project = typescript.install(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        node = start(partial(FalconQ, node_count=1))
+        add(TYPESCRIPT, node, "node", shutil.copy(HERE / "program.mjs", project), "falconq", node.urls)
+    package = HERE / "node_modules/bullmq/package.json"
+    has_bullmq = has_node and package.exists() and shutil.which(SyncingRedis.program)
+    if has(BULLMQ, "redis-server and `npm install --prefix bench/queues`", is_there=has_bullmq):
+        redis = start(SyncingRedis)
+        detail = f" {json.loads(package.read_text())['version']} on Redis {redis.release()}"
+        add(BULLMQ, redis, "node", HERE / "program.mjs", "bullmq", redis.url, detail=detail)
+    if has(PGQUEUER, "PostgreSQL", is_there=initdb()):
+        database = start(Postgres)
+        asyncio.run(install_pgqueuer(database.url))
+        detail = f" {version('pgqueuer')} on PostgreSQL {database.release()}"
+        add(PGQUEUER, database, *python, "pgqueuer", database.url, detail=detail)
+    return sides

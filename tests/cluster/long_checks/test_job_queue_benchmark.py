@@ -1,0 +1,27 @@
+"""The benchmark of job queues can run each of its works with the Python client."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack
+from functools import partial
+
+from bench import queues
+from bench.compare import running
+from bench.falconq import ROOT, FalconQ
+from bench.queues import starts
+from bench.queues.sides import HERE, Program, Side
+
+
+def test_each_work_moves_its_jobs_through_a_real_node():
+    with running(partial(FalconQ, node_count=1)) as node, ExitStack() as stack:
+        programs = (Program(stack, [sys.executable, HERE / "program.py", "falconq", node.urls], ROOT) for _ in range(2))
+        side = Side("ours", node, *programs)
+        figures = {title: work(side, 0.05) for title, work in queues.WORKS.items()}
+    assert all(each["rate"] > 0 and each["cost"] > 0 for each in figures.values())
+    assert len(figures[queues.IDLE]["delays_ms"]) == 5
+    assert min(figures[queues.IDLE]["delays_ms"]) > 0
+
+
+def test_each_start_ends_with_a_node_that_is_ready():
+    assert all(starts.turn(title, ROOT)["pause"] > 0 for title in starts.STARTS)
