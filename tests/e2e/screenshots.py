@@ -135,9 +135,10 @@ async def take_pictures(http: Http, url: str) -> None:
             await page.locator("tbody th a").first.click()
             await page.get_by_role("heading", name="Traceback").wait_for()
             await page.screenshot(path=PICTURES / "dashboard-job.png", full_page=True)
+            await page.set_viewport_size({"width": 1280, "height": 740})
             await opened(page, url, f"#/topics/albums/messages/{await run_flow(http, f'{url}/v1/topics')}")
             await page.get_by_role("region", name="Steps").locator(".meter").wait_for()
-            await page.screenshot(path=PICTURES / "dashboard-flow.png", full_page=True)
+            await page.screenshot(path=PICTURES / "dashboard-flow.png")
 
 
 async def main(directory: Path, seconds: int) -> None:

@@ -508,6 +508,9 @@ async def test_a_job_shows_its_worker_and_each_consumers_outcome(page: Page, sho
     await expect(page.locator(".card .badge")).to_have_text(["Succeeded", "Waiting"])
     await act(page, "Cancel job")
     await expect(page.locator(".card .badge")).to_have_text(["Succeeded", "Cancelled"])
+    await opened(page, shop.url, f"#/topics/{scratch}/consumers/billing/acked")
+    await expect(page.locator("[data-label=Duration]")).to_have_text(re.compile(r"\d"))
+    await expect(page.locator(".tabs [aria-current]")).to_have_text("Succeeded")
 
 
 async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_another_job(
@@ -532,8 +535,11 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     async def picture(name: str) -> None:
         await page.screenshot(path=tmp_path / f"{name}.png", full_page=True)
 
-    title, steps = page.locator(".title .badge"), page.get_by_role("region", name="Steps")
-    content, own = page.get_by_role("region", name="Content"), page.get_by_role("region", name="Status")
+    title, steps = page.locator(".title .badge").first, page.get_by_role("region", name="Steps")
+    content, own = (
+        page.get_by_role("region", name="Content"),
+        page.get_by_role("region", name=re.compile("Status|This step")),
+    )
     listed = page.get_by_role("region", name="jobs")
     job, lease = await publish("acme"), await take(uploads)
     await work(uploads, "ack", progress=[{"id": lease, "progress": 0}])
@@ -554,7 +560,7 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
         await until(f"{topic} has removed its message", partial(is_trimmed, topic))
     await expect(steps.locator("[data-label=Status]")).to_have_text(["Succeeded", "Succeeded", "Dead"])
     await expect(steps.locator("[data-label=Key]")).to_have_text(["acme", "–", "acme"])
-    await expect(title).to_have_text("Dead")
+    await expect(page.locator(".title .badge")).to_have_text(["Failed", "1 failed step"])
     await expect(content).to_contain_text(re.compile("no longer stored.*Keyacme.*Published"))
     await expect(own).to_contain_text(re.compile("Tries1Workerweb-1, process 42Last started.*Ended.*Duration"))
     await picture("steps")
@@ -569,7 +575,7 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     await picture("dead-step")
     await page.locator(".title").get_by_role("link", name=f"in {thumbnails}").click()
     await act(page, f"Retry now: {step}")
-    await expect(title).to_have_text("Waiting")
+    await expect(title).to_have_text("Running")
     lease = await take(emails)
     await opened(page, shop.url, f"#/topics/{emails}/consumers/worker/running")
     await listed.get_by_role("link", name=step).click()
@@ -592,10 +598,9 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     await picture("cancelled")
 
     await opened(page, shop.url, f"#/topics/{uploads}/consumers/worker/acked?key=acme")
-    await expect(page.locator("[data-label=Message]")).to_have_text("No longer stored")
-    await expect(page.locator("[data-label=Duration]")).to_have_text(re.compile(r"\d"))
+    await expect(page.locator("[data-label='Succeeded steps']")).to_have_text("3 of 3")
     await picture("succeeded")
-    await listed.get_by_role("link", name=job).click()
+    await page.get_by_role("link", name=job).click()
     await expect(title).to_have_text("Succeeded")
     await expect(steps.locator("[data-label='Result or error']").last).to_have_text('"sent"')
 
@@ -604,8 +609,8 @@ async def test_a_stranger_follows_three_steps_retries_the_dead_one_and_cancels_a
     await picture("topic")
     await act(page, "Delete outcomes", confirmation=uploads)
     await expect(page.locator(".title")).not_to_contain_text("outcomes")
-    await page.get_by_role("link", name="Succeeded").click()
-    await expect(listed).to_contain_text("No job with a kept outcome has succeeded.")
+    await page.get_by_role("link", name="Flows").click()
+    await expect(page.locator("main")).to_contain_text("No job with a kept outcome has succeeded.")
 
 
 async def test_a_stranger_watches_a_flow_retries_its_dead_step_and_cancels_another_flow(
@@ -627,7 +632,7 @@ async def test_a_stranger_watches_a_flow_retries_its_dead_step_and_cancels_anoth
         await work(uploads, "forward", ack=await take(uploads), topic=thumbnails, messages=photos, finalJob=final)
         await opened(page, shop.url, f"#/topics/{uploads}/messages/{job}")
 
-    title, flow = page.locator(".title .badge"), page.get_by_role("region", name="Flow")
+    title, flow = page.locator(".title .badge").first, page.get_by_role("region", name="Flow")
     steps, stages = page.get_by_role("region", name="Steps"), flow.get_by_role("listitem")
     await begin()
     running, dead, *others = await take(thumbnails, 8)

@@ -11,7 +11,7 @@ export const checkbox = (name, label, checked) => make("label", { class: "check"
 export const fieldRow = (...fields) => make("div", { class: "field-row" }, fields);
 export const NAME = { required: true, pattern: "[A-Za-z0-9_][A-Za-z0-9._\\-]*", maxlength: 200, title: "Letters, digits, dots, hyphens and underscores" };
 
-// The texts of an action are strings, or functions of what it acts on.
+// The texts of an action or a tab are strings, or functions of what it is about.
 export const textOf = (text, target) => (typeof text === "string" ? text : text(target));
 
 // Writes a duration so that `readDuration` returns the same number.

@@ -6,11 +6,11 @@ import { make } from "./dom.js";
 import { count, dateTime, duration, exact } from "./format.js";
 import { actionsFor, explanation, possibleIn, statusBadge } from "./job_status.js";
 import { details } from "./messages.js";
-import { progressBar } from "./progress.js";
+import { flowBadges, progressBar } from "./progress.js";
 import { href, hrefWith, jobHref, tabHref } from "./route.js";
-import { flowCard, jointBadge, readFlow, stepLink, stepsCard } from "./steps.js";
+import { flowCard, readFlow, stepLink, stepsCard } from "./steps.js";
 import { store } from "./store.js";
-import { card, cursorOf, cursorPager, empty, facts, link, muted, pageTitle, time, userText, workerName } from "./widgets.js";
+import { badge, card, cursorOf, cursorPager, empty, facts, link, muted, pageTitle, time, userText, workerName } from "./widgets.js";
 
 const RAW = { raw: { 1: ["message", "result", "progress"], 3: ["result", "progress"] } };
 const FORWARDED_SHOWN = 3;
@@ -57,7 +57,8 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
     ),
   ];
   const aside = [statusBadge(job), isNamed && link(tabHref(owner), "Open consumer")];
-  return card(isNamed ? `Consumer ${job.consumer}` : "Status", aside, make("div", { class: "details" }, make("div", {}, story), facts(rows)));
+  const title = job.forwarded || job.finalJob ? "This step" : "Status";
+  return card(isNamed ? `Consumer ${job.consumer}` : title, aside, make("div", { class: "details" }, make("div", {}, story), facts(rows)));
 }
 
 function content(job) {
@@ -99,7 +100,7 @@ export const jobPage = {
     const actions = isShared ? [job.status === "delayed" && "hastenMessages", "cancelMessages"] : [];
     const isRedrive = job.jobId !== id && !info.holdsDeadLetters && !info.sqsQueue?.isDeadLetterQueue;
     const notes = [
-      flow ? [jointBadge(flow), !flow.progress.error && muted("over all its steps")] : statusBadge(job),
+      !flow ? statusBadge(job) : flow.progress.error ? badge("Later steps unknown", "warn") : flowBadges(flow.progress),
       job.forwardedBy && make("p", {}, muted("Forwarded by "), stepLink(job.forwardedBy)),
       isRedrive && make("p", {}, muted("A retry of job "), link(jobHref({ topic, consumer: query.consumer }, job.jobId), job.jobId)),
       others || null,

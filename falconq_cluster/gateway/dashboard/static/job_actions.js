@@ -1,6 +1,6 @@
 // The actions on jobs. Most take either one id or the selection, and report what they left undone.
 
-import { NoResponse, Problem, explain, request, topicPath } from "./api.js";
+import { NoResponse, Problem, explain, request, search, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
 import { field, input, post, remove, textOf } from "./forms.js";
@@ -110,6 +110,26 @@ export const JOB_ACTIONS = {
     done: ({ status }) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
     send: (target, ids) => post(jobsPath(target, "cancel"), { ids, status: target.status }),
   }),
+  retryFlow: {
+    label: "Retry dead steps",
+    role: "manage",
+    tone: "primary",
+    title: ({ id }) => `Retry the dead steps of job ${id}?`,
+    text: `A final job that has already succeeded does not run again, so its result stays as it is. ${LIMITS_HOLD}`,
+    async run({ topic, id }, _values, form) {
+      const failed = [];
+      let [retriedCount, after] = [0, undefined];
+      do {
+        const page = await post(topicPath(topic, "messages", id, "steps", "retry") + search({ after })).catch((error) => {
+          throw retriedCount ? new Error(`Only ${count(retriedCount, "step")} are known to be retried, so try again. ${explain(error)}`) : error;
+        });
+        failed.push(...page.failed);
+        [retriedCount, after] = [retriedCount + page.count, page.next];
+      } while (after && form.isConnected);
+      const summary = `Retried ${count(retriedCount, "step")}`;
+      return failed.length ? report(summary, failed, 0) : `${summary}.`;
+    },
+  },
   cancelFlow: {
     label: "Cancel flow",
     anyRole: ["track", "manage"],

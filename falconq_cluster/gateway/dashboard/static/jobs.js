@@ -17,7 +17,6 @@ export const TRIES = { title: "Tries", class: "n", cell: (job) => (job.tries ===
 export const PROGRESS = { title: "Progress", class: "brief", cell: (job) => ("progress" in job ? progressCell(job.progress) : muted("–")) };
 const progressCell = (json) => make("span", { title: json }, progressBar(json) ?? make("code", {}, json));
 const RUNNING_FOR = { title: "Running for", cell: (job) => [duration(job.runningMs), job.cancelRequested && [" ", statusBadge(job)]] };
-const DURATION = { title: "Duration", class: "n", cell: (job) => duration(job.durationMs) };
 const PRIORITY = { title: "Priority", cell: (job) => make("span", { class: "name" }, job.priority) };
 const PUBLISHED = when("Published", "publishedAt", ago);
 
@@ -27,7 +26,7 @@ export function failure({ error, reason }) {
 }
 
 export const ERROR = { title: "Last error", class: "text failure", cell: failure };
-const WORKER = { title: "Worker", class: "text", cell: (job) => workerName(job.worker) };
+export const WORKER = { title: "Worker", class: "text", cell: (job) => workerName(job.worker) };
 
 export const keyText = ({ partitionKey: key }) => (key ? make("span", { class: "name", title: key }, userText(key)) : muted("–"));
 const keyLink = (job) => (job.partitionKey ? link(hrefWith({ key: job.partitionKey, pages: "" }), keyText(job)) : keyText(job));
@@ -36,7 +35,7 @@ const keyLink = (job) => (job.partitionKey ? link(hrefWith({ key: job.partitionK
 export const jobRows = (columns, addressOf, keyCell = keyLink) => (jobs, checkbox) => {
   const id = { title: "Job", cell: (job) => make("div", { class: "pick" }, checkbox(job), link(addressOf(job), shownId(job))) };
   const key = jobs.some((job) => job.partitionKey !== null) && { title: "Key", cell: keyCell };
-  const message = { title: "Message", class: columns.length > 2 ? "brief" : "brief wide", cell: preview };
+  const message = jobs.some((job) => job.hasMessage !== false) && { title: "Message", class: columns.length > 2 ? "brief" : "brief wide", cell: preview };
   return make("div", { class: "jobs" }, table([id, key, ...columns, message], jobs, { key: (job) => job.id }));
 };
 
@@ -61,12 +60,8 @@ function jobsTab(status, title, actions, columns) {
     },
     view(listing, { info, owner }, query) {
       const filter = filterOf(query);
-      const controls = [
-        status === "acked" && muted("Only jobs with keepOutcomeMs, the last published first"),
-        filters(searchBox("Key", "key"), columns.includes(ERROR) && searchBox("Error contains", "error")),
-        refreshButton(),
-      ];
-      const none = filter.key || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : status === "acked" ? "No job with a kept outcome has succeeded." : `No job is ${status}.`;
+      const controls = [filters(searchBox("Key", "key"), columns.includes(ERROR) && searchBox("Error contains", "error")), refreshButton()];
+      const none = filter.key || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : `No job is ${status}.`;
       const rows = jobRows(columns, (job) => jobHref(owner, job.jobId, job.id));
       return card(`${title} jobs`, controls, listingView(listing, { actions: possibleIn(info, actionsOn(status, actions, owner)), target: { ...owner, status }, none, rows }));
     },
@@ -78,7 +73,6 @@ export const JOB_TABS = {
   running: jobsTab("running", "Running", ["cancelJobs", "giveUpJobs"], [TRIES, RUNNING_FOR, PROGRESS, WORKER]),
   retrying: jobsTab("retrying", "Retrying", ["retryJobs", "cancelJobs", "giveUpJobs"], [TRIES, when("Next try", "nextTryAt", fromNow), ERROR]),
   delayed: jobsTab("delayed", "Delayed", ["hastenJobs", "cancelJobs"], [PRIORITY, when("Due", "nextTryAt", fromNow)]),
-  acked: jobsTab("acked", "Succeeded", [], [TRIES, when("Ended", "endedAt", ago), DURATION, WORKER]),
 };
 
 // This tab belongs to a topic as a whole, so it has only the jobs that their publishers have delayed.

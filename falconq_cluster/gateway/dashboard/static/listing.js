@@ -31,15 +31,16 @@ class Search {
   }
 
   async step() {
-    const { path, parameters, field } = this.source;
+    const { path, parameters, field, isWanted } = this.source;
+    const max = Math.min(isWanted ? this.wanted : this.wanted - this.rows.length, SELECTING_PAGE_SIZE);
     this.isWaiting = true;
-    const page = await get(path, { ...parameters, after: this.next, max: Math.min(this.wanted - this.rows.length, SELECTING_PAGE_SIZE) }, IN_LIST);
+    const page = await get(path, { ...parameters, after: this.next, max }, IN_LIST);
     this.isWaiting = false;
     this.error = page.error;
     if (page.error) {
       this.isStopped = true;
     } else {
-      this.rows.push(...page[field].map(this.keep));
+      this.rows.push(...page[field].filter((row) => !isWanted || isWanted(row)).map(this.keep));
       this.scannedCount += page.scanned ?? page[field].length;
       this.requestCount += 1;
       this.next = page.next;
@@ -59,7 +60,8 @@ export class Listing {
   selected = new Map(); // The id that an action takes -> the id that the user sees.
   selecting = null; // The search for the ids of all that match.
 
-  // `source` is { path, parameters, field }, where `field` names the rows in a response.
+  // `source` is { path, parameters, field, isWanted }. `field` names the rows in a response, and `isWanted` is an
+  // optional filter that the node does not offer.
   static async read(source, after) {
     return Object.assign(new Listing(), { source, after, page: await new Search(source, { after, wanted: PAGE_SIZE }).step() });
   }

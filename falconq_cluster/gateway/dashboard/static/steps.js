@@ -3,6 +3,7 @@
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
+import { retryFlowButton } from "./flows.js";
 import { duration, exact } from "./format.js";
 import { actionsFor, shownStatus, statusBadge, statusName } from "./job_status.js";
 import { PROGRESS, TRIES, failure, keyText } from "./jobs.js";
@@ -25,14 +26,9 @@ export async function readFlow({ topic, id }, { consumer, from }, previous) {
     const pauseMs = (found.steps ?? []).reduce((sum, { result = "" }) => sum + PAUSE_MS_PER_STEP + result.length / RESULT_CHARS_PER_PAUSE_MS, 0);
     return { ...found, from, staleAt: Date.now() + pauseMs };
   };
-  const progress = await get(`${path}/progress`, { consumer });
+  const progress = await get(`${path}/progress`, { consumer }, { raw: { 1: ["result"] } });
   const isCurrent = previous?.listed.staleAt > Date.now() && previous.listed.from === from && previous.listed.status === progress.status;
   return { progress, listed: isCurrent ? previous.listed : await readSteps() };
-}
-
-export function jointBadge({ progress: { status, error, ended, cancellation }, listed }) {
-  if (error) return badge("Later steps unknown", "warn");
-  return statusBadge({ status, cancelRequested: cancellation && !ended, abandoned: status === "skipped" && listed.cause?.abandoned });
 }
 
 export const stepLink = ({ topic, id }) => link(jobHref({ topic }, id), `${id} in ${topic}`);
@@ -54,8 +50,9 @@ export function flowCard({ progress, listed }, job) {
   const hasFailure = cause?.ended && cause.status !== "cancelled" && listed.next;
   return card(
     "Flow",
-    [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
+    [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton(progress, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
     make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
+    "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), make("code", { class: "clamped text" }, progress.result.slice(0, RESULT_CHARS))),
     hasFailure && make("p", { class: "bar" }, statusBadge(cause), stepLink(cause), buttons(cause)),
   );
 }

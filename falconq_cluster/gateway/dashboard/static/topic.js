@@ -10,7 +10,9 @@ import { activityCharts } from "./charts.js";
 import { consumerTab } from "./consumer.js";
 import { deadTab } from "./dead_jobs.js";
 import { make } from "./dom.js";
+import { succeededTab } from "./flows.js";
 import { bytes, count, duration, number } from "./format.js";
+import { textOf } from "./forms.js";
 import { JOB_TABS, delayedMessagesTab } from "./jobs.js";
 import { consumerLine, linesTable, listQuery, statusBadges } from "./lists.js";
 import { messagesTab } from "./messages.js";
@@ -67,8 +69,7 @@ const STORAGE_TABS = { messages: messagesTab, schedules: schedulesTab, settings:
 const OTHER_NAMES = { "dead-letters": "dead", partitions: "messages", waiting: "messages" };
 
 function tabsOf({ info, owner }) {
-  const { acked, ...unfinished } = JOB_TABS;
-  const ofJobs = owner.consumer ? { "": consumerTab, ...unfinished, dead: deadTab, acked } : { "": overviewTab, delayed: delayedMessagesTab, dead: deadTab };
+  const ofJobs = owner.consumer ? { "": consumerTab, ...JOB_TABS, dead: deadTab, acked: succeededTab } : { "": overviewTab, delayed: delayedMessagesTab, dead: deadTab };
   const all = Object.entries({ ...ofJobs, ...(owner.consumer && !owner.sole ? {} : STORAGE_TABS) });
   return new Map(all.filter(([, tab]) => !(info.holdsDeadLetters && [deadTab, schedulesTab].includes(tab))));
 }
@@ -109,7 +110,7 @@ function tabLinks({ subject, tab: current, counts }, query) {
   const tabLink = ([name, tab]) => {
     const prefix = name === "dead" && owner.consumer && !owner.sole ? "up to " : "";
     const total = !filter.key && !filter.error && counts[name] > 0 && badge(prefix + number(counts[name]), COUNT_TONES[name]);
-    return link(tabHref(owner, name, tab.listsJobs ? filter : {}), [tab.title, total], { "aria-current": tab === current && "page" });
+    return link(tabHref(owner, name, tab.listsJobs ? filter : {}), [textOf(tab.title, subject), total], { "aria-current": tab === current && "page" });
   };
   return [...tabsOf(subject)].filter(([, tab]) => !tab.role || store.may(tab.role, owner.topic)).map(tabLink);
 }

@@ -1,0 +1,76 @@
+// The tab of the jobs that have succeeded. A job that has forwarded steps stands for its flow, which may still be running,
+// or have failed. So in a queue that has such jobs, the tab is called "Flows", and shows the status of each.
+
+import { actionButton } from "./actions.js";
+import { get, topicPath } from "./api.js";
+import { make, redraw } from "./dom.js";
+import { ago, duration, exact } from "./format.js";
+import { statusBadge } from "./job_status.js";
+import { TRIES, WORKER, jobRows, when } from "./jobs.js";
+import { Listing } from "./listing.js";
+import { FLOW_STATUSES, flowBadges, stepsBar } from "./progress.js";
+import { jobHref } from "./route.js";
+import { listingView } from "./selection.js";
+import { card, cursorOf, filters, muted, refreshButton, searchBox, select } from "./widgets.js";
+
+const jobsPath = ({ topic, consumer }) => topicPath(topic, "consumers", consumer, "jobs");
+const PARAMETERS = { status: "acked", flows: true };
+const hasFlowsByTopic = new Map();
+
+// The newest job decides, until a list shows a flow. Counting its steps may take a while, so no page waits for that.
+function hasFlows({ info, owner }) {
+  if (!hasFlowsByTopic.has(owner.topic) && info.stored.outcomeBytes > 0) {
+    hasFlowsByTopic.set(owner.topic, false);
+    get(jobsPath(owner), { ...PARAMETERS, max: 1 }).then(({ jobs }) => {
+      if (!jobs?.length) hasFlowsByTopic.delete(owner.topic);
+      else noteFlows(owner.topic, jobs);
+    });
+  }
+  return hasFlowsByTopic.get(owner.topic);
+}
+
+function noteFlows(topic, jobs) {
+  if (hasFlowsByTopic.get(topic) || !jobs.some((job) => job.flow)) return;
+  hasFlowsByTopic.set(topic, true);
+  queueMicrotask(redraw);
+}
+
+export const retryFlowButton = ({ dead, cancellation }, { topic, id }) => dead > 0 && !cancellation && actionButton("retryFlow", { topic, id });
+
+const JOB_COLUMNS = [TRIES, when("Ended", "endedAt", ago), { title: "Duration", class: "n", cell: (job) => duration(job.durationMs) }, WORKER];
+
+const stepsCell = ({ flow }) =>
+  flow ? make("span", { class: "meter" }, stepsBar(flow, flow.cancellation), `${exact(flow.succeeded)} of ${exact(flow.total)}`) : muted("No steps are known");
+
+const flowColumns = (topic) => [
+  when("Published", "publishedAt", ago),
+  { title: "Status", class: "text", cell: (job) => make("span", { class: "badges" }, job.flow ? flowBadges(job.flow) : statusBadge(job)) },
+  { title: "Succeeded steps", class: "text steps-bar", cell: stepsCell },
+  { title: "Actions", class: "n", cell: (job) => job.flow && retryFlowButton(job.flow, { topic, id: job.jobId }) },
+];
+
+const CHOICES = [["", "Any status"], ...Object.entries(FLOW_STATUSES).map(([value, [text]]) => [value, text]), ["dead", "With dead steps"]];
+const matches = ({ flow }, choice) => (choice === "dead" ? flow?.dead > 0 : (flow?.flowStatus ?? "succeeded") === choice);
+
+export const succeededTab = {
+  title: (subject) => (hasFlows(subject) ? "Flows" : "Succeeded"),
+  role: "consume",
+  listsJobs: true,
+  load({ owner }, query, known) {
+    const isWanted = query.flow && ((job) => matches(job, query.flow));
+    return known?.renew() ?? Listing.read({ path: jobsPath(owner), parameters: { ...PARAMETERS, key: query.key }, field: "jobs", isWanted }, cursorOf(query));
+  },
+  view(listing, subject, query) {
+    const { owner } = subject;
+    noteFlows(owner.topic, listing.page.rows);
+    const showsFlows = hasFlows(subject) || Boolean(query.flow);
+    const controls = [
+      muted("Only jobs with keepOutcomeMs, the last published first"),
+      filters(searchBox("Key", "key"), showsFlows && select({ name: "flow", "aria-label": "Status" }, CHOICES)),
+      refreshButton(),
+    ];
+    const none = query.key || query.flow ? "Nothing matches. A key must match exactly, and the other tabs keep it." : "No job with a kept outcome has succeeded.";
+    const rows = jobRows(showsFlows ? flowColumns(owner.topic) : JOB_COLUMNS, (job) => jobHref(owner, job.jobId, job.id));
+    return card(showsFlows ? "Flows" : "Succeeded jobs", controls, listingView(listing, { actions: [], target: owner, none, rows }));
+  },
+};
