@@ -120,7 +120,8 @@ export function offsetPager(shownCount, total) {
 }
 
 // Lists that continue from a cursor keep the cursors of all earlier pages in the address, to be able to go back.
-const cursors = (query) => query.pages?.split("~") ?? [];
+const CURSOR_SEPARATOR = "*"; // No cursor contains this.
+const cursors = (query) => query.pages?.split(CURSOR_SEPARATOR) ?? [];
 export const cursorOf = (query) => cursors(query).at(-1);
 
 export function cursorPager(next) {
@@ -128,7 +129,7 @@ export function cursorPager(next) {
   if (!earlier.length && !next) return null;
   return pager(
     `Page ${earlier.length + 1}`,
-    earlier.length > 0 && hrefWith({ pages: earlier.slice(0, -1).join("~") }),
-    next && hrefWith({ pages: [...earlier, next].join("~") }),
+    earlier.length > 0 && hrefWith({ pages: earlier.slice(0, -1).join(CURSOR_SEPARATOR) }),
+    next && hrefWith({ pages: [...earlier, next].join(CURSOR_SEPARATOR) }),
   );
 }
