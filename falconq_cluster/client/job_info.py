@@ -433,8 +433,6 @@ class FlowProgress(Answer, Generic[Result], frozen=True, dict=True, kw_only=True
     """The number of the failed steps that are dead letters, which `retry_flow` retries."""
     result_error: str | None = None
     """Why a flow that has succeeded has no `result`."""
-    raw_result: msgspec.Raw = msgspec.field(name="result", default=_ABSENT)
-    """The JSON text of the result. It is empty without one."""
 
     def __post_init__(self) -> None:
         if not self.flow_status:  # The node is older than 0.7.0.
@@ -442,6 +440,12 @@ class FlowProgress(Answer, Generic[Result], frozen=True, dict=True, kw_only=True
             ending = "succeeded" if self.status == "acked" else usual
             force_setattr(self, "flow_status", ending if self.ended else "running")
             force_setattr(self, "result_error", "the node is older than release 0.7.0; use wait_for_steps")
+
+    @property
+    def raw_result(self) -> msgspec.Raw:
+        """The JSON text of the result. It is empty without one."""
+        raw: msgspec.Raw = vars(self).get("raw_result", _ABSENT)  # As a field, it would make the counts hard to encode.
+        return raw
 
     @cached_property
     def result(self) -> Result:

@@ -47,12 +47,16 @@ class _Workers(Answer, frozen=True):
     workers: list[ConnectedWorker]
 
 
+class _Result(Answer, frozen=True):
+    result: msgspec.Raw = msgspec.Raw()
+
+
 class _Status(Answer, frozen=True):
     status: str | None = None
 
 
 _read_job, _read_status, _read_steps = reads(JobInfo), reads(_Status), reads(JobSteps)
-_read_progress = reads(FlowProgress)
+_read_counts, _read_result = reads(FlowProgress), reads(_Result)
 _read_page, _read_workers, _read_changed = reads(JobPage), reads(_Workers), reads(Changed)
 
 
@@ -166,16 +170,17 @@ def flow_progress(
     Raises: MessageNotFound if the outcome is not kept, or if the `partition_key` that you pass is not the job's.
     """
     result_decoder(result_type)
-
-    def read(reply: Reply) -> FlowProgress[Result]:
-        found: FlowProgress[Result] = _read_progress(reply)
-        vars(found)["result_type"] = result_type
-        return found
-
+    read = partial(_read_progress, result_type=result_type)
     wait_ms = milliseconds(wait_ms)
     query = {"consumer": consumer, "partitionKey": key_text(partition_key), "waitMs": wait_ms or None}
     target = path("v1", "topics", topic, "messages", job_id, "steps", "progress", **query)
     return since_release("0.6.0", "count steps", Call("GET", target, read, wait_s=wait_ms / 1000))
+
+
+def _read_progress(reply: Reply, result_type: Any = None) -> FlowProgress:
+    found: FlowProgress = _read_counts(reply)
+    vars(found).update(raw_result=_read_result(reply).result, result_type=result_type)
+    return found
 
 
 def cancel_flow(topic: str, job_id: str, *, partition_key: Key | None = None) -> Call[FlowProgress]:

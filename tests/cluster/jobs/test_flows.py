@@ -192,3 +192,21 @@ def test_the_commands_count_and_cancel_a_flow(album):
     cancelled = album.nodes.cli("job", "cancel", album.albums, first, "--steps", *where, token=ADMIN)
     assert (cancelled.returncode, "effective" in cancelled.stdout) == (0, True), cancelled
     assert album.counts(first) == [(1, 1, 0), (2, 0, 2), (1, 0, 1)]
+
+
+@pytest.mark.rule("P33")
+def test_a_new_leader_skips_scheduled_runs_while_the_last_one_has_unfinished_steps(album):
+    def runs():
+        return album.client.schedule(album.albums, "sync").runs
+
+    album.client.put_schedule(album.albums, "sync", "all", every_ms="1s", skip_if_unsettled=True, keep_outcome_ms="1h")
+    album.forward(album.albums, *album.take(album.albums), ["acme", "birch"], final_job=(album.zips, "report"))
+    album.kill_leader()
+    before = runs()["skipped"]
+    wait_for("a run is skipped", lambda: runs()["skipped"] > before)
+    album.complete(*album.take(album.photos, 2))
+    [final] = album.take(album.zips)
+    assert runs()["published"] == 1
+    album.complete(final)
+    album.take(album.albums)
+    album.client.delete_schedule(album.albums, "sync")

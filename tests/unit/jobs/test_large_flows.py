@@ -3,6 +3,7 @@
 import asyncio
 from random import Random
 
+import msgspec
 import pytest
 
 from falconq_cluster.broker.jobs import tallies
@@ -34,10 +35,6 @@ def work(monkeypatch):
         return total
 
     return since_last_call
-
-
-def take_some(album, topic, count):
-    return album.client.pull(topic, "c", count=count, lease_ms="1h")
 
 
 def progress(album, first, **options):
@@ -111,7 +108,8 @@ def test_polls_beyond_their_share_get_a_recent_count_and_a_cancellation_does_not
 def test_a_flow_is_running_until_it_has_ended_and_a_cancellation_outranks_a_dead_step(album):
     first = album.begin([0, 1])
     assert (progress(album, first).flow_status, progress(album, first).status) == ("running", "waiting")
-    take_some(album, album.photos, 1)[0].reject("it is blurred")
+    assert msgspec.json.decode(msgspec.json.encode(progress(album, first)))["flowStatus"] == "running"
+    album.client.pull(album.photos, "c")[0].reject("it is blurred")
     album.cancel(first)
     found = progress(album, first)
     assert (found.flow_status, found.status, found.dead, found.failed) == ("cancelled", "dead", 1, 3)
