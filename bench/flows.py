@@ -151,7 +151,9 @@ async def _watchers(step_count: int) -> str:
         for flow in flows:
             await flow.begin(step_count // 2)
             await flow.spoil("dead")
-            await flow.run(flow.row_count - 2 * TURNS * TURN_S - 2, is_forwarded=True)
+            for _ in range((flow.row_count - 2 * TURNS * TURN_S - 2) // PULLED):  # Single forwards would take minutes.
+                await _forward(flow.rows, await flow.rows.lease(PULLED), flow.calls, PULLED, sources=[*range(PULLED)])
+                await flow.calls.settle("complete", await flow.calls.lease(PULLED), result=7)
             await flow.poll()
 
         async def tend(flow: Flow, *, is_watched: bool) -> None:
