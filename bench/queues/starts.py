@@ -18,7 +18,13 @@ from tests.cluster.support.processes import free_ports
 
 READY = "Data and logs"
 """`falconq dev up` prints this once its nodes are ready. Both programs give up by themselves if none gets ready."""
-FIXTURE = f"from falconq_cluster.testing.node import running_node\nwith running_node(): print({READY!r}, flush=True)"
+FIXTURE = f"""
+import signal
+from falconq_cluster.testing.node import running_node
+with running_node():
+    print({READY!r}, flush=True)
+    signal.pause()  # A signal in the middle of the cleanup would leave the node running.
+"""
 
 
 def dev_up() -> list[str]:
