@@ -7,6 +7,7 @@ The worker sends the duration with each pull, because a response doesn't say how
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -24,6 +25,8 @@ from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.plan import RunState
 
+log = logging.getLogger("falconq.client")
+
 T = TypeVar("T")
 
 TIMEOUT_S = 2.0
@@ -37,6 +40,10 @@ IN_FLIGHT_MIN = 1_000
 """No job is leased ahead if `maxInFlight` is below this, its default. Such a low limit is meant for running jobs."""
 SHARES = 4
 """One worker leases at most `maxInFlight / SHARES` jobs beyond its concurrency."""
+_ADDS_CONSUMER = (
+    "This worker adds the consumer %s to the work queue %s, which has one already. Each consumer runs every job. "
+    "If that is a mistake, give all workers the same consumer, and delete the other with 'falconq consumer delete'."
+)
 
 
 @dataclass(slots=True)
@@ -112,6 +119,11 @@ class Settings:
 
         reads = ask(topics.topic(source.topic, fresh=fresh)), ask(consumers.consumer(*source, fresh=fresh))
         topic, consumer = await asyncio.gather(*reads)
+        if isinstance(topic, Topic) and isinstance(consumer, ConsumerNotFound) and _may_gain_second_consumer(topic):
+            # Ask again, because the topic may count this very consumer if another worker has just created it.
+            consumer = await ask(consumers.consumer(*source, fresh=True))
+            if isinstance(consumer, ConsumerNotFound):
+                log.warning(_ADDS_CONSUMER, source.consumer, source.topic)
         known = self._known[source.topic]
         known.lease_ms = 0
         if isinstance(topic, Topic):
@@ -124,6 +136,11 @@ class Settings:
             known.ahead_count = _ahead_count(topic, consumer)
         else:
             known.ahead_count = None if isinstance(consumer, TopicNotFound | ConsumerNotFound) else 0
+
+
+def _may_gain_second_consumer(topic: Topic) -> bool:
+    """Returns whether the topic is a work queue that has a consumer, and to which a pull would add another."""
+    return bool(topic.consumer_count and topic.settings.get("workQueue") and topic.settings.get("autoCreateConsumers"))
 
 
 def _ahead_count(topic: Topic, consumer: Consumer) -> int:

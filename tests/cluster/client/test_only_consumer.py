@@ -184,3 +184,16 @@ def test_a_work_queue_warns_when_it_gains_a_second_consumer(client, caplog):
     client.put_consumer("t", "caller")
     client.put_topic("news", {"workQueue": True})
     assert ["has 2 consumers" in each.getMessage() for each in caplog.records] == [True, True]
+
+
+@pytest.mark.parametrize(("is_work_queue", "warning_count"), [(True, 1), (False, 0)])
+def test_a_worker_warns_when_it_adds_a_consumer_to_a_work_queue(client, caplog, is_work_queue, warning_count):
+    client.put_topic("t", {"workQueue": is_work_queue})
+    drained(client, "t")
+    assert not caplog.records
+    for _ in range(2):  # The second run finds its consumer.
+        worker = client.worker("t", consumer="typo")
+        worker.handler(lambda job: None)
+        worker.drain()
+    assert names(client, "t") == ["default", "typo"]
+    assert ["adds the consumer typo" in each.getMessage() for each in caplog.records] == [True] * warning_count
