@@ -71,14 +71,14 @@ class Remembered(msgspec.Struct, gc=False):
 
 
 @dataclass(slots=True)
-class Steps:
+class WorkLeft:
     """The remaining budget of one entry for one kind of work, counted in steps (P12)."""
 
     steps_left: int
 
 
 @dataclass(slots=True)
-class KeyWork(Steps):
+class KeyWork(WorkLeft):
     """The remaining budget of one entry for sorting messages into per-key queues and taking them out (P12).
 
     The fields start at the values in `MachineLimits`, and count down.
@@ -190,7 +190,7 @@ class Transaction:
         self._job_pages: JobPages | None = None
         self._key_store: KeyStore | None = None
         self._key_work: KeyWork | None = None
-        self._skips: Steps | None = None
+        self._skips: WorkLeft | None = None
         self._ordinal = 0
         self._topics: dict[int, TopicState] = {}
         self._partitions: dict[tuple[int, int], PartitionState] = {}
@@ -256,12 +256,12 @@ class Transaction:
         return self._key_work
 
     @property
-    def skips(self) -> Steps:
+    def skips(self) -> WorkLeft:
         """The entry's remaining budget for skipping undeliverable messages (machine/delivery/undeliverable.py)."""
         if not self.skips_apart:
             return self.key_work
         if self._skips is None:
-            self._skips = Steps(self.limits.skip_steps_max)
+            self._skips = WorkLeft(self.limits.skip_steps_max)
         return self._skips
 
     def allow_skips(self, count: int) -> None:

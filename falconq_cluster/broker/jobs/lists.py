@@ -14,7 +14,7 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.listings import is_beyond
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import TAG_BYTES
-from falconq_cluster.machine.views.job_lists import DELAYED_PARTS, JobFilter, JobListStep, ListedJob, ListPosition
+from falconq_cluster.machine.views.job_lists import DELAYED_PARTS, JobFilter, JobListScan, ListedJob, ListPosition
 from falconq_cluster.machine.views.keys import EXAMINED_MAX, KEYS_SHOWN_MAX, KeysView, with_pauses, with_returned
 from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
 from falconq_cluster.machine.views.succeeded_jobs import SucceededJobsStep
@@ -58,11 +58,11 @@ class JobLists:
                 jobs.clear()  # The topic was deleted and created again meanwhile.
             levels = topic.config.levels
             job_views = views.jobs(raft.elapsed_ms(), raft.log_time_ms())
-            kind = SucceededJobsStep if request.status == "acked" else JobListStep
+            kind = SucceededJobsStep if request.status == "acked" else JobListScan
             step = kind(job_views, topic, consumer, request.status, request.wanted)
             following = step.run(following, request.limit - len(jobs), bytes_left)
             jobs += (job for job in step.jobs if not is_beyond(job.message.id, request.end))
-            if following and step.jobs and kind is JobListStep:
+            if following and step.jobs and kind is JobListScan:
                 following = _past_later_jobs(following, step.jobs[-1], request.end)
             bytes_left, scanned_count = bytes_left - step.size_bytes, scanned_count + step.scanned_count
         return JobPage(

@@ -55,15 +55,15 @@ class Overdraft:
     def __init__(self, topic: str, kind: Kind, sizes: TopicSizes) -> None:
         self.topic, self.kind, self._seen = topic, kind, sizes
         self._passed = sizes.delayed if kind is Kind.DUE else 0
-        """The size of the delayed messages that don't count for it."""
+        """The size of the delayed messages that this overdraft leaves out of the topic's size."""
         self._mark = self.size
         self._mark_max = self._mark + sizes.letters
         """The size of all jobs that the circle has not created. Redrives can't raise the mark beyond it."""
         self.used = 0
         self.room = 0
-        """The most that it has used. It keeps this room until it is back at its mark."""
+        """The highest value of `used`. That many bytes stay lent until the topic has shrunk to the mark again."""
         self.is_recent = False
-        """Whether a write has passed since it was last measured, so that the topic may not show that write yet."""
+        """Whether a write was admitted after the last measurement, so that the topic's size may still lack it."""
 
     @property
     def size(self) -> int:

@@ -18,7 +18,7 @@ from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.machine.operations.retention import left_for
 from falconq_cluster.machine.room.rule import OVERRUN_FACTOR_MAX
 from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.views.job_lists import JobFilter, JobListStep, ListPosition, LiveStatus
+from falconq_cluster.machine.views.job_lists import JobFilter, JobListScan, ListPosition, LiveStatus
 
 RENEWAL_MS = 5000
 """Without passes, workers get this long to take the jobs behind the waiting ones. Those that are left are held up."""
@@ -121,7 +121,7 @@ class AwaitedWrites:
                 if (consumer := topic.consumers.get(consumer_name)) is None:
                     break
                 jobs = views.jobs(raft.elapsed_ms(), raft.log_time_ms())
-                step = JobListStep(jobs, topic, consumer, status, JobFilter())
+                step = JobListScan(jobs, topic, consumer, status, JobFilter())
                 start = step.run(start, STEP_JOBS_MAX, STEP_BYTES_MAX)
                 yield any(views.is_awaited(name, job.message.partition, job.message.offset) for job in step.jobs)
 

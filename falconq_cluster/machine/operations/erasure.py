@@ -121,7 +121,8 @@ def _still_waiting(tx: Transaction, key: bytes) -> keys.Waiting | None:
         return None
     waiting = keys.read_delayed_key(key)
     if tx.state.clock.offset_ms and tx.reader.get(keys.due_key(waiting)) is None:
-        # The due key is gone already: it became due before the clock was set back, or that step deleted it.
+        # The due key is gone. Either the messages were released before the clock was set back, or setting it back
+        # deleted the key.
         return None
     return waiting if waiting.due_ms > tx.log_time_ms else None
 

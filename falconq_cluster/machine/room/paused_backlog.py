@@ -60,7 +60,7 @@ class PausedBacklog:
         return min(NEARLY_EMPTY_SHARE * max(map(self._own_count, self._consumers)), total), total
 
     def _own_count(self, consumer: ConsumerState) -> int:
-        """Returns how many of the consumer's waiting messages may have the keys of the write."""
+        """Counts the waiting messages with the write's partition keys. Messages that are not sorted yet count too."""
         count = unsorted_count(self._topic, consumer)
         if (index := current_index(self._tx.state, self._topic, consumer)) is not None:
             queues = KeyQueues(self._tx.key_store, self._topic, consumer, index)

@@ -91,7 +91,7 @@ With None instead, there is no job to list at that offset, and the item only adv
 """
 
 
-class JobListStep:
+class JobListScan:
     """A bounded part of the work of listing a consumer's jobs.
 
     `run` fills `jobs`; the state must not change meanwhile.

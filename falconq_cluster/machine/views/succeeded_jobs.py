@@ -13,7 +13,7 @@ from falconq_cluster.machine.views.job_lists import (
     BATCH_COST,
     BYTES_PER_COST,
     SEEK_COST,
-    JobListStep,
+    JobListScan,
     ListedJob,
     ListPosition,
 )
@@ -25,7 +25,7 @@ _OTHERS_MAX = 8
 """After this many rows of other consumers in one page, a new seek costs less than reading on."""
 
 
-class SucceededJobsStep(JobListStep):
+class SucceededJobsStep(JobListScan):
     """A bounded part of the work of listing the jobs that have succeeded.
 
     A list position is the (log index, number) of an id, and the list goes on with the ids below it.

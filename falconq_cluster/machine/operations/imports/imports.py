@@ -49,7 +49,7 @@ from falconq_cluster.machine.format.rows import (
 from falconq_cluster.machine.operations.clock import SHIFTING, adopt_jumps, note_future_stamp
 from falconq_cluster.machine.operations.delayed.purges_before_v10 import has_foreign_mark, repair_delayed
 from falconq_cluster.machine.operations.homes import topics_of
-from falconq_cluster.machine.operations.imports.pauses import follow_fence, grace_ms_of, pause, with_grace
+from falconq_cluster.machine.operations.imports.fences import follow_fence, grace_ms_of, pause, with_grace
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.topics import delete_topic

@@ -15,7 +15,7 @@ from falconq_cluster.machine.commands.topics import EraseDeleted, PurgeWithDelay
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import encode_row
-from falconq_cluster.machine.operations.imports import imports, pauses
+from falconq_cluster.machine.operations.imports import fences, imports
 from falconq_cluster.machine.operations.imports.imports import has_imported
 from falconq_cluster.machine.state.leases_in_flight import InFlight
 from falconq_cluster.machine.stored_settings import TopicSettings
@@ -74,13 +74,13 @@ def with_many_leases(count):
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    monkeypatch.setattr(pauses, "LARGE_ROWS_MIN", 30)
+    monkeypatch.setattr(fences, "LARGE_ROWS_MIN", 30)
     monkeypatch.setattr(imports, "PRELOADED_ROWS_MAX", 10)
 
 
 @pytest.mark.rule("P22")
 @pytest.mark.usefixtures("small_limits")
-@pytest.mark.parametrize("pause_ms", [0, pauses.GRACE_MS, 60_000])
+@pytest.mark.parametrize("pause_ms", [0, fences.GRACE_MS, 60_000])
 def test_the_leases_of_a_large_family_get_the_grace_or_the_longer_pause(pause_ms):
     pair = with_many_leases(40)
     pair.copy_page()
@@ -88,10 +88,10 @@ def test_the_leases_of_a_large_family_get_the_grace_or_the_longer_pause(pause_ms
     pair.fence()
     pair.finish_copy()
     pair.wait(pause_ms)
-    with patch.object(pauses, "_resume", wraps=pauses._resume) as resume:
+    with patch.object(fences, "_resume", wraps=fences._resume) as resume:
         pair.switch()
-    assert resume.called == (pause_ms > pauses.GRACE_MS)
-    pair.wait(599 + max(pauses.GRACE_MS - pause_ms, 0))
+    assert resume.called == (pause_ms > fences.GRACE_MS)
+    pair.wait(599 + max(fences.GRACE_MS - pause_ms, 0))
     assert (ack(pair.home, 0), ack(pair.home, 40)) == (True, True)
     pair.wait(1)
     assert (ack(pair.home, 1), ack(pair.home, 41)) == (False, False)
@@ -113,7 +113,7 @@ def test_a_lease_that_ends_behind_the_fence_before_it_is_copied_goes_on(pause_ms
 @pytest.mark.usefixtures("small_limits")
 def test_a_lease_that_had_ended_long_before_the_copy_stays_ended():
     pair = with_many_leases(40)
-    pair.wait(1000 + pauses.GRACE_MS)
+    pair.wait(1000 + fences.GRACE_MS)
     pair.fence()
     pair.finish_copy()
     pair.switch()
