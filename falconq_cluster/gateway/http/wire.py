@@ -122,7 +122,7 @@ class AiohttpRequest(Request):
     def _too_large(self, size: str) -> FalconQError:
         return FalconQError(
             "body_too_large",
-            f"the body has {size}, the limit is {self._body_bytes_max} bytes; send a smaller message",
+            f"the body has {size}, the limit is {self._body_bytes_max} bytes; send smaller messages, or fewer at once",
             details={"bodyBytesMax": self._body_bytes_max},
         )
 
