@@ -288,13 +288,17 @@ def last_of_awaited() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
     """Returns a function that takes each page of the steps before a final job in turn, and gives its last steps.
 
     A step follows its ancestors, which may be on an earlier page, so the function remembers the latest `index`.
+    It raises WaitTimeout for a row whose retry has not ended, because a report would list that row as failed for good.
     """
-    index = -1
+    index, is_retried = -1, False
 
     def last_of(page: JobSteps[Result]) -> list[JobStep[Result]]:
-        nonlocal index
+        nonlocal index, is_retried
         for step in page.steps:
             index = index if step.depth else step.position or 0
+            is_retried = bool(step.redrives or (step.depth and is_retried))
+            if is_retried and not step.ended:
+                raise WaitTimeout(f"{job_name(step)} is still {step.status}, because it was retried", step)
             force_setattr(step, "index", index)
         return [step for step in page.steps if step.last]
 

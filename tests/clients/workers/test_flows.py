@@ -52,6 +52,28 @@ def test_a_forward_that_can_never_pass_makes_a_dead_letter_at_once(stage, count,
     assert (job.status, job.tries, reason in job.reason) == ("dead", 1, True), job
 
 
+def test_a_final_job_does_not_report_a_retried_step_before_that_has_ended(stage):
+    client, rows = stage.client, f"{stage.topic}.rows"
+    client.put_consumer(rows, CONSUMER, {})
+    [first] = stage.publish(is_kept=True)
+    [job] = client.pull(stage.topic, CONSUMER)
+    final = stage.topic, {"name": "final", "steps": [["list"]]}
+    client.forward(stage.topic, CONSUMER, [job.lease.id], rows, ["row"], final_job=final)
+    for topic in rows, stage.topic:
+        client.pull(topic, CONSUMER, wait_ms=20_000)[0].reject("the database is down")
+    assert client.retry_flow(stage.topic, first).count == 2
+    client.forward(rows, CONSUMER, [client.pull(rows, CONSUMER)[0].lease.id], rows, ["part"])
+    worker, final_id = stage.start(), client.job(stage.topic, first).final_job.id
+    worker.wait_for("the final job has run", lambda: worker.events("listed") or client.job(stage.topic, final_id).error)
+    assert worker.events("listed") == []
+    assert "because it was retried" in client.job(stage.topic, final_id).error
+
+    client.pull(rows, CONSUMER)[0].reject("it is invalid")
+    assert client.retry_jobs(stage.topic, CONSUMER, [final_id]).failed == []
+    worker.wait_for("the final job has run again", lambda: worker.events("listed"))
+    assert [each["steps"] for each in worker.events("listed")] == [[[0, "dead", "it is invalid"]]]
+
+
 def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage):
     [first] = stage.publish(["wait"], ["join", [[], []]], is_kept=True)
     worker = stage.start()
