@@ -196,8 +196,13 @@ class Dispatcher:
             return
         # Waiting counts as using the consumer. That use must reach the log, or the consumer would expire as idle.
         must_show_use = not poll.is_fresh and views.consumers.is_to_be_used(*poll.consumer, elapsed_ms)
-        is_served_soon = poll.consumer in self._coming
-        if poll.is_at_once or is_new or must_show_use or is_served_soon or poll.available_count(views, elapsed_ms):
+        if (
+            poll.is_at_once
+            or is_new
+            or must_show_use
+            or self._coming_count(poll)
+            or poll.available_count(views, elapsed_ms)
+        ):
             self._propose(poll)
         elif poll.is_fresh:
             self._wait(poll, is_first=False)
@@ -526,6 +531,10 @@ class Dispatcher:
             self._wake(consumer, may_have_room=False)
         self._coming = {}
 
+    def _coming_count(self, poll: Poll) -> int:
+        """A poll without leases follows no publish, because an unknown outcome of that would cost it its messages."""
+        return 0 if poll.request.is_consume or poll.request.auto_commit else self._coming.get(poll.consumer, 0)
+
     def _is_idle(self, consumer: ConsumerName) -> bool:
         """A backlog beside waiting polls means that something holds them back, such as a rate or a pause."""
         views = self._engine.views()
@@ -615,7 +624,7 @@ class Dispatcher:
     def _wake(self, consumer: ConsumerName, *, may_have_room: bool = True) -> None:
         """Proposes as many waiting polls as the available messages, and those that are coming, can serve."""
         for queue in list(self._waiting.get(consumer, {}).values()):
-            free_count = self._free_count(next(iter(queue))) + self._coming.get(consumer, 0)
+            free_count = self._free_count(next(iter(queue)))
             while queue and free_count > 0:
                 poll = next(iter(queue))
                 lacked_room = poll.no_room is not None
@@ -633,7 +642,9 @@ class Dispatcher:
 
     def _free_count(self, poll: Poll) -> int:
         """Counts the messages available to the poll that no outstanding pull of this node is about to take."""
-        available = poll.available_count(self._engine.views(), self._engine.raft.elapsed_ms())
+        available = poll.available_count(self._engine.views(), self._engine.raft.elapsed_ms()) + self._coming_count(
+            poll
+        )
         return available - sum(
             other.request.count for other in self._outstanding.get(poll.consumer, ()) if poll.competes_with(other)
         )

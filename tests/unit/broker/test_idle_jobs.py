@@ -31,6 +31,12 @@ def test_a_waiting_pull_is_served_by_the_entry_of_the_publish(rig, node):
     assert (worker.got, worker.answer.index) == (['"job"'], index)
 
 
+def test_a_pull_without_a_lease_waits_until_the_publish_is_applied(rig):
+    worker = rig.pull(wait_ms=20_000, auto_commit=True)
+    index = publish_at(rig, "n1", '"job"')
+    assert (worker.got, worker.answer.index) == (['"job"'], index + 1)
+
+
 def test_only_as_many_pulls_are_proposed_as_the_publish_can_serve(rig):
     workers, before = [rig.pull(count=2, wait_ms=20_000) for _ in range(5)], rig.pull_count()
     publish_at(rig, "n1", "1", "2", "3")

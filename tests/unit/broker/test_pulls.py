@@ -194,14 +194,14 @@ def test_every_subscriber_gets_each_message():
 
 
 def test_a_poll_whose_message_another_node_took_goes_on_waiting_before_those_that_came_later():
-    rig = Rig("n1", "n2", "n3")
+    rig = Rig("n1", "n2")
     rig.publish('"a"')
     rig.consumed("n1")
     first = rig.consume("n1", wait_ms=20_000)
     second = rig.consume("n1", wait_ms=20_000)
     rig.cluster.settle()
     other = rig.consumed("n2", wait_ms=20_000)
-    rig.publish('"b"', node="n3")  # Both other nodes propose a pull; the one of n2 comes first.
+    rig.publish('"b"')  # Both nodes propose a pull; the one of n2 comes first.
     assert other.got == ['"b"']
     assert not first.answers
     assert rig.pulls["n1"].waiting_count == 2
