@@ -195,7 +195,7 @@ async def test_a_worker_does_not_go_on_with_a_key_whose_leases_expired_unnoticed
             handled.append(job.message)
             if job.message == 0:
                 # This blocks the worker's own thread, so no lease is extended until another worker has the key.
-                asyncio.run_coroutine_threadsafe(take_over(), worker._engines[0]._loop)
+                asyncio.run_coroutine_threadsafe(take_over(), worker._engines[0].state.loop)
                 wait_for("another worker has the key", lambda: taken_over)
                 asyncio.get_running_loop().call_later(0.2, worker.stop)
 
