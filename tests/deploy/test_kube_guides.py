@@ -6,7 +6,7 @@ import ast
 
 import pytest
 
-from tests.history import RELEASE_0_2_0, ROOT, export
+from tests.history import LAST_RELEASE, ROOT, export
 from tests.kube.guides import block
 
 
@@ -20,5 +20,5 @@ def test_each_wanted_block_occurs_once_in_its_guide(name, tmp_path):
     assert calls
     for call in calls:
         # A call names a root only for the guide of the release that it upgrades from.
-        root = export(RELEASE_0_2_0, tmp_path, "docs") if call.keywords else ROOT
+        root = export(LAST_RELEASE, tmp_path, "docs") if call.keywords else ROOT
         assert block(*(assigned.get(ast.unparse(word), word).value for word in call.args), root=root)
