@@ -532,8 +532,8 @@ class Dispatcher:
         self._coming = {}
 
     def _coming_count(self, poll: Poll) -> int:
-        """A poll without leases follows no publish, because an unknown outcome of that would cost it its messages."""
-        return 0 if poll.request.is_consume or poll.request.auto_commit else self._coming.get(poll.consumer, 0)
+        """A poll that follows a publish shares its unknown outcome, so the client must be one that retries it."""
+        return self._coming.get(poll.consumer, 0) if poll.request.pull_id or poll.request.is_of_sqs else 0
 
     def _is_idle(self, consumer: ConsumerName) -> bool:
         """A backlog beside waiting polls means that something holds them back, such as a rate or a pause."""

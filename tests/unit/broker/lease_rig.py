@@ -28,6 +28,7 @@ class Worker:
         follows_ack: bool = False,
         waits_for_room: bool = False,
         topic: str = "t",
+        pull_id: str = "",
     ) -> None:
         self.answers: list[Deliveries | FalconQError] = []
         now_ms = pulls._engine.clock.monotonic_ms()
@@ -43,6 +44,7 @@ class Worker:
                 attempt=attempt,
                 follows_ack=follows_ack,
                 waits_for_room=waits_for_room,
+                pull_id=pull_id,
                 deadline_ms=now_ms + wait_ms + 10_000,
             ),
             self.answers.append,

@@ -26,26 +26,26 @@ def publish_at(rig, node, *messages, **options):
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_a_waiting_pull_is_served_by_the_entry_of_the_publish(rig, node):
-    worker = rig.pull(node, wait_ms=20_000)
+    worker = rig.pull(node, wait_ms=20_000, pull_id="p")
     index = publish_at(rig, node, '"job"')
     assert (worker.got, worker.answer.index) == (['"job"'], index)
 
 
-def test_a_pull_without_a_lease_waits_until_the_publish_is_applied(rig):
-    worker = rig.pull(wait_ms=20_000, auto_commit=True)
+def test_a_pull_that_its_client_cannot_retry_waits_until_the_publish_is_applied(rig):
+    worker = rig.pull(wait_ms=20_000)
     index = publish_at(rig, "n1", '"job"')
     assert (worker.got, worker.answer.index) == (['"job"'], index + 1)
 
 
 def test_only_as_many_pulls_are_proposed_as_the_publish_can_serve(rig):
-    workers, before = [rig.pull(count=2, wait_ms=20_000) for _ in range(5)], rig.pull_count()
+    workers, before = [rig.pull(count=2, wait_ms=20_000, pull_id=f"p{n}") for n in range(5)], rig.pull_count()
     publish_at(rig, "n1", "1", "2", "3")
     assert [each.got for each in workers if each.answers] == [["1", "2"], ["3"]]
     assert rig.pull_count() == before + 2
 
 
 def test_a_pull_that_gets_nothing_goes_on_waiting_and_follows_no_further_publish(rig):
-    worker = rig.pull(wait_ms=20_000)
+    worker = rig.pull(wait_ms=20_000, pull_id="p")
     rig.cluster["n1"].submit(PauseConsumer(0, "t", "c", is_paused=True))
     rig.cluster.settle()
     before = rig.pull_count()

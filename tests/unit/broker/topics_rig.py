@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 
 from falconq_cluster.broker.api.deliveries import Deliveries
@@ -20,7 +21,12 @@ class Worker:
     def __init__(self, rig: Rig, node: str, topics: Sequence[str], count: int, wait_ms: int, *, is_fair: bool) -> None:
         self.answers: list[Sequence[Deliveries] | FalconQError] = []
         each = PullRequest(
-            topic="", consumer="", count=count, wait_ms=wait_ms, deadline_ms=rig.cluster.clock.now_ms + wait_ms + 9_000
+            topic="",
+            consumer="",
+            pull_id=secrets.token_hex(),
+            count=count,
+            wait_ms=wait_ms,
+            deadline_ms=rig.cluster.clock.now_ms + wait_ms + 9_000,
         )
         request = TopicsPullRequest(consumers=[(topic, "c") for topic in topics], is_fair=is_fair, options=each)
         self.pull = TopicsPull(rig.pulls[node], rig.cluster[node].engine, request, self.answers.append)
