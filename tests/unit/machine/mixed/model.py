@@ -102,7 +102,13 @@ from falconq_cluster.machine.delivery.rates import PAUSE_GAP_MS
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, JobsRow
-from falconq_cluster.machine.format.records import batch_records, iter_records, pack_record, read_batch_header
+from falconq_cluster.machine.format.records import (
+    UNIQUE_KEY,
+    batch_records,
+    iter_records,
+    pack_record,
+    read_batch_header,
+)
 from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
@@ -659,7 +665,8 @@ class Model:
         if is_overtaken:
             self._cancel(topic, CancelMessage(0, operation.topic, *left.message.id, 0, 0))
         topic.left_to_run[key] = topic.jobs.get(earlier_id)
-        if not is_predicted:
+        # The generator leaves the header out before version 12, which an earlier operation of this entry may bring.
+        if not is_predicted and UNIQUE_KEY.encode() in operation.parts[0].records:
             self.superseding.published(topic, key, topic.unique[key][0], replaces=operation.replaces)
 
     def _follow_latest(self, topic, operation, result, *, has_left):
