@@ -82,7 +82,7 @@ class _Way:
         self.service.requests.clear()
         connection, line = self.gateway._server(), Line()
         connection.connection_made(line)
-        for piece in BEGINS.split(data):
+        for piece in filter(None, BEGINS.split(data)):
             # Of bytes that come at once, aiohttp refuses all if it can't read the last ones.
             connection.data_received(piece)
             await settled()
@@ -104,6 +104,14 @@ async def settled() -> None:
             return
 
 
+def _has_served_before_refusal(lane, other) -> bool:
+    """Whether the lane has only served sound requests that arrived with the bytes for which aiohttp refuses all."""
+    (answers, is_closed, served), (other_answers, is_other_closed, other_served) = lane, other
+    both_refuse = is_closed and is_other_closed and answers[-1:] == other_answers[-1:] == [b"400"]
+    before = other_answers[:-1]
+    return both_refuse and answers[: len(before)] == before and served[: len(other_served)] == other_served
+
+
 @asynccontextmanager
 async def requests() -> AsyncIterator[Opened]:
     """Requests to two gateways, one of which has the lane."""
@@ -114,7 +122,7 @@ async def requests() -> AsyncIterator[Opened]:
     async def try_one(mutator: Mutator) -> None:
         data = mutator.made()
         lane, other = [await way.answer(data) for way in ways]
-        assert lane == other, f"the lane: {lane}, aiohttp: {other}"
+        assert lane == other or _has_served_before_refusal(lane, other), f"the lane: {lane}, aiohttp: {other}"
         assert b"500" not in lane[0], "an internal error"
 
     try:
