@@ -96,7 +96,7 @@ def test_a_file_is_checked_against_the_settings_of_its_topic(publish, client, to
 
 
 def test_a_fault_after_several_batches_or_in_a_flag_publishes_nothing(publish, client, topic):
-    assert "jobs.jsonl:2501" in publish([entry(1)] * 2500 + [entry(delayMs=-1)], code=65).stderr
+    assert "jobs.jsonl:2501" in publish([entry(1)] * 2500 + [entry(delayMs=10**15)], code=65).stderr
     assert "--key" in publish([entry(1, partitionKey="a"), entry(2)], "--batch --key ''", code=65).stderr
     assert stored_count(client, topic) == 0
 

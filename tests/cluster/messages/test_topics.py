@@ -63,6 +63,7 @@ async def test_topics_are_changed_through_any_node_and_of_two_changes_that_saw_o
         shown = await http.call(
             "GET", f"{node.url}/v1/topics/t", headers={"FalconQ-Min-Index": winner.headers["FalconQ-Index"]}
         )
+        assert shown.body["stored"].pop("workload") == 0  # Only a read of the topic has this field.
         assert (shown.body, shown.headers["Etag"]) == (winner.body, winner.headers["Etag"])
     refused = await change(nodes[1], "PUT", json={"partitions": 1})
     assert (refused.status, "can't be removed" in refused.body["detail"]) == (400, True)
