@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from bench.cost.loads import SINGLES, TEXTS, ClientLoad, Connection, Load, Ports, Pulls, batch_with, head
+from bench.cost.loads import JSON, SINGLES, TEXTS, ClientLoad, Connection, Load, Ports, Pulls, batch_with, head
 from bench.servers import BATCH, CONNECTIONS
 from falconq_cluster.client import AsyncClient, Job, JobUnknown, NewMessage
 from falconq_cluster.client.errors import MessageNotFound
@@ -17,6 +18,7 @@ KEY_COUNT = STEP_COUNT = 100
 KEEP_MS = 1000
 """Outcomes and idempotency keys are kept so briefly that the count can include their removal."""
 KEPT_BATCH = batch_with([{"keepOutcomeMs": 86_400_000}] * BATCH)
+_PULL_NUMBERS = itertools.count()
 
 
 class KeptBatches(Load):
@@ -54,7 +56,10 @@ class UniqueBatches(Load):
 
 
 class IdleJobs(Load):
-    """Each job finds a pull that waits for it on a work queue, and is acknowledged before the next is published."""
+    """Each job finds a pull that waits for it on a work queue, and is acknowledged before the next is published.
+
+    The pull has a `Pull-Id`, as those of the clients do.
+    """
 
     settings = {"workQueue": True}  # noqa: RUF012
     consumes = leaves_upkeep = True
@@ -65,9 +70,10 @@ class IdleJobs(Load):
 
     async def _work(self, client: Connection, count: int) -> None:
         publish = head("POST", f"{self._target}/messages")
-        pull, ack = (head("POST", f"{self._consumer_target}/{verb}") for verb in ("pull", "ack"))
+        ack = head("POST", f"{self._consumer_target}/ack")
 
         async def job(body: bytes) -> None:
+            pull = head("POST", f"{self._consumer_target}/pull", {**JSON, "Pull-Id": f"{next(_PULL_NUMBERS):032}"})
             pulled = client.send(pull, b'{"max":10,"waitMs":20000}')
             await asyncio.sleep(self.interval_s / 5)
             await self._admin.send(publish, body)
