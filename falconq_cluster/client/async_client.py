@@ -13,15 +13,17 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from falconq_cluster.client import waiting as of_waits
-from falconq_cluster.client.answers import Changed, Consumed, Message
+from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.base_client import DELIVERY_S, BaseClient, with_shared_methods
 from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.only_consumer import only_consumer
 from falconq_cluster.client.connections.async_transport import AsyncTransport
+from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
@@ -68,24 +70,23 @@ def _pulls(
     return pull
 
 
-def _changes(
-    build: Callable[P, list[Call[Changed]]],
-) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, Changed]]:
-    """Returns a client method that sends the several requests of an action on many ids, and joins their results."""
+def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
+    """Returns a client method that sends several calls, one after the other."""
 
-    @described_as(build, returns="Changed")
-    async def change(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Changed:
-        return of_jobs.joined([await self.ask(call) for call in build(*args, **kwargs)])
+    @described_as(build)
+    async def ask_all(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await drive_async(build(*args, **kwargs), self.ask)
 
-    return change
+    return ask_all
 
 
 def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     """Returns a client method that waits for a job."""
 
     @described_as(build)
-    async def wait(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        return await self._wait(build(*args, **kwargs))
+    async def wait(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        polls = build(*args, **kwargs).polls(self._timeout_s, self._wait_connections)
+        return await drive_async(polls, lambda poll: self._transport.ask(*poll))
 
     return wait
 
@@ -158,23 +159,11 @@ class AsyncClient(BaseClient[AsyncTransport]):
 
     pull = _pulls(of_queues.pull)
     pull_topics = _pulls(of_queues.pull_topics)
-    retry_jobs = _changes(of_jobs.retry_jobs)
-    give_up_jobs = _changes(of_jobs.give_up_jobs)
-    cancel_jobs = _changes(of_jobs.cancel_jobs)
-    delete_dead_letters = _changes(of_dead_letters.delete_dead_letters)
-
-    async def retry_flow(self, topic: str, job_id: str, *, partition_key: Key | None = None) -> Changed:
-        """Retries all dead steps of a kept job's flow, and its final job if that is dead too.
-
-        A final job that has succeeded does not run again. The token needs the role `manage` for the topics of the job
-        and of the dead steps. Raises: MessageNotFound if the outcome is not kept, and PreconditionFailed if the
-        flow was cancelled.
-        """
-        parts: list[of_jobs.RetriedSteps] = []
-        while not parts or parts[-1].following is not None:
-            after = parts[-1].following if parts else None
-            parts.append(await self.ask(of_jobs.retry_steps(topic, job_id, partition_key=partition_key, after=after)))
-        return of_jobs.joined(parts)
+    retry_jobs = _drives(of_jobs.retry_jobs)
+    give_up_jobs = _drives(of_jobs.give_up_jobs)
+    cancel_jobs = _drives(of_jobs.cancel_jobs)
+    delete_dead_letters = _drives(of_dead_letters.delete_dead_letters)
+    retry_flow = _drives(of_jobs.retry_flow)
 
     async def apply(self, source: DeclarationSource, *, dry_run: bool = False) -> list[dict[str, Any]]:
         """Makes topics, consumers, schedules and SQS queues match a declaration, as `falconq apply` does.
@@ -196,20 +185,6 @@ class AsyncClient(BaseClient[AsyncTransport]):
             return await asyncio.to_thread(apply_declaration, ask, source, dry_run=dry_run)
         finally:
             is_cancelled = True
-
-    async def _wait(self, waiting: Waiting[Any]) -> Any:
-        waiting.begin(self._timeout_s)
-        while True:
-            await asyncio.sleep(waiting.pause_s)
-            with self._wait_connections.take() as is_long:
-                if (poll := waiting.next_poll(self._timeout_s, is_long=is_long)) is None:
-                    continue
-                try:
-                    response = await self._transport.ask(poll.call, poll.timeout_s)
-                except ProblemError as error:
-                    response = error
-            if (job := waiting.take(response)) is not None:
-                return job
 
     async def jobs(
         self,

@@ -13,14 +13,16 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from falconq_cluster.client import waiting as of_waits
-from falconq_cluster.client.answers import Changed, Consumed, Message
+from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.base_client import DELIVERY_S, BaseClient, with_shared_methods
 from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.only_consumer import only_consumer
+from falconq_cluster.client.connections.driving import drive
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
@@ -64,22 +66,23 @@ def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Clie
     return pull
 
 
-def _changes(build: Callable[P, list[Call[Changed]]]) -> Callable[Concatenate[Client, P], Changed]:
-    """Returns a client method that sends the several requests of an action on many ids, and joins their results."""
+def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[Client, P], T]:
+    """Returns a client method that sends several calls, one after the other."""
 
-    @described_as(build, returns="Changed")
-    def change(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Changed:
-        return of_jobs.joined([self.ask(call) for call in build(*args, **kwargs)])
+    @described_as(build)
+    def ask_all(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return drive(build(*args, **kwargs), self.ask)
 
-    return change
+    return ask_all
 
 
 def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Client, P], T]:
     """Returns a client method that waits for a job."""
 
     @described_as(build)
-    def wait(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Any:
-        return self._wait(build(*args, **kwargs))
+    def wait(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        polls = build(*args, **kwargs).polls(self._timeout_s, self._wait_connections)
+        return drive(polls, lambda poll: self._transport.ask(*poll))
 
     return wait
 
@@ -155,23 +158,11 @@ class Client(BaseClient[Transport]):
 
     pull = _pulls(of_queues.pull)
     pull_topics = _pulls(of_queues.pull_topics)
-    retry_jobs = _changes(of_jobs.retry_jobs)
-    give_up_jobs = _changes(of_jobs.give_up_jobs)
-    cancel_jobs = _changes(of_jobs.cancel_jobs)
-    delete_dead_letters = _changes(of_dead_letters.delete_dead_letters)
-
-    def retry_flow(self, topic: str, job_id: str, *, partition_key: Key | None = None) -> Changed:
-        """Retries all dead steps of a kept job's flow, and its final job if that is dead too.
-
-        A final job that has succeeded does not run again. The token needs the role `manage` for the topics of the job
-        and of the dead steps. Raises: MessageNotFound if the outcome is not kept, and PreconditionFailed if the
-        flow was cancelled.
-        """
-        parts: list[of_jobs.RetriedSteps] = []
-        while not parts or parts[-1].following is not None:
-            after = parts[-1].following if parts else None
-            parts.append(self.ask(of_jobs.retry_steps(topic, job_id, partition_key=partition_key, after=after)))
-        return of_jobs.joined(parts)
+    retry_jobs = _drives(of_jobs.retry_jobs)
+    give_up_jobs = _drives(of_jobs.give_up_jobs)
+    cancel_jobs = _drives(of_jobs.cancel_jobs)
+    delete_dead_letters = _drives(of_dead_letters.delete_dead_letters)
+    retry_flow = _drives(of_jobs.retry_flow)
 
     def apply(self, source: DeclarationSource, *, dry_run: bool = False) -> list[dict[str, Any]]:
         """Makes topics, consumers, schedules and SQS queues match a declaration, as `falconq apply` does.
@@ -183,20 +174,6 @@ class Client(BaseClient[Transport]):
         Raises: ValueError, before anything is changed, for a mistake or a change that the cluster would refuse.
         """
         return apply_declaration(self.ask, source, dry_run=dry_run)
-
-    def _wait(self, waiting: Waiting[Any]) -> Any:
-        waiting.begin(self._timeout_s)
-        while True:
-            time.sleep(waiting.pause_s)
-            with self._wait_connections.take() as is_long:
-                if (poll := waiting.next_poll(self._timeout_s, is_long=is_long)) is None:
-                    continue
-                try:
-                    response = self._transport.ask(poll.call, poll.timeout_s)
-                except ProblemError as error:
-                    response = error
-            if (job := waiting.take(response)) is not None:
-                return job
 
     def jobs(
         self,

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from types import UnionType
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -20,7 +20,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.calls import jobs
-from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.exchange import Call, Pause
 from falconq_cluster.client.errors import (
     BadRequest,
     ConsumerNotFound,
@@ -94,11 +94,7 @@ class Connections:
 
 
 class Waiting(Generic[T]):
-    """The state of one call of `Client.wait`, whose result is a `T`.
-
-    After `begin`, the client sleeps for `pause_s`, sends the `next_poll` and passes the response to `take`, until that
-    returns the job.
-    """
+    """The state of one call of `Client.wait`, whose result is a `T`."""
 
     _look_up: Callable[..., Call[Any]] = staticmethod(jobs.job)
 
@@ -120,16 +116,28 @@ class Waiting(Generic[T]):
         self._next_at = 0.0
         self._last: JobInfo | None = None
 
+    def polls(self, client_timeout_s: float, connections: Connections) -> Generator[Poll | Pause, Any, T]:
+        """Yields lookups and pauses, and returns the job once it has succeeded. Raises: JobError, ProblemError."""
+        self.begin(client_timeout_s)
+        job: T | None = None
+        while job is None:
+            yield Pause(max(self._next_at - time.monotonic(), 0.0))
+            with connections.take() as is_long:
+                if (poll := self.next_poll(client_timeout_s, is_long=is_long)) is None:
+                    continue
+                try:
+                    response = yield poll
+                except ProblemError as error:
+                    response = error
+            job = self.take(response)
+        return job
+
     def begin(self, client_timeout_s: float) -> None:
         """Sets the deadline. Raises: ValueError."""
         timeout_s = client_timeout_s if self._own_timeout_s is None else seconds(self._own_timeout_s)
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, or math.inf for no limit, not {timeout_s}")
         self._timeout_s, self._deadline = timeout_s, time.monotonic() + timeout_s
-
-    @property
-    def pause_s(self) -> float:
-        return max(self._next_at - time.monotonic(), 0.0)
 
     def next_poll(self, request_timeout_s: float, *, is_long: bool | None = True) -> Poll | None:
         """Returns the next lookup to send, which is a long poll if `is_long`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections import UserString
-from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, ValuesView
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from functools import lru_cache
@@ -26,6 +26,8 @@ from falconq_cluster.client.values import Key, key_text
 from falconq_cluster.errors import quoted
 
 T = TypeVar("T")
+Calls = Generator[Call[Any], Any, T]
+"""Yields calls one after the other, receives their results, and returns a `T`. `connections/driving.py` runs it."""
 
 JSON = {"Content-Type": "application/json"}
 _read_code = reader(dict[str, object])

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Changed, DeadLetter, Redriven
-from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_messages
-from falconq_cluster.client.calls.jobs import changes
+from falconq_cluster.client.calls.building import JSON, Calls, body, listed, path, reads, reads_messages
+from falconq_cluster.client.calls.jobs import change, for_all_ids
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.values import Key, filter_key
 
@@ -72,9 +73,9 @@ def redrive(
     return Call("POST", target, reads(Redriven), data, JSON, is_repeatable=not count and ids is None)
 
 
-def delete_dead_letters(topic: str, ids: Iterable[str]) -> list[Call[Changed]]:
+def delete_dead_letters(topic: str, ids: Iterable[str]) -> Calls[Changed]:
     """Deletes the topic's dead letters with these ids, for good."""
-    return changes(path("v1", "topics", topic, "dead-letters", "delete"), ids)
+    return for_all_ids(ids, partial(change, path("v1", "topics", topic, "dead-letters", "delete")))
 
 
 def purge_dead_letters(topic: str) -> Call[Changed]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import UnionType
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Changed
-from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads, since_release
+from falconq_cluster.client.calls.building import JSON, Calls, body, listed, nothing, path, reads, since_release
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import UnknownField
@@ -39,7 +39,7 @@ class JobPage(Answer, frozen=True):
     following: str | None = msgspec.field(name="next", default=None)
 
 
-class RetriedSteps(Changed, frozen=True):
+class _RetriedSteps(Changed, frozen=True):
     following: str | None = msgspec.field(name="next", default=None)
 
 
@@ -194,11 +194,20 @@ def cancel_flow(topic: str, job_id: str, *, partition_key: Key | None = None) ->
     return since_release("0.6.0", "cancel flows", Call("POST", target, _read_progress))
 
 
-def retry_steps(topic: str, job_id: str, *, partition_key: Key | None, after: str | None) -> Call[RetriedSteps]:
-    """Retries one page of a flow's dead steps."""
-    query = {"partitionKey": key_text(partition_key), "after": after}
-    target = path("v1", "topics", topic, "messages", job_id, "steps", "retry", **query)
-    return since_release("0.7.0", "retry flows", Call("POST", target, reads(RetriedSteps), is_repeatable=False))
+def retry_flow(topic: str, job_id: str, *, partition_key: Key | None = None) -> Calls[Changed]:
+    """Retries all dead steps of a kept job's flow, and its final job if that is dead too.
+
+    A final job that has succeeded does not run again. The token needs the role `manage` for the topics of the job
+    and of the dead steps. Raises: MessageNotFound if the outcome is not kept, and PreconditionFailed if the
+    flow was cancelled.
+    """
+    pages: list[_RetriedSteps] = []
+    while not pages or pages[-1].following is not None:
+        query = {"partitionKey": key_text(partition_key), "after": pages[-1].following if pages else None}
+        target = path("v1", "topics", topic, "messages", job_id, "steps", "retry", **query)
+        call = Call("POST", target, reads(_RetriedSteps), is_repeatable=False)
+        pages.append((yield since_release("0.7.0", "retry flows", call)))
+    return _joined(pages)
 
 
 def required_status(status: str | None) -> str:
@@ -222,7 +231,7 @@ def retry_jobs(
     ids: Iterable[str] | None = None,
     *,
     status: str | None = None,
-) -> list[Call[Changed]]:
+) -> Calls[Changed]:
     """Has retrying, delayed and dead jobs delivered now. A dead job returns to this consumer alone.
 
     `retry_jobs(topic, [...])` means the topic's only consumer, as for `worker`. If you pass a `status`, such as the
@@ -238,7 +247,7 @@ def give_up_jobs(
     *,
     reason: str | None = None,
     status: str | None = None,
-) -> list[Call[Changed]]:
+) -> Calls[Changed]:
     """Makes jobs dead letters of this consumer, with this reason, instead of retrying them.
 
     `consumer` and `status` are as for `retry_jobs`.
@@ -252,7 +261,7 @@ def cancel_jobs(
     ids: Iterable[str] | None = None,
     *,
     status: str | None = None,
-) -> list[Call[Changed]]:
+) -> Calls[Changed]:
     """Ends jobs as `cancelled` for this consumer, without a retry or a dead letter. A delayed message ends for all.
 
     The worker of a running job is told to stop, and the job still succeeds if it finishes first. `consumer` and
@@ -263,18 +272,19 @@ def cancel_jobs(
 
 def _actions(
     topic: str, consumer: str | Iterable[str] | None, action: str, ids: Iterable[str] | None, **fields: object
-) -> list[Call[Changed]]:
+) -> Calls[Changed]:
     if ids is None and not isinstance(consumer, str):
         consumer, ids = None, consumer
     if ids is None or not isinstance(consumer, str | None):
         raise TypeError('pass the ids of the jobs as one list, such as ["52.0"]')
 
-    def build(part: Sequence[str], name: str) -> Call[Changed]:
-        [call] = changes(path("v1", "topics", topic, "consumers", name, "jobs", action), part, **fields)
+    def build(name: str, part: Sequence[str]) -> Call[Changed]:
+        call = change(path("v1", "topics", topic, "consumers", name, "jobs", action), part, **fields)
         return since_release("0.5.0", "cancel jobs", call) if action == "cancel" else call
 
-    builds = [partial(build, part) for part in in_parts(listed(ids, "ids"))]
-    return [for_only_consumer(topic, each) if consumer is None else each(consumer) for each in builds]
+    if consumer is None:
+        return for_all_ids(ids, lambda part: for_only_consumer(topic, partial(build, part=part)))
+    return for_all_ids(ids, partial(build, consumer))
 
 
 def workers(topic: str, consumer: str | None = None) -> Call[list[ConnectedWorker]]:
@@ -285,15 +295,20 @@ def workers(topic: str, consumer: str | None = None) -> Call[list[ConnectedWorke
     return Call("GET", target, lambda reply: _read_workers(reply).workers)
 
 
-def changes(target: str, ids: Iterable[str], **fields: object) -> list[Call[Changed]]:
-    """Returns the requests that apply an action to any number of ids.
+def change(target: str, ids: Sequence[str], **fields: object) -> Call[Changed]:
+    """Applies an action to up to `IDS_MAX` ids.
 
-    They are not retried after an unknown outcome, because a retry would report the ids already changed as failed.
+    It is not retried after an unknown outcome, because a retry would report the ids already changed as failed.
     """
-    return [
-        Call("POST", target, _read_changed, body(ids=part, **fields), JSON, is_repeatable=False)
-        for part in in_parts(listed(ids, "ids"))
-    ]
+    return Call("POST", target, _read_changed, body(ids=ids, **fields), JSON, is_repeatable=False)
+
+
+def for_all_ids(ids: Iterable[str], build: Callable[[Sequence[str]], Call[Changed]]) -> Calls[Changed]:
+    """Applies an action to any number of ids, with as many requests as that takes."""
+    results = []
+    for call in list(map(build, in_parts(listed(ids, "ids")))):  # A bad argument raises before anything is changed.
+        results.append((yield call))  # noqa: PERF401 (a comprehension can't yield)
+    return _joined(results)
 
 
 def in_parts(ids: Sequence[str]) -> list[Sequence[str]]:
@@ -301,7 +316,7 @@ def in_parts(ids: Sequence[str]) -> list[Sequence[str]]:
     return [ids[start : start + IDS_MAX] for start in range(0, len(ids), IDS_MAX)]
 
 
-def joined(parts: Sequence[Changed]) -> Changed:
+def _joined(parts: Sequence[Changed]) -> Changed:
     """Combines the results of the requests among which an action's ids were divided."""
     return Changed(sum(part.count for part in parts), [each for part in parts for each in part.failed])
 

@@ -16,7 +16,7 @@ import os
 import socket
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -25,7 +25,8 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
-from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Pause, Probe, Reply, Send
+from falconq_cluster.client.connections.driving import drive_async
+from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Probe, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.retries import exchange
@@ -228,7 +229,7 @@ class AsyncTransport:
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
-        return await _run(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
+        return await drive_async(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
 
     @asynccontextmanager
     async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[AsyncConnection]:
@@ -236,7 +237,7 @@ class AsyncTransport:
         streams: list[AsyncConnection] = []
         try:
             actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
-            await _run(actions, lambda send: self._send(send, streams))
+            await drive_async(actions, lambda send: self._send(send, streams))
             yield streams[-1]
         finally:
             for connection in streams:
@@ -261,7 +262,7 @@ class AsyncTransport:
 
     def _start(self, pool: _Pool, actions: Actions[None]) -> None:
         if not pool.is_closed:
-            task = asyncio.create_task(_run(actions, self._send), name="falconq-probe")
+            task = asyncio.create_task(drive_async(actions, self._send), name="falconq-probe")
             pool.checks.add(task)
             task.add_done_callback(pool.checks.discard)
 
@@ -337,17 +338,3 @@ class AsyncTransport:
         else:
             connection.close()
         return reply
-
-
-async def _run(actions: Actions[T], send: Callable[[Send], Awaitable[Reply | Broken]]) -> T:
-    action = next(actions)
-    while True:
-        outcome = None
-        if isinstance(action, Pause):
-            await asyncio.sleep(action.seconds)
-        else:
-            outcome = await send(action)
-        try:
-            action = actions.send(outcome)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]  # The generator returns a T.

@@ -23,7 +23,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
-from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Pause, Probe, Reply, Send
+from falconq_cluster.client.connections.driving import drive
+from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Probe, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.retries import exchange
@@ -149,7 +150,7 @@ class Transport:
 
     def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
-        return _run(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
+        return drive(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
 
     @contextmanager
     def open(self, call: Call[None], timeout_s: float) -> Iterator[Connection]:
@@ -157,7 +158,7 @@ class Transport:
         streams: list[Connection] = []
         try:
             actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, seeks_leader=False)
-            _run(actions, lambda send: self._send(send, streams))
+            drive(actions, lambda send: self._send(send, streams))
             yield streams[-1]
         finally:
             for connection in streams:
@@ -182,7 +183,7 @@ class Transport:
 
     def _start(self, actions: Actions[None]) -> None:
         with suppress(RuntimeError):  # An interpreter that is exiting starts no thread.
-            threading.Thread(target=_run, args=(actions, self._probe), name="falconq-probe", daemon=True).start()
+            threading.Thread(target=drive, args=(actions, self._probe), name="falconq-probe", daemon=True).start()
 
     def _probe(self, send: Send) -> Reply | Broken:
         """A probe in the background may outlast `close`, and must then leave no connection behind."""
@@ -252,17 +253,3 @@ def _pop(idle: deque[Connection]) -> Connection | None:
         return idle.pop()
     except IndexError:
         return None
-
-
-def _run(actions: Actions[T], send: Callable[[Send], Reply | Broken]) -> T:
-    action = next(actions)
-    while True:
-        outcome = None
-        if isinstance(action, Pause):
-            time.sleep(action.seconds)
-        else:
-            outcome = send(action)
-        try:
-            action = actions.send(outcome)
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]  # The generator returns a T.

@@ -16,12 +16,12 @@ import logging
 import os
 from asyncio import CancelledError
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, chain
 from operator import attrgetter, itemgetter
 from types import CoroutineType
 
-from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.building import Calls, new_key
 from falconq_cluster.client.calls.messages import (
     NewMessage,
     encode_message,
@@ -29,8 +29,7 @@ from falconq_cluster.client.calls.messages import (
     publish_lines,
     publish_unique_lines,
 )
-from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import BodyTooLarge, ProblemError, UnknownOutcome
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.values import key_text
 
@@ -83,9 +82,7 @@ class Collected:
         return batch
 
 
-def deliver(
-    topic: str, batch: Sequence[Waiting], report: Report, *, exactly_once: bool
-) -> Generator[Call[Failures], Failures | ProblemError, None]:
+def deliver(topic: str, batch: Sequence[Waiting], report: Report, *, exactly_once: bool) -> Calls[None]:
     """Yields calls and receives their results, until every message has been reported.
 
     If the generator is closed early, as after Ctrl-C, it reports the remaining messages as `UnknownOutcome`.
@@ -101,7 +98,7 @@ def deliver(
                 result = yield publish_lines(topic, b"\n".join(lines), key=new_key() if exactly_once else None)
             else:
                 result = yield publish_unique_lines(topic, lines, stored)
-        except BadRequest as error:
+        except ProblemError as error:
             result = error
         except GeneratorExit:
             interrupted = UnknownOutcome("the producer was interrupted while it sent the message")

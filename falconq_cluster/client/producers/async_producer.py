@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
+from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import ProblemError
-from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, Waiting, deliver
+from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver
 
 Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 
@@ -120,7 +120,9 @@ class AsyncProducer:
                 collected_bytes = self._collected.byte_count
                 batch = self._collected.take()
                 self._sent_bytes = collected_bytes - self._collected.byte_count
-                await self._deliver(batch)
+                await drive_async(
+                    deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once), self._ask
+                )
                 self._sent_bytes = 0
                 self._done_count += len(batch)
                 self._has_moved.set()
@@ -140,20 +142,6 @@ class AsyncProducer:
             self._unfinished.pop(self, None)
 
     async def _linger(self) -> None:
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(self._linger_s):
                 await self._is_urgent.wait()
-        except TimeoutError:
-            pass
-
-    async def _deliver(self, batch: list[Waiting]) -> None:
-        calls = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
-        with closing(calls), suppress(StopIteration):
-            call = next(calls)
-            while True:
-                result: Failures | ProblemError
-                try:
-                    result = await self._ask(call)
-                except ProblemError as error:
-                    result = error
-                call = calls.send(result)

@@ -12,13 +12,12 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import closing, suppress
 from types import TracebackType
 from typing import Any, Self, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
+from falconq_cluster.client.connections.driving import drive
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver
 
 Ask = Callable[[Call[Failures]], Failures]
@@ -114,17 +113,8 @@ class Sender:
 
     def _send(self) -> None:
         while self._collected:
-            batch = self._collected.take()
-            calls = deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once)
-            with closing(calls), suppress(StopIteration):
-                call = next(calls)
-                while True:
-                    result: Failures | ProblemError
-                    try:
-                        result = self._ask(call)
-                    except ProblemError as error:
-                        result = error
-                    call = calls.send(result)
+            calls = deliver(self._topic, self._collected.take(), self._reports, exactly_once=self._exactly_once)
+            drive(calls, self._ask)
 
     def _drop_inherited(self) -> None:
         if self._reports.forget_inherited():

@@ -1,0 +1,55 @@
+"""Runs the generators in which the blocking and the asynchronous client make their common decisions.
+
+Such a generator does no I/O. It yields a `Pause`, or an action that the client must `perform`. The `yield` then gives
+the action's result, or raises its `ProblemError`. Any other exception, such as a cancellation, closes the generator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Generator
+from typing import Any, TypeVar
+
+from falconq_cluster.client.connections.exchange import Pause
+from falconq_cluster.client.errors import ProblemError
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+
+def drive(actions: Generator[A | Pause, Any, T], perform: Callable[[A], object]) -> T:
+    """Returns what the generator returns."""
+    sleep: Callable[[float], object] = time.sleep
+    try:
+        action = next(actions)
+        while True:
+            try:
+                outcome = sleep(action.seconds) if isinstance(action, Pause) else perform(action)
+            except ProblemError as error:
+                action = actions.throw(error)
+            else:
+                action = actions.send(outcome)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]  # The generator returns a T.
+    except BaseException:
+        actions.close()
+        raise
+
+
+async def drive_async(actions: Generator[A | Pause, Any, T], perform: Callable[[A], Awaitable[object]]) -> T:
+    """Works like `drive`."""
+    try:
+        action = next(actions)
+        while True:
+            try:
+                outcome = await (asyncio.sleep(action.seconds) if isinstance(action, Pause) else perform(action))
+            except ProblemError as error:
+                action = actions.throw(error)
+            else:
+                action = actions.send(outcome)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]  # The generator returns a T.
+    except BaseException:
+        actions.close()
+        raise
