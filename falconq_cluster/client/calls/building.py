@@ -69,6 +69,12 @@ def reads(kind: type[T]) -> Callable[[Reply], T]:
     return lambda reply: read(reply.body)
 
 
+def reads_field(name: str, kind: type[T]) -> Callable[[Reply], T]:
+    """Returns a function that reads one field of a JSON response. Create it only once, since it defines a class."""
+    read = reader(msgspec.defstruct("Response", [(name, kind)]))
+    return lambda reply: getattr(read(reply.body), name)
+
+
 def reads_messages(kind: type[T], field: str | None) -> Callable[[Reply], T]:
     """Like `reads`, for a response that lists messages in `field`, or is itself one if that is None."""
     read = messages_reader(kind, field)

@@ -7,9 +7,11 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from falconq_cluster.client.answers import Cluster, KeyPair, NewToken, Token
-from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, since_release
+from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_field, since_release
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, milliseconds
+
+_read_tokens = reads_field("tokens", list[Token])
 
 
 def cluster(*, shard: str | None = None) -> Call[Cluster]:
@@ -51,14 +53,7 @@ def backup(*, shard: str | None = None) -> Call[None]:
 
 def tokens() -> Call[list[Token]]:
     """Lists all access tokens, without their secrets."""
-    return Call("GET", path("v1", "tokens", consistency="linearizable"), lambda reply: _tokens(reply.body).tokens)
-
-
-class _Tokens(msgspec.Struct):
-    tokens: list[Token]
-
-
-_tokens = msgspec.json.Decoder(_Tokens).decode
+    return Call("GET", path("v1", "tokens", consistency="linearizable"), _read_tokens)
 
 
 def create_token(

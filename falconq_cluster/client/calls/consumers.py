@@ -8,27 +8,21 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.answers import Answer, Consumer, Keys
-from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads
+from falconq_cluster.client.answers import Consumer, Keys
+from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads, reads_field
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.calls.topics import log_warnings
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, Key, key_text, milliseconds, setting
 
-
-class _Consumers(Answer, frozen=True):
-    consumers: list[Consumer]
-
-
-_read_consumer, _read_consumers = reads(Consumer), reads(_Consumers)
+_read_consumer, _read_consumers = reads(Consumer), reads_field("consumers", list[Consumer])
 
 
 def consumers(topic: str, *, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Consumer]]:
     """Lists a topic's consumers by name. `after` is the last name of the previous page."""
-    target = path(
-        "v1", "topics", topic, "consumers", after=after, max=count, consistency="linearizable" if fresh else None
-    )  # fmt: skip
-    return Call("GET", target, _listed)
+    consistency = "linearizable" if fresh else None
+    target = path("v1", "topics", topic, "consumers", after=after, max=count, consistency=consistency)
+    return Call("GET", target, _read_consumers)
 
 
 def consumer(topic: str, name: str | None = None, *, fresh: bool = True) -> Call[Consumer]:
@@ -124,7 +118,3 @@ def _paused(topic: str, name: str, action: str, **fields: object) -> Call[Consum
     if all(each is None for each in fields.values()):
         return Call("POST", target, reads(Consumer))
     return Call("POST", target, reads(Consumer), body(**fields), JSON)
-
-
-def _listed(reply: Reply) -> list[Consumer]:
-    return _read_consumers(reply).consumers

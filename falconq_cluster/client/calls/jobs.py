@@ -10,7 +10,17 @@ from typing import Any
 import msgspec
 
 from falconq_cluster.client.answers import Answer, Changed
-from falconq_cluster.client.calls.building import JSON, Calls, body, listed, nothing, path, reads, since_release
+from falconq_cluster.client.calls.building import (
+    JSON,
+    Calls,
+    body,
+    listed,
+    nothing,
+    path,
+    reads,
+    reads_field,
+    since_release,
+)
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import UnknownField
@@ -43,10 +53,6 @@ class _RetriedSteps(Changed, frozen=True):
     following: str | None = msgspec.field(name="next", default=None)
 
 
-class _Workers(Answer, frozen=True):
-    workers: list[ConnectedWorker]
-
-
 class _Result(Answer, frozen=True):
     result: msgspec.Raw = msgspec.Raw()
 
@@ -57,7 +63,7 @@ class _Status(Answer, frozen=True):
 
 _read_job, _read_status, _read_steps = reads(JobInfo), reads(_Status), reads(JobSteps)
 _read_counts, _read_result = reads(FlowProgress), reads(_Result)
-_read_page, _read_workers, _read_changed = reads(JobPage), reads(_Workers), reads(Changed)
+_read_page, _read_workers, _read_changed = reads(JobPage), reads_field("workers", list[ConnectedWorker]), reads(Changed)
 
 
 def job(
@@ -292,7 +298,7 @@ def workers(topic: str, consumer: str | None = None) -> Call[list[ConnectedWorke
     if consumer is None:
         return for_only_consumer(topic, partial(workers, topic))
     target = path("v1", "topics", topic, "consumers", consumer, "workers")
-    return Call("GET", target, lambda reply: _read_workers(reply).workers)
+    return Call("GET", target, _read_workers)
 
 
 def change(target: str, ids: Sequence[str], **fields: object) -> Call[Changed]:
@@ -328,8 +334,7 @@ class KeyMessage(msgspec.Struct, frozen=True):
     message: Any
 
 
-class _KeyMessages(msgspec.Struct, frozen=True):
-    messages: list[KeyMessage | None]
+_read_key_messages = reads_field("messages", list[KeyMessage | None])
 
 
 def unique_messages(
@@ -339,6 +344,6 @@ def unique_messages(
 
     It waits up to `wait_ms` until one of the messages has a version that is not in `seen`.
     """
-    data, read = body(keys=keys, seen=seen or None, waitMs=wait_ms or None), reads(_KeyMessages)
+    data = body(keys=keys, seen=seen or None, waitMs=wait_ms or None)
     target = path("v1", "topics", topic, "unique", "lookup")
-    return Call("POST", target, lambda reply: read(reply).messages, data, JSON, wait_s=wait_ms / 1000)
+    return Call("POST", target, _read_key_messages, data, JSON, wait_s=wait_ms / 1000)

@@ -13,7 +13,7 @@ import msgspec
 
 from falconq_cluster import only_consumer as rule
 from falconq_cluster.client.answers import Answer
-from falconq_cluster.client.calls.building import path, reads
+from falconq_cluster.client.calls.building import path, reads_field
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, TopicNotFound, problem_of
 from falconq_cluster.errors import FalconQError
@@ -26,11 +26,7 @@ class _Name(Answer, frozen=True):
     consumer: str
 
 
-class _Names(Answer, frozen=True):
-    consumers: list[_Name]
-
-
-_read_names = reads(_Names)
+_read_names = reads_field("consumers", list[_Name])
 
 
 def consumer_names(topic: str) -> Call[list[str]]:
@@ -73,7 +69,7 @@ def _with_names(topic: str, follow: Callable[[list[str]], Call[T] | T], *, may_b
             error = problem_of(msgspec.json.decode(reply.body), status=reply.status)
             # A token with only the role `manage` may not list consumers, so the node must choose.
             return follow([UNNAMED] if isinstance(error, Forbidden) else [])
-        names = [each.consumer for each in _read_names(reply).consumers]
+        names = [each.consumer for each in _read_names(reply)]
         if len(names) <= SHOWN_NAMES_MAX or DEFAULT in names:
             return follow(names)
         target = path("v1", "topics", topic, "consumers", DEFAULT, consistency="linearizable")

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.answers import Answer, Batch, Message, Settled
-from falconq_cluster.client.calls.building import JSON, body, listed, new_key, path, reads, reads_messages
+from falconq_cluster.client.calls.building import JSON, body, listed, new_key, path, reads, reads_field, reads_messages
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.connections.exchange import Call, Division, Reply
 from falconq_cluster.client.errors import CLASSES, BadRequest, BodyTooLarge, ProblemError
@@ -160,6 +160,10 @@ class _Deliveries(Answer, frozen=True):
     deliveries: list[Message]
 
 
+_read_batch, _read_deliveries = reads_messages(Batch, "deliveries"), reads_messages(_Deliveries, "deliveries")
+_read_settled, _read_details = reads(Settled), reads_field("details", Settled)
+
+
 def _error_text(text: str | None) -> str | None:
     return (text and _valid(text[:ERROR_BYTES_MAX])[:ERROR_BYTES_MAX].decode(errors="ignore")) or None
 
@@ -206,9 +210,6 @@ def pull(
         retry_headers=_PULL_RETRY,
         wait_s=wait_ms / 1000,
     )
-
-
-_read_batch = reads_messages(Batch, "deliveries")
 
 
 def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[str, str]:
@@ -451,17 +452,6 @@ def _pulled(reply: Reply) -> list[Message]:
     return _read_deliveries(reply).deliveries if reply.body else []
 
 
-_read_deliveries = reads_messages(_Deliveries, "deliveries")
-
-
-class _NothingSettled(Answer, frozen=True):
-    details: Settled
-
-
-_read_settled = reads(Settled)
-_read_nothing_settled = reads(_NothingSettled)
-
-
 def _raise_failed(reply: Reply) -> None:
     for failed in _settled(reply).failed:
         raise CLASSES.get(failed.code, ProblemError)(failed.detail)
@@ -469,4 +459,4 @@ def _raise_failed(reply: Reply) -> None:
 
 def _settled(reply: Reply) -> Settled:
     """If no lease was settled, the response is a problem document whose details have the same fields."""
-    return _read_settled(reply) if reply.status == OK else _read_nothing_settled(reply).details
+    return _read_settled(reply) if reply.status == OK else _read_details(reply)

@@ -6,7 +6,7 @@ import logging
 from typing import Any, Literal
 
 from falconq_cluster.client.answers import Answer, Schedule
-from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads, reads_messages
+from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads_field, reads_messages
 from falconq_cluster.client.calls.messages import encode_message, new_message
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, Key, milliseconds
@@ -21,28 +21,22 @@ class _Named(Answer, frozen=True):
     schedule: str
 
 
-class _NamePage(Answer, frozen=True):
-    schedules: list[_Named]
-
-
 log = logging.getLogger("falconq.client")
 _read = reads_messages(Schedule, None)
-_read_page = reads_messages(_Schedules, "schedules")
+_read_page, _read_named = reads_messages(_Schedules, "schedules"), reads_field("schedules", list[_Named])
 
 
 def schedules(topic: str, *, after: str | None = None, count: int = 1000, fresh: bool = False) -> Call[list[Schedule]]:
     """Lists a topic's schedules by name. `after` is the last name of the previous page, and the last page is empty."""
     consistency = "linearizable" if fresh else None
-    return Call(
-        "GET", path("v1", "topics", topic, "schedules", after=after, max=count, consistency=consistency), _listed
-    )
+    target = path("v1", "topics", topic, "schedules", after=after, max=count, consistency=consistency)
+    return Call("GET", target, lambda reply: _read_page(reply).schedules)
 
 
 def schedule(topic: str, name: str, *, fresh: bool = True) -> Call[Schedule]:
     """Returns one schedule with its last and next run."""
-    return Call(
-        "GET", path("v1", "topics", topic, "schedules", name, consistency="linearizable" if fresh else None), _read
-    )
+    target = path("v1", "topics", topic, "schedules", name, consistency="linearizable" if fresh else None)
+    return Call("GET", target, _read)
 
 
 def put_schedule(
@@ -108,11 +102,7 @@ def run_schedule(topic: str, name: str, *, idempotency_key: Key | None = None) -
 def token_schedules(token: str, *, after: str | None = None, shard: str | None = None) -> Call[list[str]]:
     """Lists the schedules that a token has set in one shard, each as `topic/name`. The last page is empty."""
     target = path("v1", "tokens", token, "schedules", after=after, max=1000, consistency="linearizable", shard=shard)
-    return Call("GET", target, _names)
-
-
-def _names(reply: Reply) -> list[str]:
-    return [f"{each.topic}/{each.schedule}" for each in reads(_NamePage)(reply).schedules]
+    return Call("GET", target, lambda reply: [f"{each.topic}/{each.schedule}" for each in _read_named(reply)])
 
 
 def _read_and_warn(reply: Reply) -> Schedule:
@@ -120,7 +110,3 @@ def _read_and_warn(reply: Reply) -> Schedule:
     for warning in found.warnings:
         log.warning("schedule %s/%s: %s", found.topic, found.schedule, warning)
     return found
-
-
-def _listed(reply: Reply) -> list[Schedule]:
-    return _read_page(reply).schedules

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import msgspec
 
 from falconq_cluster.client.answers import Answer
-from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads
-from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads, reads_field
+from falconq_cluster.client.connections.exchange import Call
 
 
 class ShardMember(Answer, frozen=True):
@@ -154,15 +154,7 @@ class Family(Answer, frozen=True):
     """The other families that get its dead letters, and so must move with it."""
 
 
-class _Moves(Answer, frozen=True):
-    moves: list[Move]
-
-
-class _Families(Answer, frozen=True):
-    families: list[Family]
-
-
-_read_families = reads(_Families)
+_read_families, _read_moves = reads_field("families", list[Family]), reads_field("moves", list[Move])
 
 
 def shards() -> Call[Shards]:
@@ -173,7 +165,7 @@ def shards() -> Call[Shards]:
 def families(shard: str, *, count: int = 100, with_empty: bool = False) -> Call[list[Family]]:
     """Lists the largest families of a shard. `with_empty` adds those that are placed there and have no topics."""
     asked = path("v1", "shards", shard, "families", max=count, empty=with_empty or None)
-    return Call("GET", asked, lambda reply: _read_families(reply).families)
+    return Call("GET", asked, _read_families)
 
 
 def home(topic: str) -> Call[Home]:
@@ -184,10 +176,6 @@ def home(topic: str) -> Call[Home]:
 def place_family(family: str, shard: str) -> Call[Home]:
     """Chooses the home of a family that has never held a message."""
     return Call("PUT", path("v1", "families", family), reads(Home), body(shard=shard), JSON)
-
-
-def _read_moves(reply: Reply) -> list[Move]:
-    return reads(_Moves)(reply).moves
 
 
 def move_families(moving: Sequence[str], shard: str, *, force: bool = False, dry_run: bool = False) -> Call[list[Move]]:

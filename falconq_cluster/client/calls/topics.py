@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.answers import Answer, Topic
-from falconq_cluster.client.calls.building import JSON, nothing, path, reads, since_release
+from falconq_cluster.client.answers import Topic
+from falconq_cluster.client.calls.building import JSON, nothing, path, reads_field, since_release
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import setting
 
@@ -18,6 +18,7 @@ NOT_SETTINGS = frozenset(
 )
 
 log = logging.getLogger("falconq.client")
+_read_count = reads_field("count", int)
 
 
 def topics(
@@ -51,23 +52,12 @@ def purge_topic(name: str, *, delayed: bool = False) -> Call[int]:
 
     Delayed messages stay unless `delayed` is true, which raises `OperationUnknown` until all nodes are upgraded.
     """
-    return Call("POST", path("v1", "topics", name, "purge", delayed=delayed or None), _count, is_repeatable=False)
+    return Call("POST", path("v1", "topics", name, "purge", delayed=delayed or None), _read_count, is_repeatable=False)
 
 
 def delete_outcomes(topic: str) -> Call[None]:
     """Begins to delete all results of the topic, and the outcomes of its ended jobs, whose ids can become unknown."""
     return since_release("0.5.0", "delete outcomes", Call("DELETE", path("v1", "topics", topic, "outcomes"), nothing))
-
-
-class _Purged(Answer, frozen=True):
-    count: int
-
-
-_read_purged = reads(_Purged)
-
-
-def _count(reply: Reply) -> int:
-    return _read_purged(reply).count
 
 
 def _read(reply: Reply) -> Topic:
