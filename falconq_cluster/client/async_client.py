@@ -21,6 +21,7 @@ from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls.building import Calls
+from falconq_cluster.client.calls.jobs import JobPage
 from falconq_cluster.client.calls.only_consumer import only_consumer
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.driving import drive_async
@@ -34,7 +35,7 @@ from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
-from falconq_cluster.client.values import Duration, Key, filter_key, milliseconds, seconds
+from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.async_worker import AsyncWorker
@@ -78,6 +79,21 @@ def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[AsyncClient, P
         return await drive_async(build(*args, **kwargs), self.ask)
 
     return ask_all
+
+
+def _lists(build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[ListedJob, None]]:
+    """Returns a client method that yields the jobs of one page after the other."""
+
+    @described_as(build, returns=AsyncGenerator[ListedJob, None])
+    async def jobs(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[ListedJob, None]:
+        call: Call[JobPage] | None = build(*args, **kwargs)
+        while call is not None:
+            page: JobPage = await self.ask(call)
+            for job in page.jobs:
+                yield job
+            call = page.following
+
+    return jobs
 
 
 def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
@@ -159,6 +175,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
 
     pull = _pulls(of_queues.pull)
     pull_topics = _pulls(of_queues.pull_topics)
+    jobs = _lists(of_jobs.jobs)
     retry_jobs = _drives(of_jobs.retry_jobs)
     give_up_jobs = _drives(of_jobs.give_up_jobs)
     cancel_jobs = _drives(of_jobs.cancel_jobs)
@@ -185,33 +202,6 @@ class AsyncClient(BaseClient[AsyncTransport]):
             return await asyncio.to_thread(apply_declaration, ask, source, dry_run=dry_run)
         finally:
             is_cancelled = True
-
-    async def jobs(
-        self,
-        topic: str,
-        consumer: str | None = None,
-        status: str | None = None,
-        *,
-        partition_key: Key | None = None,
-        key: Key | None = None,
-        error: str | None = None,
-    ) -> AsyncGenerator[ListedJob, None]:
-        """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed`, `dead` or `acked`.
-
-        `partition_key`, whose earlier name is `key`, selects those of one key, and `error` those whose error contains
-        this text. Only jobs with `keep_outcome_ms` are listed as `acked`, the last published first. Jobs that are
-        published or die during the listing are left out, so a loop may retry each job that it gets.
-        `jobs(topic, status="dead")` means the topic's only consumer, as for `worker`.
-        """
-        status, key, after = of_jobs.required_status(status), filter_key(partition_key, key), None
-        if consumer is None:
-            consumer = await self.ask(only_consumer(topic))
-        while True:
-            page = await self.ask(of_jobs.job_page(topic, consumer, status, key=key, error=error, after=after))
-            for job in page.jobs:
-                yield job
-            if (after := page.following) is None:
-                return
 
     async def consume(
         self,
@@ -240,12 +230,8 @@ class AsyncClient(BaseClient[AsyncTransport]):
         delivery_s: Duration = DELIVERY_S,
     ) -> AsyncProducer:
         """Returns a producer, which publishes messages in batches and retries each batch for at least `delivery_s`."""
-
-        async def ask(call: Call[T]) -> T:
-            return await self._transport.ask(call, max(self._timeout_s, seconds(delivery_s)))
-
         return AsyncProducer(
-            ask,
+            self.within(max(self._timeout_s, seconds(delivery_s))).ask,
             topic,
             linger_ms=milliseconds(linger_ms),
             memory_bytes_max=memory_bytes_max,

@@ -21,6 +21,7 @@ from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls.building import Calls
+from falconq_cluster.client.calls.jobs import JobPage
 from falconq_cluster.client.calls.only_consumer import only_consumer
 from falconq_cluster.client.connections.driving import drive
 from falconq_cluster.client.connections.exchange import Call
@@ -34,7 +35,7 @@ from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.spread import Spread, SpreadProducer
-from falconq_cluster.client.values import Duration, Key, filter_key, milliseconds, seconds
+from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.job import Body
@@ -74,6 +75,20 @@ def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[Client, P], T]
         return drive(build(*args, **kwargs), self.ask)
 
     return ask_all
+
+
+def _lists(build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[Client, P], Generator[ListedJob, None, None]]:
+    """Returns a client method that yields the jobs of one page after the other."""
+
+    @described_as(build, returns=Generator[ListedJob, None, None])
+    def jobs(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Generator[ListedJob, None, None]:
+        call: Call[JobPage] | None = build(*args, **kwargs)
+        while call is not None:
+            page: JobPage = self.ask(call)
+            yield from page.jobs
+            call = page.following
+
+    return jobs
 
 
 def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Client, P], T]:
@@ -158,6 +173,7 @@ class Client(BaseClient[Transport]):
 
     pull = _pulls(of_queues.pull)
     pull_topics = _pulls(of_queues.pull_topics)
+    jobs = _lists(of_jobs.jobs)
     retry_jobs = _drives(of_jobs.retry_jobs)
     give_up_jobs = _drives(of_jobs.give_up_jobs)
     cancel_jobs = _drives(of_jobs.cancel_jobs)
@@ -174,32 +190,6 @@ class Client(BaseClient[Transport]):
         Raises: ValueError, before anything is changed, for a mistake or a change that the cluster would refuse.
         """
         return apply_declaration(self.ask, source, dry_run=dry_run)
-
-    def jobs(
-        self,
-        topic: str,
-        consumer: str | None = None,
-        status: str | None = None,
-        *,
-        partition_key: Key | None = None,
-        key: Key | None = None,
-        error: str | None = None,
-    ) -> Generator[ListedJob, None, None]:
-        """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed`, `dead` or `acked`.
-
-        `partition_key`, whose earlier name is `key`, selects those of one key, and `error` those whose error contains
-        this text. Only jobs with `keep_outcome_ms` are listed as `acked`, the last published first. Jobs that are
-        published or die during the listing are left out, so a loop may retry each job that it gets.
-        `jobs(topic, status="dead")` means the topic's only consumer, as for `worker`.
-        """
-        status, key, after = of_jobs.required_status(status), filter_key(partition_key, key), None
-        if consumer is None:
-            consumer = self.ask(only_consumer(topic))
-        while True:
-            page = self.ask(of_jobs.job_page(topic, consumer, status, key=key, error=error, after=after))
-            yield from page.jobs
-            if (after := page.following) is None:
-                return
 
     def consume(
         self,
@@ -227,12 +217,8 @@ class Client(BaseClient[Transport]):
         delivery_s: Duration = DELIVERY_S,
     ) -> Producer:
         """Returns a producer, which publishes messages in batches and retries each batch for at least `delivery_s`."""
-
-        def ask(call: Call[T]) -> T:
-            return self._transport.ask(call, max(self._timeout_s, seconds(delivery_s)))
-
         return Producer(
-            ask,
+            self.within(max(self._timeout_s, seconds(delivery_s))).ask,
             topic,
             linger_ms=milliseconds(linger_ms),
             on_delivery=on_delivery,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import UnionType
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -34,7 +34,7 @@ from falconq_cluster.client.job_info import (
     result_decoder,
     with_result_type,
 )
-from falconq_cluster.client.values import Duration, Key, key_text, milliseconds
+from falconq_cluster.client.values import Duration, Key, filter_key, key_text, milliseconds
 
 IDS_MAX = 400
 """The number of jobs or dead letters that one request can name."""
@@ -42,9 +42,14 @@ PAGE_COUNT = 100
 RESULTS_PER_PAGE = 1000
 
 
-class JobPage(Answer, frozen=True):
-    """A page of a consumer's jobs. It may be empty although more follow."""
+class JobPage(NamedTuple):
+    """A page of a consumer's jobs, and the call for the next one. It may be empty although more follow."""
 
+    jobs: list[ListedJob]
+    following: Call[JobPage] | None
+
+
+class _Page(Answer, frozen=True):
     jobs: list[ListedJob]
     following: str | None = msgspec.field(name="next", default=None)
 
@@ -63,7 +68,7 @@ class _Status(Answer, frozen=True):
 
 _read_job, _read_status, _read_steps = reads(JobInfo), reads(_Status), reads(JobSteps)
 _read_counts, _read_result = reads(FlowProgress), reads(_Result)
-_read_page, _read_workers, _read_changed = reads(JobPage), reads_field("workers", list[ConnectedWorker]), reads(Changed)
+_read_page, _read_workers, _read_changed = reads(_Page), reads_field("workers", list[ConnectedWorker]), reads(Changed)
 
 
 def job(
@@ -216,19 +221,37 @@ def retry_flow(topic: str, job_id: str, *, partition_key: Key | None = None) -> 
     return _joined(pages)
 
 
-def required_status(status: str | None) -> str:
+def jobs(
+    topic: str,
+    consumer: str | None = None,
+    status: str | None = None,
+    *,
+    partition_key: Key | None = None,
+    key: Key | None = None,
+    error: str | None = None,
+) -> Call[JobPage]:
+    """Yields a consumer's jobs that are `running`, `retrying`, `waiting`, `delayed`, `dead` or `acked`.
+
+    `partition_key`, whose earlier name is `key`, selects those of one key, and `error` those whose error contains
+    this text. Only jobs with `keep_outcome_ms` are listed as `acked`, the last published first. Jobs that are
+    published or die during the listing are left out, so a loop may retry each job that it gets.
+    `jobs(topic, status="dead")` means the topic's only consumer, as for `worker`.
+    """
     if status is None:
         raise TypeError('the status is missing; pass it as status="dead", or after the consumer\'s name')
-    return status
+    query = {"status": status, "key": filter_key(partition_key, key), "error": error, "max": PAGE_COUNT}
 
+    def page(name: str, after: str | None = None) -> Call[JobPage]:
+        def read(reply: Reply) -> JobPage:
+            found = _read_page(reply)
+            return JobPage(found.jobs, None if found.following is None else page(name, found.following))
 
-def job_page(
-    topic: str, consumer: str, status: str, *, key: Key | None, error: str | None, after: str | None
-) -> Call[JobPage]:
-    """Returns the page that follows `after`, or the first one."""
-    query = {"status": status, "key": key_text(key), "error": error, "after": after, "max": PAGE_COUNT}
-    target = path("v1", "topics", topic, "consumers", consumer, "jobs", **query, consistency="linearizable")
-    return Call("GET", target, _read_page)
+        target = path(
+            "v1", "topics", topic, "consumers", name, "jobs", **query, after=after, consistency="linearizable"
+        )
+        return Call("GET", target, read)
+
+    return for_only_consumer(topic, page) if consumer is None else page(consumer)
 
 
 def retry_jobs(
