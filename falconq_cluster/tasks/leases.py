@@ -18,13 +18,12 @@ import weakref
 from _queue import Empty, SimpleQueue
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import cache, partial
 
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.queues import LEASES_MAX, ack_and_pull_topics, next_batch, pull_headers
+from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers
 from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
@@ -181,15 +180,18 @@ class LeaseKeeper:
         carried = self._take_acks(sources) if may_carry else {}
         failed = {each for _, acks in carried.values() for each in acks}
         wait_ms, lease_ms = 0 if carried else int(wait_s * 1000), self.lease_ms
+        headers = pull_headers(pull_id, is_retry=is_retry) | header
         if is_single:
             acks = carried[sources[0]][1] if carried else []
-            call = next_batch(*sources[0], ack=acks, count=count, wait_ms=wait_ms, lease_ms=lease_ms)
+            call = next_batch(*sources[0], headers, ack=acks, count=count, wait_ms=wait_ms, lease_ms=lease_ms)
         else:
             by_name = {"/".join(source): acks for source, (_, acks) in carried.items()}
-            names = list(map("/".join, sources))
-            call = ack_and_pull_topics(names, by_name, count=count, wait_ms=wait_ms, lease_ms=lease_ms, fair=is_fair)
+            names, consumer = list(map("/".join, sources)), sources[0].consumer
+            call = next_of_topics(
+                names, consumer, headers, ack=by_name, count=count, wait_ms=wait_ms, lease_ms=lease_ms, fair=is_fair
+            )
         try:
-            batch = client.ask(with_header(replace(call, headers=pull_headers(pull_id, is_retry=is_retry)), header))
+            batch = client.ask(call)
             failed = {each.id for each in batch.failed}
             if any(each.code == "wrong_shard" for each in batch.failed):
                 self._carries_from = time.monotonic() + APART_S

@@ -201,15 +201,9 @@ def pull(
             force_setattr(message, "consumer", consumer)
         return messages
 
-    return Call(
-        "POST",
-        path("v1", "topics", topic, "consumers", consumer, "pull"),
-        read,
-        body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level),
-        pull_headers(),
-        retry_headers=_PULL_RETRY,
-        wait_s=wait_ms / 1000,
-    )
+    target = path("v1", "topics", topic, "consumers", consumer, "pull")
+    data = body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level)
+    return Call("POST", target, read, data, pull_headers(), wait_ms / 1000, retry_headers=_PULL_RETRY)
 
 
 def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[str, str]:
@@ -223,51 +217,45 @@ def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[
 def next_batch(
     topic: str,
     consumer: str,
+    headers: Mapping[str, str],
     *,
     ack: Sequence[str],
     count: int,
     wait_ms: int,
     lease_ms: int,
     bytes_max: int | None = None,
-    pull_id: str | None = None,
-    is_retry: bool = False,
 ) -> Call[Batch]:
-    """Acknowledges these leases and pulls more messages, with one request and one log entry.
+    """Acknowledges these leases and pulls more messages, with one request and one log entry."""
 
-    With `is_retry`, it asks for the leases of an earlier pull with the same `pull_id`, whose response was lost.
-    """
-    return Call(
-        "POST",
-        path("v1", "topics", topic, "consumers", consumer, "pull"),
-        lambda reply: _read_batch(reply) if reply.body else Batch(),
-        body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, maxBytes=bytes_max),
-        pull_headers(pull_id, is_retry=is_retry),
-        retry_headers=_PULL_RETRY,
-        wait_s=wait_ms / 1000,
-    )
+    def read(reply: Reply) -> Batch:
+        return _read_batch(reply) if reply.body else Batch()
+
+    target = path("v1", "topics", topic, "consumers", consumer, "pull")
+    data = body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, maxBytes=bytes_max)
+    return Call("POST", target, read, data, headers, wait_ms / 1000, retry_headers=_PULL_RETRY)
 
 
 def next_of_topics(
-    topics: Sequence[str], consumer: str, *, count: int, wait_ms: int, lease_ms: int, bytes_max: int
+    topics: Sequence[str],
+    consumer: str,
+    headers: Mapping[str, str],
+    *,
+    ack: Mapping[str, Sequence[str]],
+    count: int,
+    wait_ms: int,
+    lease_ms: int,
+    fair: bool,
+    bytes_max: int | None = None,
 ) -> Call[Batch]:
-    """Pulls for a worker of several topics, which take turns."""
-    options = {"max": count, "waitMs": wait_ms or None, "leaseMs": lease_ms, "maxBytes": bytes_max}
-    data = body(topics=topics, consumer=consumer, order="fair", **options)
-    return _pull_of_topics(_read_batch, data, wait_ms)
+    """Like `next_batch`, for several topics. In `ack`, each is written as `topic/consumer`."""
+    limits = {"max": count, "waitMs": wait_ms or None, "leaseMs": lease_ms, "maxBytes": bytes_max}
+    data = body(topics=topics, consumer=consumer, ack=ack or None, order="fair" if fair else None, **limits)
+    return _pull_of_topics(_read_batch, data, headers, wait_ms)
 
 
-def ack_and_pull_topics(
-    topics: Sequence[str], ack: Mapping[str, Sequence[str]], *, count: int, wait_ms: int, lease_ms: int, fair: bool
-) -> Call[Batch]:
-    """Like `next_batch`, for several topics. Each is written as `topic/consumer`, also in `ack`."""
-    options = {"max": count, "waitMs": wait_ms or None, "leaseMs": lease_ms, "order": "fair" if fair else None}
-    data = body(topics=topics, consumer=topics[0].partition("/")[2], ack=ack or None, **options)
-    return _pull_of_topics(_read_batch, data, wait_ms)
-
-
-def _pull_of_topics(read: Callable[[Reply], T], data: bytes, wait_ms: float) -> Call[T]:
+def _pull_of_topics(read: Callable[[Reply], T], data: bytes, headers: Mapping[str, str], wait_ms: float) -> Call[T]:
     target, wait_s = path("v1", "pull"), wait_ms / 1000
-    return Call("POST", target, read, data, pull_headers(), wait_s, is_of_topics=True, retry_headers=_PULL_RETRY)
+    return Call("POST", target, read, data, headers, wait_s, is_of_topics=True, retry_headers=_PULL_RETRY)
 
 
 def pull_topics(
@@ -287,7 +275,7 @@ def pull_topics(
     topics, wait_ms, lease_ms = listed(topics, "topics"), milliseconds(wait_ms), milliseconds(lease_ms)
     order = "fair" if fair else None
     data = body(topics=topics, consumer=consumer, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, order=order)
-    return _pull_of_topics(_pulled, data, wait_ms)
+    return _pull_of_topics(_pulled, data, pull_headers(), wait_ms)
 
 
 def settle(
@@ -440,10 +428,8 @@ def _older_bodies(whole: Groups) -> list[bytes]:
 
 def events(topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False) -> Call[None]:
     """Streams the consumer's messages. Resuming the stream acknowledges those that were seen."""
-    lease_ms = milliseconds(lease_ms)
-    target = path(
-        "v1", "topics", topic, "consumers", consumer, "events", ack="auto", leaseMs=lease_ms, shared=shared or None
-    )  # fmt: skip
+    query = {"ack": "auto", "leaseMs": milliseconds(lease_ms), "shared": shared or None}
+    target = path("v1", "topics", topic, "consumers", consumer, "events", **query)
     return Call("GET", target, lambda _: None, headers={"Accept": "text/event-stream"})
 
 

@@ -13,11 +13,8 @@ from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
-from falconq_cluster.client.workers.options import WAIT_MS, WorkerOptions
-from falconq_cluster.client.workers.plan import Plan
-from falconq_cluster.client.workers.pulls import Ask
-
-__all__ = ("WAIT_MS", "AsyncWorker", "WorkerOptions")
+from falconq_cluster.client.workers.options import WorkerOptions
+from falconq_cluster.client.workers.plan import Ask, Plan
 
 
 class AsyncWorker(BaseWorker[Body]):

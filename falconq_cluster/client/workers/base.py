@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import signal
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar, overload
 
@@ -29,7 +28,7 @@ In that case the application did not mean to silence the client, so the supervis
 """
 
 
-class BaseWorker(ABC, Generic[Body]):
+class BaseWorker(Generic[Body]):
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(self, plan: Plan) -> None:
@@ -81,10 +80,6 @@ class BaseWorker(ABC, Generic[Body]):
     def is_ready(self) -> bool:
         """Whether the worker runs, is not stopping, and got a response to its last pull."""
         return any(engine.is_ready for engine in self._engines.copy())
-
-    @abstractmethod
-    def stop(self) -> object:
-        """Ends `run` or `drain` once the running handlers finish."""
 
     def _stop(self) -> list[Engine]:
         """Tells each `run` or `drain` in progress to stop, and returns their engines."""

@@ -19,7 +19,7 @@ from typing import Any
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.jobs import RESULTS_PER_PAGE, steps
 from falconq_cluster.client.job_info import JobSteps
-from falconq_cluster.client.reserve import Loan, headers_for
+from falconq_cluster.client.reserve import Loan
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.ahead import BACK_PRESSURE_S, OVERDUE_S, Ahead
 from falconq_cluster.client.workers.draining import RefusedJobs
@@ -52,34 +52,17 @@ class Dispatcher:
     def __init__(self, state: RunState, settings: Settings, keeper: Keeper, ahead: Ahead) -> None:
         """Raises: TypeError if the handlers and the middleware don't fit together."""
         self._state, self._keeper, self._ahead = state, keeper, ahead
-        options, handling = state.options, state.plan.handling
-        self._takes_batches = handling.takes_batches
-        handle, is_async = handling.chained()
+        self._takes_batches = state.plan.handling.takes_batches
+        handle, is_async = state.plan.handling.chained()
         if not self._takes_batches:
             handle = in_trace_of_message(handle, lambda: state.source, is_async=is_async)
-        self.reserve_headers = headers_for(None if state.is_spread else state.source)
-        loan = Loan(self.reserve_headers, lambda: bool(self.runner.running))
-        duty = Duty(
-            handle=handle,
-            conclude=partial(conclude, state.source.topic, settings, loan),
-            on_ended=partial(state.call_soon, self.collect),
-            host=state.host,
-            count=options.concurrency,
-            has_time_limit=options.time_limit_s is not None,
-            reserve_headers=self.reserve_headers,
-        )
+        loan = Loan(state.reserve_headers, lambda: bool(self.runner.running))
+        outcome_of = partial(conclude, state.source.topic, settings, loan)
+        duty = Duty(state, handle, outcome_of, on_ended=partial(state.call_soon, self.collect))
         self.runner: Runner = Tasks(duty) if is_async else Threads(duty)
-        self.watch = HandlerWatch(self.runner, state.host, state.source.topic, options)
+        self.watch = HandlerWatch(self.runner, state)
         self.order = KeyOrder(settings.lease_ms)
-        self.forwards = Forwards(
-            state.ask,
-            {each.topic for each in state.sources},
-            timeout_s=state.timeout_s,
-            is_draining=state.is_draining,
-            send_progress=keeper.send_progress,
-            on_wait=self._forward_waits,
-            on_ended=self._forward_ended,
-        )
+        self.forwards = Forwards(state, keeper, on_wait=self._forward_waits, on_ended=self._forward_ended)
         self._sweeper, self._refused = Sweeper(), RefusedJobs()
         self._unfinished: dict[str, float] = {}
         """The jobs that wait for a handler, run or are being forwarded: their lease ids, and since when."""
@@ -198,7 +181,7 @@ class Dispatcher:
             lease_id, error, leases = job.lease.id, state.get("failure", raised), by_topic[job.topic]
             if error is None and "forwarded" in state and lease_id in leases:
                 # The job is unfinished until the response, so that the next message of its key waits for it.
-                self.forwards.begin(job, self._state.source_of(job.topic), leases)
+                self.forwards.begin(job, leases)
                 continue
             del self._unfinished[lease_id]
             if job.ordering is not None:

@@ -14,11 +14,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from concurrent.futures import Future
-from functools import partial
 
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.errors import ProblemError, TopicNotFound
-from falconq_cluster.client.reserve import headers_for
 from falconq_cluster.client.workers.ahead import Ahead
 from falconq_cluster.client.workers.dispatcher import Dispatcher
 from falconq_cluster.client.workers.host import Host
@@ -88,14 +86,8 @@ class Engine:
 
     async def _find_consumer(self, greeting: asyncio.Task[None]) -> bool:
         """Returns False if the worker is stopped first, or if a drain finds no topic."""
-        finding = find_consumer(
-            self.state.ask,
-            self.state.source.topic,
-            [each.topic for each in self.state.sources],
-            drain_timeout_s=self.state.timeout_s if self.state.is_draining else None,
-            on_look=partial(setattr, self.state, "is_connected"),
-        )
-        found, stopped = asyncio.create_task(finding), asyncio.create_task(self.dispatcher.stopped.wait())
+        found = asyncio.create_task(find_consumer(self.state))
+        stopped = asyncio.create_task(self.dispatcher.stopped.wait())
         try:
             await asyncio.wait([found, stopped], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -107,8 +99,6 @@ class Engine:
             await greeting  # It explains why there was nothing to do.
             return False
         self.state.name_consumer(consumer)
-        self.dispatcher.reserve_headers |= headers_for(None if self.state.is_spread else self.state.source)
-        self.state.host.consumer_found()
         return True
 
     async def _work(self, greeting: asyncio.Task[None]) -> None:
@@ -118,7 +108,7 @@ class Engine:
         following = asyncio.create_task(self.settings.follow(self._follow_lease_time))
         following.add_done_callback(lambda _: self.settings.is_read.set())
         keeping = [asyncio.create_task(keeper.keep(leases, dispatcher.kept)) for leases in keeper.leases.values()]
-        pulls = [asyncio.create_task(self.puller.pull()) for _ in range(self.puller.loop_count)]
+        pulls = [asyncio.create_task(self.puller.pull()) for _ in range(self.puller.pulls.parallel_count)]
         others = (dispatcher.watch_handlers(), dispatcher.stopped.wait())
         tasks = [following, *pulls, *keeping, *map(asyncio.create_task, others)]
         for task in tasks:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -27,9 +27,10 @@ from typing import TypeGuard
 
 from falconq_cluster.client.errors import DiskLow, LeaseLost, ProblemError, UnknownOutcome
 from falconq_cluster.client.workers.job import Job, forward_of, targets_of
+from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.leases import Leases, Source, is_transient
 from falconq_cluster.client.workers.outcomes import NoRoom, Rejected, Released
-from falconq_cluster.client.workers.pulls import Ask
+from falconq_cluster.client.workers.plan import RunState
 
 log = logging.getLogger("falconq.client")
 
@@ -133,18 +134,15 @@ class Forwards:
 
     def __init__(
         self,
-        ask: Ask,
-        own_topics: Collection[str],
+        state: RunState,
+        keeper: Keeper,
         *,
-        timeout_s: float,
-        is_draining: bool,
-        send_progress: Callable[[Job], Awaitable[None]],
         on_wait: Callable[[bool], None],
         on_ended: Callable[[Job, BaseException | None], None],
     ) -> None:
         """After each refusal, `on_wait` gets whether the job is set aside. `on_ended` gets None for a success."""
-        self._ask, self._own_topics, self._timeout_s, self._is_draining = ask, own_topics, timeout_s, is_draining
-        self._send_progress, self._on_wait, self._on_ended = send_progress, on_wait, on_ended
+        self._state, self._keeper, self._on_wait, self._on_ended = state, keeper, on_wait, on_ended
+        self._own_topics = {each.topic for each in state.sources}
         self._forwards: dict[str, _Forward] = {}
         """The forwards by the lease ids of their jobs."""
         self._lines: dict[tuple[Source, str, str | None], _Line] = {}
@@ -166,13 +164,13 @@ class Forwards:
         """Returns whether this job's forward has been refused, and has not ended."""
         return (forward := self._forwards.get(lease_id)) is not None and forward.line is not None
 
-    def begin(self, job: Job, source: Source, leases: Leases) -> None:
+    def begin(self, job: Job, leases: Leases) -> None:
         """Sends what the job's handler has forwarded. `leases` goes on extending its lease."""
         if job.keeps_outcome and job.result is not None:
             log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
         # Steps and a final job may have different topics. One that this worker consumes counts as the target.
         target = max(targets_of(job), key=self._own_topics.__contains__)
-        self._forwards[job.lease.id] = forward = _Forward(job, source, target)
+        self._forwards[job.lease.id] = forward = _Forward(job, self._state.source_of(job.topic), target)
         forward.task = asyncio.create_task(self._send(forward, leases))
         forward.task.add_done_callback(partial(self._ended, forward, leases))
 
@@ -199,14 +197,14 @@ class Forwards:
         """Returns whether the cluster has settled the job. Raises: ProblemError for a final refusal, and NoRoom."""
         job, lease_id = forward.job, forward.job.lease.id
         if leases.hasten_progress(lease_id):
-            await self._send_progress(job)
+            await self._keeper.send_progress(job)
         call = forward_of(job, *forward.source)
         call, forward.size, may_be_done = replace(call, may_pause=False), len(call.body), False
-        deadline = time.monotonic() + self._timeout_s if self._is_draining else None
+        deadline = time.monotonic() + self._state.timeout_s if self._state.is_draining else None
         while lease_id in leases:
             leases.begin_forward(lease_id)
             try:
-                await self._ask(call, self._timeout_s)
+                await self._state.ask(call, self._state.timeout_s)
             except LeaseLost as error:
                 if error.details.get("cancelled"):
                     log.info("Message %s of topic %s was cancelled with its flow.", job.id, forward.source.topic)

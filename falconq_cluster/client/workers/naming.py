@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
 
 from falconq_cluster.client.calls.only_consumer import choose, consumer_names
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
 from falconq_cluster.client.workers.leases import PAUSE_S, is_transient
-from falconq_cluster.client.workers.pulls import Ask
+from falconq_cluster.client.workers.plan import RunState
 
 log = logging.getLogger("falconq.client")
 
@@ -26,36 +25,33 @@ TIMEOUT_S = 7.0
 """The timeout of each lookup, except in `drain`. It bounds how long a shard that is down delays a `Spread`'s worker."""
 
 
-async def find_consumer(
-    ask: Ask, name: str, topics: Sequence[str], *, drain_timeout_s: float | None, on_look: Callable[[bool], None]
-) -> str | None:
-    """Returns the consumer of the topics, which share one if they are a `Spread` with this `name`.
+async def find_consumer(state: RunState) -> str | None:
+    """Returns the consumer of the worker's topics, which share one if they are a `Spread`.
 
-    It tries until it knows, and tells `on_look` each time whether the cluster has responded. With `drain_timeout_s`, it
-    looks only once, and returns None if no topic exists. Raises: ProblemError.
+    It tries until it knows. A drain looks only once, and gets None if no topic exists. Raises: ProblemError.
     """
-    is_draining, timeout_s = drain_timeout_s is not None, drain_timeout_s or TIMEOUT_S
+    name, timeout_s = state.source.topic, (state.is_draining and state.timeout_s) or TIMEOUT_S
 
     async def look(topic: str) -> list[str] | ProblemError:
         try:
-            return await ask(consumer_names(topic), timeout_s)
+            return await state.ask(consumer_names(topic), timeout_s)
         except ProblemError as error:
             return error
 
     looks_left = 0
     while True:
-        results = await asyncio.gather(*map(look, topics))
+        results = await asyncio.gather(*(look(each.topic) for each in state.sources))
         found = [each for each in results if isinstance(each, list)]
         errors = [each for each in results if not isinstance(each, list | TopicNotFound)]
         for error in errors:
-            if is_draining or not is_transient(error):
+            if state.is_draining or not is_transient(error):
                 raise error
-        on_look(not errors)
+        state.is_connected = not errors
         if any(found) or (found and not errors and not looks_left):
             return choose(name, set[str]().union(*found))
         if not errors:
             looks_left = looks_left - 1 if found else LOOKS_FOR_CONSUMER
-        if is_draining:
+        if state.is_draining:
             return None
         if errors:
             text = "The consumer of topic %s could not be looked up, and that will be retried: %s"

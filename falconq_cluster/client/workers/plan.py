@@ -8,19 +8,25 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.identity import with_header, worker_header
+from falconq_cluster.client.reserve import headers_for
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
-from falconq_cluster.client.workers.pulls import Ask
 
 T = TypeVar("T")
+
+
+class Ask(Protocol):
+    """A function that sends a request and returns its result."""
+
+    async def __call__(self, call: Call[T], timeout_s: float) -> T: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +61,8 @@ class RunState:
         self.sources = [self.source_of(each) for each in getattr(topic, "topics", [topic])]
         """The topic and consumer of each topic to pull from."""
         self.header = worker_header(plan.options.name, isolates=True)
+        self.reserve_headers = headers_for(None if self.is_spread else self.source)
+        """The headers of the handlers' publishes. They are changed in place when the consumer has been found."""
         self.timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
         self.is_connected = False
         """Whether the cluster has responded to the last pull."""
@@ -73,7 +81,9 @@ class RunState:
 
     def name_consumer(self, consumer: str) -> None:
         self.source = self.source._replace(consumer=consumer)
-        self.sources[:] = [each._replace(consumer=consumer) for each in self.sources]
+        self.sources = [each._replace(consumer=consumer) for each in self.sources]
+        self.reserve_headers |= headers_for(None if self.is_spread else self.source)
+        self.host.consumer_found()
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
         return await self.plan.ask(with_header(call, self.header), timeout_s)

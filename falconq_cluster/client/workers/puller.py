@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.queues import pull_headers
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, UnknownOutcome
 from falconq_cluster.client.workers.ahead import REFUSED_S, Ahead
 from falconq_cluster.client.workers.dispatcher import Dispatcher
@@ -52,30 +53,20 @@ class Puller:
         self._keeper, self._ahead, self._dispatcher = keeper, ahead, dispatcher
         self.isolation = Isolation(state, settings, keeper, dispatcher, self.wake)
         dispatcher.on_room = self._gather
-        # A drain ends at an empty pull, so it uses only one. A parallel pull might be about to bring more work.
-        self.loop_count = 1 if state.is_draining else math.ceil(state.options.concurrency / state.options.pull_max)
-        self.pulls = Pulls(
-            state.ask,
-            state.sources,
-            is_spread=state.is_spread,
-            lease_ms=settings.lease_ms,
-            timeout_s=state.timeout_s,
-            parallel_count=self.loop_count,
-            on_no_room=partial(ahead.pause, REFUSED_S),
-            worker=WorkerLink(keeper.report, dispatcher.read_steps),
-        )
+        link = WorkerLink(keeper.report, dispatcher.read_steps)
+        self.pulls = Pulls(state, settings.lease_ms, link, on_no_room=partial(ahead.pause, REFUSED_S))
         self._unanswered: list[str] = []
         """The ids of pulls whose responses were lost. The next pulls reuse them, to get any jobs that were leased."""
         self._requested_count = 0
         """The number of messages that the pulls in progress may return."""
-        self._recent: deque[tuple[Sequence[str], Sequence[str]]] = deque(maxlen=self.loop_count + 1)
+        self._recent: deque[tuple[Sequence[str], Sequence[str]]] = deque(maxlen=self.pulls.parallel_count + 1)
         """The lease ids of the last pulls, singly and as ranges."""
         self._has_backlog = False
         """Whether the last pull got all that it asked for."""
         self._gathering: asyncio.TimerHandle | None = None
 
     async def pull(self) -> None:
-        """Pulls until the worker is stopped, or a drain finds nothing. `loop_count` of these run at a time."""
+        """Pulls until the worker is stopped, or a drain finds nothing. Several of these may run at a time."""
         await self._settings.is_read.wait()
         last = Pulled()
         while not self._dispatcher.runner.is_stopped:
@@ -186,7 +177,7 @@ class Puller:
         if not self._state.is_spread:
             host.pull_sent(self._engine, self._state.source, pull_id, count)
         try:
-            pulled = await self.pulls.pull(count, wait_ms=wait_ms, ack=ack, pull_id=pull_id, is_retry=is_retry)
+            pulled = await self.pulls.pull(count, pull_headers(pull_id, is_retry=is_retry), wait_ms=wait_ms, ack=ack)
         except ProblemError as error:
             if host.pull_ended(pull_id) and (is_retry or isinstance(error, UnknownOutcome)):
                 self._unanswered.append(pull_id)

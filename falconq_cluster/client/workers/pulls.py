@@ -10,32 +10,25 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import NamedTuple, cast
 
 import msgspec
 
 from falconq_cluster.client.answers import Batch
 from falconq_cluster.client.calls.messages import COMPACT
-from falconq_cluster.client.calls.queues import next_batch, next_of_topics, pull_headers
+from falconq_cluster.client.calls.queues import next_batch, next_of_topics
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import problem_of
 from falconq_cluster.client.workers.compact import read_compact
 from falconq_cluster.client.workers.job import Job, WorkerLink, job_of
-from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE, Source
-
-T = TypeVar("T")
+from falconq_cluster.client.workers.leases import EXTENSIONS_PER_LEASE
+from falconq_cluster.client.workers.plan import RunState
 
 SLOW_LINK_BYTES_PER_S = 125_000
 """A worker assumes a link of 1 Mbit/s until it knows better."""
 BYTES_MAX = 2**30
 NO_ROOM = frozenset({"quota_exceeded", "leases_full"})
 RATE_LIMITED = "rate_limited"
-
-
-class Ask(Protocol):
-    """A function that sends a request and returns its result."""
-
-    async def __call__(self, call: Call[T], timeout_s: float) -> T: ...
 
 
 class Pulled(NamedTuple):
@@ -55,22 +48,12 @@ class Pulled(NamedTuple):
 class Pulls:
     """Pulls from one consumer, or from that of each topic of a `Spread`."""
 
-    def __init__(
-        self,
-        ask: Ask,
-        sources: Sequence[Source],
-        *,
-        is_spread: bool,
-        lease_ms: int,
-        timeout_s: float,
-        parallel_count: int,
-        on_no_room: Callable[[], None],
-        worker: WorkerLink,
-    ) -> None:
-        """`parallel_count` pulls share the link. `on_no_room` is called for a refusal that is about to be retried."""
-        self._ask, self._sources, self._is_spread = ask, sources, is_spread
-        self._parallel_count, self._timeout_s, self._on_no_room = parallel_count, timeout_s, on_no_room
-        self._worker = worker
+    def __init__(self, state: RunState, lease_ms: int, worker: WorkerLink, on_no_room: Callable[[], None]) -> None:
+        """`on_no_room` is called for a refusal that is about to be retried."""
+        self._state, self._worker, self._on_no_room = state, worker, on_no_room
+        # A drain ends at an empty pull, so it uses only one. A parallel pull might be about to bring more work.
+        self.parallel_count = 1 if state.is_draining else math.ceil(state.options.concurrency / state.options.pull_max)
+        """How many pulls may share the link."""
         self.lease_for(lease_ms)
         self.heard_at = -math.inf
         """The monotonic time at which a part of a response has last arrived."""
@@ -78,37 +61,23 @@ class Pulls:
     def lease_for(self, lease_ms: int) -> None:
         """Sets the duration of the next pulls' leases."""
         self._lease_ms = lease_ms
-        self._transfer_s = min(lease_ms / 1000 / EXTENSIONS_PER_LEASE, self._timeout_s / 2)
-        self._bytes_max = max(int(SLOW_LINK_BYTES_PER_S * self._transfer_s / self._parallel_count), 1)
+        self._transfer_s = min(lease_ms / 1000 / EXTENSIONS_PER_LEASE, self._state.timeout_s / 2)
+        self._bytes_max = max(int(SLOW_LINK_BYTES_PER_S * self._transfer_s / self.parallel_count), 1)
 
-    async def pull(
-        self, count: int, *, wait_ms: int, ack: Sequence[str] = (), pull_id: str | None = None, is_retry: bool = False
-    ) -> Pulled:
+    async def pull(self, count: int, headers: dict[str, str], *, wait_ms: int, ack: Sequence[str] = ()) -> Pulled:
         """Acknowledges these leases, and leases up to `count` jobs. For a `Spread`, `ack` must be empty.
 
         Raises: ProblemError.
         """
-        first, bytes_max, lease_ms = self._sources[0], self._bytes_max, self._lease_ms
-        if self._is_spread:
-            topics = [source.topic for source in self._sources]
-            call = next_of_topics(
-                topics, first.consumer, count=count, wait_ms=wait_ms, lease_ms=lease_ms, bytes_max=bytes_max
-            )
-            call = replace(call, headers=pull_headers(pull_id, is_retry=is_retry))
+        source, bytes_max = self._state.source, self._bytes_max
+        limits = {"count": count, "wait_ms": wait_ms, "lease_ms": self._lease_ms, "bytes_max": bytes_max}
+        if self._state.is_spread:
+            topics = [each.topic for each in self._state.sources]
+            call = next_of_topics(topics, source.consumer, headers, ack={}, fair=True, **limits)
         else:
-            call = next_batch(
-                *first,
-                ack=ack,
-                count=count,
-                wait_ms=wait_ms,
-                lease_ms=lease_ms,
-                bytes_max=bytes_max,
-                pull_id=pull_id,
-                is_retry=is_retry,
-            )
-            call = replace(call, headers={**call.headers, "Prefer": "compact"})
+            call = next_batch(source.topic, source.consumer, headers | {"Prefer": "compact"}, ack=ack, **limits)
         sent_at = time.monotonic()
-        pulled = await self._ask(self._reading(call), self._timeout_s)
+        pulled = await self._state.ask(self._reading(call), self._state.timeout_s)
         took_s = time.monotonic() - sent_at
         if took_s < self._transfer_s / 2 and pulled.size >= bytes_max / 4:
             self._bytes_max = min(bytes_max * 2, BYTES_MAX)

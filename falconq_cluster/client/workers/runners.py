@@ -26,7 +26,7 @@ import time
 import traceback
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import BrokenExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -37,10 +37,10 @@ from typing import Any, NoReturn
 from falconq_cluster.client.reserve import pass_reserve_on, reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
-from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Work, jobs_of
 from falconq_cluster.client.workers.offloads import Offloads
 from falconq_cluster.client.workers.outcomes import Failed, Released
+from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.signals import StopSignals
 
 TASKS_S = 2.0
@@ -58,31 +58,27 @@ Offloads are the work that the handler has started, such as calls in pools.
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Duty:
-    """What a `Runner` gets from its engine: the handler, the callbacks and the limits."""
+    """What a `Runner` gets from its engine."""
 
+    state: RunState
     handle: Callable[[Work], Any]
     conclude: Callable[[Work, Exception | None], BaseException | None]
     """Takes what a handler has raised, in its thread and context, and returns the outcome."""
     on_ended: Callable[[], None]
     """Is called, in the handler's thread, when a call has ended since the last `take_ended`."""
-    host: Host[Any]
-    count: int
-    has_time_limit: bool
-    reserve_headers: Mapping[str, str]
-    """The headers of the handlers' publishes. The engine changes them when it has found its consumer."""
 
 
 class Runner(ABC):
-    """Makes up to `count` calls of the handler at a time, in the order of the work."""
+    """Makes up to `concurrency` calls of the handler at a time, in the order of the work."""
 
     can_cancel = False
 
     def __init__(self, duty: Duty) -> None:
         self._handle, self._conclude, self._on_ended = duty.handle, duty.conclude, duty.on_ended
-        self._host, self._count = duty.host, duty.count
-        self._is_supervised = duty.host.is_supervised
+        self._host, self._count = duty.state.host, duty.state.options.concurrency
+        self._is_supervised = self._host.is_supervised
         """Only a supervised host records the start and the end of each call."""
         self._process_id = os.getpid()
         self.is_forked = False
@@ -102,7 +98,8 @@ class Runner(ABC):
 
         `HandlerWatch.look` removes the entries whose work has ended.
         """
-        self._has_time_limit, self._reserve_headers = duty.has_time_limit, duty.reserve_headers
+        self._has_time_limit = duty.state.options.time_limit_s is not None
+        self._reserve_headers = duty.state.reserve_headers
         pass_reserve_on()
         self.is_stopped = False
         """Whether waiting work must not start any more."""
@@ -263,10 +260,10 @@ class Threads(Runner):
         self._calls: SimpleQueue[bool] = SimpleQueue()
         """Idle threads wait here. False ends them."""
         self._idle: deque[None] = deque()
-        self._unstarted: deque[None] = deque([None] * duty.count)
+        self._unstarted: deque[None] = deque([None] * self._count)
         """`_idle` and `_unstarted` count threads by their length. They are deques so that no lock is needed."""
         self._is_thread_called = False
-        if duty.has_time_limit:
+        if self._has_time_limit:
             offloads.follow_pools()
 
     def close(self) -> None:
@@ -352,9 +349,9 @@ class Tasks(Runner):
     def __init__(self, duty: Duty) -> None:
         super().__init__(duty)
         self._loop = asyncio.get_running_loop()
-        offloads.follow(self._loop, with_tasks=duty.has_time_limit)
+        offloads.follow(self._loop, with_tasks=self._has_time_limit)
         self._create_task = offloads.task_creator(self._loop)
-        self._common: Offloads | None = None if duty.has_time_limit else offloads.Common()
+        self._common: Offloads | None = None if self._has_time_limit else offloads.Common()
         """The shared record of the work that handlers have started, as in pools, or None if each call has its own.
 
         Without a time limit, one record is enough, since only a stop gives calls up, and it gives up all at once.
@@ -364,7 +361,7 @@ class Tasks(Runner):
         self._context.run(reserve_headers.set, self._reserve_headers)
         self._thread_id = threading.get_ident()
         self._tasks: set[asyncio.Task[None]] = set()
-        """The tasks that occupy one of the `count` places. Only the handler's loop uses this."""
+        """The tasks that occupy one of the `concurrency` places. Only the handler's loop uses this."""
         self._abandoned: set[asyncio.Task[None]] = set()
         self._is_loop_called = False
         self._asked_at = math.inf

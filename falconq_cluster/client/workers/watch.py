@@ -15,14 +15,12 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import PurePath
 from traceback import StackSummary, walk_stack
-from typing import Any
 
 from falconq_cluster.client.tracebacks import Frame, format_frames
-from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Work, jobs_of
 from falconq_cluster.client.workers.offloads import waits_behind
-from falconq_cluster.client.workers.options import WorkerOptions
 from falconq_cluster.client.workers.outcomes import Failed, Released
+from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.runners import Ended, Runner, Running
 
 log = logging.getLogger("falconq.client")
@@ -54,8 +52,9 @@ class GivenUp:
 class HandlerWatch:
     """Enforces the time limit of running handlers, and logs slow ones. The engine calls `look` every `interval_s`."""
 
-    def __init__(self, runner: Runner, host: Host[Any], topic: str, options: WorkerOptions) -> None:
-        self._runner, self._host, self._topic, self._options = runner, host, topic, options
+    def __init__(self, runner: Runner, state: RunState) -> None:
+        self._runner, self._host, self._topic = runner, state.host, state.source.topic
+        self._options = options = state.options
         shortest_s = min(options.warn_after_s, options.time_limit_s or options.warn_after_s)
         self.interval_s = min(max(shortest_s / 10, LOOK_S_MIN), LOOK_S_MAX)
         self.given_up: list[GivenUp] = []

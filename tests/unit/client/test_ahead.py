@@ -7,8 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from falconq_cluster.client.workers.ahead import Pace
-from falconq_cluster.client.workers.leases import Source
-from falconq_cluster.client.workers.options import STOP_S
+from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.middleware import Handling
+from falconq_cluster.client.workers.options import STOP_S, WorkerOptions
+from falconq_cluster.client.workers.plan import Plan, RunState
 from falconq_cluster.client.workers.process import LAST_CHANCE_S
 from falconq_cluster.client.workers.pulls import Pulls
 from falconq_cluster.client.workers.stopping import SETTLE_S
@@ -50,14 +52,15 @@ def pulls_answered(script, *answers, on_no_room=None):
         await asyncio.sleep(0)
         return script.play(call, answers)
 
-    options = {"is_spread": False, "lease_ms": 4_000, "timeout_s": 30, "parallel_count": 1}
-    return Pulls(ask, [Source("t", "c")], on_no_room=on_no_room, worker=None, **options)
+    options = WorkerOptions(concurrency=1, lease_ms=4_000, wait_ms=0, stop_s=None)
+    state = RunState(Plan(ask, "", "t", "c", options, 30, 30, Handling()), Host(), is_draining=False)
+    return Pulls(state, 4_000, None, on_no_room)
 
 
 async def test_a_refusal_for_lack_of_room_is_reported_and_retried():
     refusals = []
     answers = problem("quota_exceeded"), reply({"deliveries": [delivery(0)]})
-    pulled = await pulls_answered(Script(), *answers, on_no_room=lambda: refusals.append(1)).pull(1, wait_ms=0)
+    pulled = await pulls_answered(Script(), *answers, on_no_room=lambda: refusals.append(1)).pull(1, {}, wait_ms=0)
     assert (len(pulled.jobs), refusals) == (1, [1])
 
 
@@ -66,7 +69,7 @@ async def test_pulls_grow_on_a_fast_link_and_shrink_on_a_slow_one(monkeypatch):
     monkeypatch.setattr("falconq_cluster.client.workers.pulls.time", SimpleNamespace(monotonic=lambda: next(times)))
     pulls = pulls_answered(script, reply({"deliveries": [delivery(0) | {"message": "x" * 100_000}]}))
     for _ in range(4):
-        await pulls.pull(10, wait_ms=0)
+        await pulls.pull(10, {}, wait_ms=0)
     assert [json.loads(each.call.body)["maxBytes"] for each in script.sent] == [125_000, 250_000, 500_000, 250_000]
 
 
