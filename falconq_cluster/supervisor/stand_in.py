@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from falconq_cluster.client import Extend, ProblemError, Progress
-from falconq_cluster.client.calls.queues import LEASES_MAX, pull, settle
+from falconq_cluster.client.calls.queues import LEASES_MAX, pull, settle, settle_groups
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
@@ -81,7 +81,7 @@ class StandIn:
 
     async def _send(self, outcomes: Outcomes) -> None:
         while part := outcomes.take():
-            await self._ask(part.call(self._queue.topic, self._queue.consumer))
+            await self._ask(settle_groups(self._queue.topic, self._queue.consumer, part.groups))
 
     async def _ask(self, call: Call[T]) -> T | None:
         try:

@@ -25,7 +25,7 @@ from itertools import compress, repeat
 from typing import NamedTuple
 
 from falconq_cluster.client.answers import FailedLease, Message, Settled
-from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, Progress, settle
+from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, Progress, settle, settle_groups
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownField, UnknownOutcome
 from falconq_cluster.client.workers.outcomes import Outcomes, Postpone
@@ -340,15 +340,7 @@ class Leases:
             return self._progress_request(unreported)
         if not any(self._outcomes.values()):
             self._settle_at = math.inf
-        call = settle(
-            *source,
-            ack=as_ranges(taken.ack),
-            nack=taken.nack,
-            reject=taken.reject,
-            release=taken.release,
-            postpone=taken.postpone,
-            complete=taken.complete,
-        )
+        call = settle_groups(*source, {**taken.groups, "ack": as_ranges(taken.ack)})
         # The parts of a refused request are queued here instead, so that extensions can go between them.
         return LeaseRequest(source, replace(call, divide=None, on_unknown=partial(self._repeat, taken)), taken)
 

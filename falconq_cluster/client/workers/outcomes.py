@@ -14,19 +14,17 @@ from functools import lru_cache
 from itertools import accumulate
 from traceback import walk_tb
 
-from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.queues import (
     LEASES_MAX,
     Completion,
+    Groups,
     Nack,
     PauseScope,
     Postponement,
     Reject,
     after_refusal,
     checked_scope,
-    settle_groups,
 )
-from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import Duration, retry_after_s, seconds
@@ -216,15 +214,14 @@ class Outcomes:
     """The parts of a refused request, each of which gets a request of its own."""
 
     def __len__(self) -> int:
-        failed_count = (
-            len(self.nack)
-            + len(self.reject)
-            + len(self.release)
-            + len(self.postpone)
-            + len(self.alone)
-            + len(self.crash)
-        )
-        return len(self.ack) + len(self.complete) + failed_count + sum(map(len, self.parts))
+        failed_count = len(self.nack) + len(self.reject) + len(self.alone) + len(self.crash)
+        returned_count = len(self.release) + len(self.postpone)
+        return len(self.ack) + len(self.complete) + failed_count + returned_count + sum(map(len, self.parts))
+
+    @property
+    def groups(self) -> Groups:
+        """The entries of the request for outcomes that `take` has returned."""
+        return {name: getattr(self, name) for name in _COUNTS_MAX}
 
     @property
     def lease_ids(self) -> list[str]:
@@ -266,27 +263,23 @@ class Outcomes:
         for name in _COUNTS_MAX:
             getattr(self, name).extend(getattr(other, name))
 
-    def take(self, count_max: int = LEASES_MAX) -> Outcomes:
+    def take(self) -> Outcomes:
         """Removes and returns as many outcomes as one request may settle."""
         if self.parts:
             return self.parts.pop()
-        sizes = list(accumulate(each.size for each in self.complete[:count_max]))
+        sizes = list(accumulate(each.size for each in self.complete[:LEASES_MAX]))
         counts_max = _COUNTS_MAX | {"complete": max(bisect_right(sizes, RESULTS_BYTES_MAX), 1)}
         taken = Outcomes()
         for name, most in counts_max.items():
             group = getattr(self, name)
-            count = min(count_max - len(taken), most)
+            count = min(LEASES_MAX - len(taken), most)
             setattr(taken, name, group[:count])
             del group[:count]
         return taken
 
-    def call(self, topic: str, consumer: str) -> Call[Settled]:
-        """Returns the request for outcomes that `take` has returned."""
-        return settle_groups(topic, consumer, {name: getattr(self, name) for name in _COUNTS_MAX})
-
     def after_refusal(self, refusal: Exception) -> list[Outcomes]:
         """Returns what to send in place of a request that has failed, or nothing if smaller ones can't help."""
-        parts = after_refusal({name: getattr(self, name) for name in _COUNTS_MAX}, refusal)
+        parts = after_refusal(self.groups, refusal)
         return [Outcomes(**{name: list(group) for name, group in part.items()}) for part in parts]
 
     def take_acks(self, only: Sequence[str] | None = None, most: int = LEASES_MAX) -> list[str]:
