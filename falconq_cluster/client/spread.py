@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import itertools
-import logging
 import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -17,13 +16,12 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
+from falconq_cluster.client.log import log
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.values import Key
 
 P = TypeVar("P")
-
-log = logging.getLogger("falconq.client")
 
 TOPICS_MAX = 100
 """One pull can wait on this many topics."""

@@ -9,7 +9,6 @@ Rules:
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -40,11 +39,10 @@ from falconq_cluster.client.job_info import (
     WaitTimeout,
     job_name,
 )
+from falconq_cluster.client.log import log
 from falconq_cluster.client.values import Duration, Key, seconds
 
 T = TypeVar("T")
-
-log = logging.getLogger("falconq.client")
 
 POLL_MS = 10_000
 """The wait of one long poll."""

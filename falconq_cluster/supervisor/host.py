@@ -7,7 +7,6 @@ supervisor's orders.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import signal
 import sys
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from falconq_cluster import exit_codes
 from falconq_cluster.client import HandlersStuck, ProblemError, Progress
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job, Work, needs_only_ack
@@ -41,8 +41,6 @@ from falconq_cluster.supervisor.shared import (
     Report,
     Shared,
 )
-
-log = logging.getLogger("falconq.client")
 
 VERDICTS_MAX = 2_000
 """The most given-up jobs that one report lists, so that it fits into shared memory. Further jobs are released."""

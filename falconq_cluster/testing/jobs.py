@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -17,6 +16,7 @@ from msgspec.structs import force_setattr, replace
 from falconq_cluster.client import Client, FlowProgress, Job, Lease, Message, NewMessage, Progress, Worker
 from falconq_cluster.client.calls.messages import encode_message
 from falconq_cluster.client.job_info import JobStep, JobSteps, result_decoder, with_result_type
+from falconq_cluster.client.log import log
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
 from falconq_cluster.client.tracebacks import describe
@@ -27,8 +27,6 @@ from falconq_cluster.client.workers.decoding import job_decoder
 from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.outcomes import RejectMessage
-
-log = logging.getLogger("falconq.client")
 
 IDLE_S, _PAUSE_MS = 3.0, 20
 _read_message = messages_reader(Message, None)

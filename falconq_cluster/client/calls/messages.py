@@ -7,7 +7,6 @@ Rules:
 from __future__ import annotations
 
 import itertools
-import logging
 import struct
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,11 +33,11 @@ from falconq_cluster.client.calls.building import (
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
+from falconq_cluster.client.log import log
 from falconq_cluster.client.reserve import headers_of_publish
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import Duration, Key, Moment, delay_in_ms, key_text, milliseconds, rfc3339
 
-log = logging.getLogger("falconq.client")
 T = TypeVar("T")
 
 MINIMAL = {"Prefer": "return=minimal"}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any, Literal
 
 from falconq_cluster.client.answers import Answer, Schedule
 from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads_field, reads_messages
 from falconq_cluster.client.calls.messages import encode_message, new_message
 from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.log import log
 from falconq_cluster.client.values import Duration, Key, milliseconds
 
 
@@ -21,7 +21,6 @@ class _Named(Answer, frozen=True):
     schedule: str
 
 
-log = logging.getLogger("falconq.client")
 _read = reads_messages(Schedule, None)
 _read_page, _read_named = reads_messages(_Schedules, "schedules"), reads_field("schedules", list[_Named])
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,13 +10,13 @@ import msgspec
 from falconq_cluster.client.answers import Topic
 from falconq_cluster.client.calls.building import JSON, nothing, path, reads_field, since_release
 from falconq_cluster.client.connections.exchange import Call, Reply
+from falconq_cluster.client.log import log
 from falconq_cluster.client.values import setting
 
 NOT_SETTINGS = frozenset(
     {"topic", "version", "createdAt", "stored", "deadLetters", "holdsDeadLetters", "sqsQueue", "warnings"}
 )
 
-log = logging.getLogger("falconq.client")
 _read_count = reads_field("count", int)
 
 

@@ -12,7 +12,6 @@ Rules:
 from __future__ import annotations
 
 import inspect
-import logging
 import os
 from asyncio import CancelledError
 from bisect import bisect_right
@@ -30,10 +29,9 @@ from falconq_cluster.client.calls.messages import (
     publish_unique_lines,
 )
 from falconq_cluster.client.errors import BodyTooLarge, ProblemError, UnknownOutcome
+from falconq_cluster.client.log import log
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.values import key_text
-
-log = logging.getLogger("falconq.client")
 
 COUNT_MAX = 1_000
 """The number of messages that an atomic batch may have."""

@@ -13,7 +13,6 @@ Rules:
 from __future__ import annotations
 
 import json
-import logging
 import math
 import warnings
 from collections import deque
@@ -25,10 +24,9 @@ from typing import Any
 
 import msgspec
 
+from falconq_cluster.client.log import log
 from falconq_cluster.client.typed.decoders import Decode, Misfit, decoder_of
 from falconq_cluster.client.typed.records import field_names, is_pydantic, is_record
-
-log = logging.getLogger("falconq.client")
 
 BINARY = (bytes, bytearray, memoryview)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar, overload
@@ -20,12 +19,6 @@ Member = TypeVar("Member")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
 BatchHandler = TypeVar("BatchHandler", bound=Callable[[list[Job[Any]]], Any])
 Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
-
-UNNAMED_LOG = logging.getLogger("falconq.client.unnamed")
-"""A logger that nobody configures. It shows whether `dictConfig` has disabled all existing loggers by default.
-
-In that case the application did not mean to silence the client, so the supervisor enables the client's logger again.
-"""
 
 
 class BaseWorker(Generic[Body]):

@@ -8,7 +8,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -19,6 +18,7 @@ from typing import Any
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.jobs import RESULTS_PER_PAGE, steps
 from falconq_cluster.client.job_info import JobSteps
+from falconq_cluster.client.log import log
 from falconq_cluster.client.reserve import Loan
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.ahead import BACK_PRESSURE_S, OVERDUE_S, Ahead
@@ -33,8 +33,6 @@ from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
 from falconq_cluster.client.workers.settings import Settings
 from falconq_cluster.client.workers.watch import HandlersStuck, HandlerWatch
-
-log = logging.getLogger("falconq.client")
 
 COLLECT_S = 0.001
 """While enough jobs wait to keep the handlers busy, the engine collects their outcomes at this interval.

@@ -12,11 +12,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from concurrent.futures import Future
 
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.errors import ProblemError, TopicNotFound
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.ahead import Ahead
 from falconq_cluster.client.workers.dispatcher import Dispatcher
 from falconq_cluster.client.workers.host import Host
@@ -27,8 +27,6 @@ from falconq_cluster.client.workers.plan import Plan, RunState
 from falconq_cluster.client.workers.puller import Puller
 from falconq_cluster.client.workers.settings import Settings
 from falconq_cluster.client.workers.stopping import Stopping
-
-log = logging.getLogger("falconq.client")
 
 GREETING_S = 2.0
 """A starting worker warns if the cluster has not responded within this time."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 import contextvars
 import gc
 import inspect
-import logging
 import time
 import traceback
 from contextlib import suppress
 
+from falconq_cluster.client.log import log
 from falconq_cluster.client.reserve import Loan
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
 from falconq_cluster.client.workers.outcomes import (
@@ -25,8 +25,6 @@ from falconq_cluster.client.workers.outcomes import (
     refusal_for_room,
 )
 from falconq_cluster.client.workers.settings import Settings
-
-log = logging.getLogger("falconq.client")
 
 _UNLOGGED = (*CHOSEN_OUTCOMES, Failed)
 _STRAY = "The job was not cancelled, so this is a failure. To end a job without a retry, raise RejectMessage."

@@ -15,7 +15,6 @@ still full.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -26,13 +25,12 @@ from operator import attrgetter
 from typing import TypeGuard
 
 from falconq_cluster.client.errors import DiskLow, LeaseLost, ProblemError, UnknownOutcome
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.job import Job, forward_of, targets_of
 from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.leases import Leases, Source, is_transient
 from falconq_cluster.client.workers.outcomes import NoRoom, Rejected, Released
 from falconq_cluster.client.workers.plan import RunState
-
-log = logging.getLogger("falconq.client")
 
 FIRST_PROBE_S, PROBE_S = 0.05, 0.5
 """The pause between retries of refused forwards doubles from the first value to the second, despite `Retry-After`."""

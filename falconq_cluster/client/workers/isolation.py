@@ -8,7 +8,6 @@ A drain never waits for the jobs of other runs, because one of their handlers ma
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import threading
 import time
@@ -17,6 +16,7 @@ from contextlib import contextmanager, suppress
 
 from falconq_cluster.client.calls.queues import settle_groups
 from falconq_cluster.client.errors import ProblemError, UnknownField
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.dispatcher import Dispatcher
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.keeper import Keeper
@@ -24,8 +24,6 @@ from falconq_cluster.client.workers.key_order import ordering_key
 from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.settings import Settings
 from falconq_cluster.client.workers.suspects_before_v12 import Guesses
-
-log = logging.getLogger("falconq.client")
 
 ALONE_WAIT_S = 60.0
 """A job that must run alone waits at most this long for the others to end, or one that hangs would halt the worker."""

@@ -13,7 +13,6 @@ progress of its job, which a node takes only while the lease lasts.
 from __future__ import annotations
 
 import _thread
-import logging
 import math
 import re
 import time
@@ -28,9 +27,8 @@ from falconq_cluster.client.answers import FailedLease, Message, Settled
 from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, Progress, settle, settle_groups
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownField, UnknownOutcome
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.outcomes import Outcomes, Postpone
-
-log = logging.getLogger("falconq.client")
 
 PAUSE_S = 1.0
 """The wait after a request that failed for a transient reason."""

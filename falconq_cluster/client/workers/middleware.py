@@ -14,12 +14,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import logging
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
+from falconq_cluster.client.log import log
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.workers.decoding import decoding, decoding_batches, expected_model, job_decoder
@@ -28,8 +28,6 @@ from falconq_cluster.client.workers.job import Job, Work
 Handle = Callable[[Job], Any]
 Around = Callable[[Job, Handle], Any]
 
-
-log = logging.getLogger("falconq.client")
 
 _PLAIN = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict))
 

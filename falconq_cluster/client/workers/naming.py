@@ -8,14 +8,12 @@ topics, so a worker that has seen its topic appear also waits a moment for those
 from __future__ import annotations
 
 import asyncio
-import logging
 
 from falconq_cluster.client.calls.only_consumer import choose, consumer_names
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.leases import PAUSE_S, is_transient
 from falconq_cluster.client.workers.plan import RunState
-
-log = logging.getLogger("falconq.client")
 
 LOOK_S = 0.5
 """How often a worker looks for a topic that is missing."""

@@ -6,7 +6,6 @@ message is redelivered.
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from falconq_cluster.client.calls.queues import (
     checked_scope,
 )
 from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.client.log import log
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import Duration, retry_after_s, seconds
 
@@ -51,7 +51,6 @@ _HEADER_S_MIN = 1.0
 """The least delay taken from a `Retry-After` header. Its date may be past by our clock, which would mean no delay."""
 _LIKE_MS_MIN = 5000
 """A delay in seconds of at least this gets a warning if it looks like milliseconds: whole thousands, but not hours."""
-log = logging.getLogger("falconq.client")
 
 
 class RejectMessage(Exception):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import os
 import signal
 import sys
@@ -20,14 +19,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.isolation import PROCESS
 from falconq_cluster.client.workers.signals import StopSignals, handling
 
 T = TypeVar("T")
-
-log = logging.getLogger("falconq.client")
 
 LAST_CHANCE_S = 0.8
 """How long abandoned `async` handlers may still take to end before their process does."""

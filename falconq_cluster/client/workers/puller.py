@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
 from collections import defaultdict, deque
@@ -17,6 +16,7 @@ from functools import partial
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import pull_headers
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, UnknownOutcome
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.ahead import REFUSED_S, Ahead
 from falconq_cluster.client.workers.dispatcher import Dispatcher
 from falconq_cluster.client.workers.isolation import PROCESS, Isolation
@@ -28,8 +28,6 @@ from falconq_cluster.client.workers.options import WAIT_MS
 from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.pulls import Pulled, Pulls
 from falconq_cluster.client.workers.settings import SETTINGS_S, Settings
-
-log = logging.getLogger("falconq.client")
 
 GATHER_S = 0.003
 """How long the outcomes of finished handlers wait for those of the others, so that they share a request.

@@ -7,7 +7,6 @@ The worker sends the duration with each pull, because a response doesn't say how
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
 from collections.abc import Callable
@@ -20,12 +19,11 @@ from falconq_cluster.client.calls import consumers, topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.plan import RunState
-
-log = logging.getLogger("falconq.client")
 
 T = TypeVar("T")
 

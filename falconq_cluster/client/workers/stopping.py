@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
 from collections.abc import Sequence
 
+from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.dispatcher import Dispatcher
 from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.leases import PAUSE_S
@@ -16,8 +16,6 @@ from falconq_cluster.client.workers.outcomes import Released
 from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.puller import Puller
 from falconq_cluster.client.workers.watch import CANCEL_S
-
-log = logging.getLogger("falconq.client")
 
 SETTLE_S = 2.0
 """How long a worker whose `stop_s` is over tries to send its last outcomes."""

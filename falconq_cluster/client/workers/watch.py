@@ -7,7 +7,6 @@ delivery fails at its time limit, and the work is counted for as long as it goes
 
 from __future__ import annotations
 
-import logging
 import sys
 import time
 from collections.abc import Collection, Iterable
@@ -16,14 +15,13 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from traceback import StackSummary, walk_stack
 
+from falconq_cluster.client.log import log
 from falconq_cluster.client.tracebacks import Frame, format_frames
 from falconq_cluster.client.workers.job import Work, jobs_of
 from falconq_cluster.client.workers.offloads import waits_behind
 from falconq_cluster.client.workers.outcomes import Failed, Released
 from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.runners import Ended, Runner, Running
-
-log = logging.getLogger("falconq.client")
 
 LOOK_S_MIN, LOOK_S_MAX = 0.01, 0.25
 CANCEL_S = 2.0
