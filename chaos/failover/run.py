@@ -171,7 +171,9 @@ class FailoverRun(LocalCluster):
         to = next(name for name in self.nodes if name not in (leader, self._node))
         self._reasons.append(unmoved := f"the leadership did not move to {to}")
         was_ready = await self._balancer.is_ready(self._node)
-        if (await clients.request("POST", sound, "/v1/cluster/leader", json={"to": to}))[0] != "ok":
+        kind, body, _ = await clients.request("POST", sound, "/v1/cluster/leader?shard=shard-0", json={"to": to})
+        if kind != "ok":
+            self.console.print(f"  {sound} did not move the leadership: {body.get('detail')}")
             return
         self._reasons.remove(unmoved)
         self.console.print(f"  the leadership has moved from {leader} to {to}")

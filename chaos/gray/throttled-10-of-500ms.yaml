@@ -3,6 +3,9 @@ apiVersion: chaos.falconq.io/v1
 kind: ProcessChaos
 metadata:
   name: throttled-10-of-500ms
+  annotations:
+    # The node still passes some checks of its readiness, so a load balancer keeps sending clients to it.
+    chaos.falconq.io/pause: 2500ms
 spec:
   action: pause
   pulse:

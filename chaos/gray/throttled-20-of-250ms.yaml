@@ -3,9 +3,6 @@ apiVersion: chaos.falconq.io/v1
 kind: ProcessChaos
 metadata:
   name: throttled-20-of-250ms
-  annotations:
-    # The node still responds and refuses nothing, so its clients stay.
-    chaos.falconq.io/pause: 3500ms
 spec:
   action: pause
   pulse:
