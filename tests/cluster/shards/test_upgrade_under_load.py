@@ -1,4 +1,4 @@
-"""Two real shards of release 0.5.0 are upgraded, while an application with that release's client uses them."""
+"""Two real shards of an earlier release are upgraded, while an application with that release's client uses them."""
 
 import asyncio
 import json
@@ -8,16 +8,18 @@ import sys
 from contextlib import contextmanager
 from itertools import pairwise
 
+import pytest
+
 from falconq_cluster.client import AsyncClient
+from falconq_cluster.client.errors import TopicFull
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support import upgrade_load
 from tests.cluster.support.clients import Http
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
-from tests.history import RELEASE_0_5_0
+from tests.history import RELEASE_0_5_0, RELEASE_0_6_0
 
-OLD_VERSION = 11
 HOMES = {"f1": "shard-1", "f0": "shard-0"}
 """The manual upgrades the first shard last."""
 QUEUES = ("orders", "parts", "drafts", "slow", "reminders")
@@ -28,8 +30,8 @@ class Application:
         self._output, self._stop = directory / "events", directory / "stop"
 
     @contextmanager
-    def running(self, release, urls):
-        command = [sys.executable, upgrade_load.__file__, ",".join(urls), self._stop, *HOMES]
+    def running(self, number, release, urls):
+        command = [sys.executable, upgrade_load.__file__, number, ",".join(urls), self._stop, *HOMES]
         with (
             self._output.open("w") as output,
             subprocess.Popen(command, stdout=output, env=os.environ | release.environment) as self._process,
@@ -88,6 +90,72 @@ async def begin_slow_work(client, family):
     return finish
 
 
+async def begin_open_flow(client, family):
+    """Leaves a flow with a succeeded, a dead and a waiting step, whose final job has not run."""
+    albums, photos, zips = topics = [f"{family}.{name}" for name in ("albums", "photos", "zips")]
+    for topic in topics:
+        await client.put_topic(topic, {"workQueue": True})
+    album = await client.publish(albums, "summer", keep_outcome_ms="1h")
+    job = await next_job(client, albums)
+    await client.forward(albums, "c", [job.lease.id], photos, ["a", "b", "c"], final_job=(zips, "zip"))
+    await (await next_job(client, photos)).ack("small")
+    await (await next_job(client, photos)).reject("it is no photo")
+
+    async def finish():
+        flow = await client.flow_progress(albums, album.id)
+        assert (flow.flow_status, flow.dead) == ("running", 1)
+        await (await next_job(client, photos)).ack("smaller")
+        final = await next_job(client, zips)
+        steps = (await client.steps(zips, final.id, awaited=True)).steps
+        assert [step.failure or step.result for step in steps] == ["small", "it is no photo", "smaller"]
+        await final.ack("summer.zip")
+        flow = await client.flow_progress(albums, album.id, wait_ms=20_000)
+        assert (flow.flow_status, flow.result) == ("succeeded", "summer.zip")
+
+    return finish
+
+
+async def begin_paused_key(client, family):
+    """Leaves a job whose key is paused."""
+    topic = f"{family}.tenants"
+    await client.put_topic(topic, {"workQueue": True, "fairness": "key"})
+    await client.put_consumer(topic, "c")
+    await client.pause(topic, "c", partition_key="acme", for_ms="1h")
+    await client.publish(topic, "held", partition_key="acme")
+
+    async def finish():
+        await client.publish(topic, "free", partition_key="birch")
+        assert [job.message for job in await client.pull(topic, "c", count=2, wait_ms=20_000)] == ["free"]
+        await client.resume(topic, "c", partition_key="acme")
+        assert (await next_job(client, topic)).message == "held"
+
+    return finish
+
+
+async def begin_full_queue(client, family):
+    """Leaves a work queue that has reached its limit."""
+    topic = f"{family}.full"
+    await client.put_topic(topic, {"workQueue": True, "retention": {"messages": 20}})
+    for number in range(20):
+        await client.publish(topic, number)
+
+    async def finish():
+        with pytest.raises(TopicFull):
+            await client.within("2s").publish(topic, "refused")
+        jobs = await client.pull(topic, "c", count=100, wait_ms=20_000)
+        assert [job.message for job in jobs] == [*range(20)]
+        await asyncio.gather(*(job.ack() for job in jobs))
+        await client.publish(topic, "accepted")
+        assert (await next_job(client, topic)).message == "accepted"
+
+    return finish
+
+
+async def next_job(client, topic):
+    (job,) = await client.pull(topic, "c", count=1, wait_ms=20_000)
+    return job
+
+
 async def check_work(client, application, family):
     async def is_drained():
         topics = [await client.topic(f"{family}.{name}") for name in QUEUES]
@@ -109,8 +177,17 @@ async def check_work(client, application, family):
     )
 
 
-async def test_shards_of_0_5_0_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp_path):
-    old = earlier_release(RELEASE_0_5_0, tmp_path)
+RELEASES = {
+    "0.5.0": (RELEASE_0_5_0, 11, [begin_slow_work]),
+    "0.6.0": (RELEASE_0_6_0, 12, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
+}
+"""Each release's commit, its cluster version, and the work that stays unfinished during its upgrade."""
+
+
+@pytest.mark.parametrize("release", RELEASES)
+async def test_shards_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp_path, release):
+    commit, old_version, beginnings = RELEASES[release]
+    old = earlier_release(commit, tmp_path)
     async with Http(is_checked=False) as http:
         with sharded(tmp_path, http) as cluster:
             for name in sorted(HOMES.values()):
@@ -122,31 +199,32 @@ async def test_shards_of_0_5_0_upgrade_one_node_at_a_time_and_get_all_their_work
             urls = [node.url for shard in cluster for node in shard.running]
             async with AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client:
                 for family, home in HOMES.items():
-                    await until_version(cluster[home], OLD_VERSION)
+                    await until_version(cluster[home], old_version)
                     for name in QUEUES:
                         await client.put_topic(f"{family}.{name}", {"workQueue": True, "retention": "100MB"})
                     assert (await client.home(family)).shard == home
-                finishers = [await begin_slow_work(client, family) for family in HOMES]
+                finishers = [await begin(client, family) for family in HOMES for begin in beginnings]
 
-                with Application(tmp_path).running(old, urls) as application:
+                with Application(tmp_path).running(release, old, urls) as application:
                     await application.goes_on()
                     for family in HOMES:
-                        await upgrade(cluster[HOMES[family]], application)
+                        await upgrade(cluster[HOMES[family]], old_version, application)
                         for name in QUEUES:
                             declared = await client.put_topic(f"{family}.{name}", {"workQueue": True})
                             assert declared.settings["workQueue"]
                     await application.goes_on()
                     await application.stop_publishing()
-                    for family, finish in zip(HOMES, finishers, strict=True):
+                    for finish in finishers:
                         await finish()
+                    for family in HOMES:
                         await check_work(client, application, family)
             for shard in cluster:
                 await shard.compare_stores()
 
 
-async def upgrade(shard, application):
+async def upgrade(shard, old_version, application):
     for node in shard.nodes.values():
-        await until_version(shard, OLD_VERSION)
+        await until_version(shard, old_version)
         assert await asyncio.to_thread(node.terminate) == 0
         node.start()
         await shard.wait_ready()

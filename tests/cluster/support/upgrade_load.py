@@ -1,7 +1,7 @@
-"""An application of release 0.5.0, which publishes and works until it is killed. It prints each event as JSON.
+"""An application of an earlier release, which publishes and works until it is killed. It prints each event as JSON.
 
-Its arguments are the nodes' URLs, a file whose existence stops the publishers, and the families. It has no retries
-beyond those of the client, so an error of a publish ends it.
+Its arguments are that release, the nodes' URLs, a file whose existence stops the publishers, and the families. It has
+no retries beyond those of the client, so an error of a publish ends it.
 """
 
 import asyncio
@@ -50,8 +50,8 @@ async def run_family(client, family, stop):
     await asyncio.gather(publish(), *(worker.run() for worker in workers))
 
 
-async def main(urls, stop, *families):
-    assert __version__ == "0.5.0"
+async def main(release, urls, stop, *families):
+    assert __version__ == release
     async with AsyncClient(urls.split(","), timeout_s=120) as client:
         await asyncio.gather(*(run_family(client, family, Path(stop)) for family in families))
 
