@@ -26,7 +26,7 @@ from falconq_cluster.machine.commands.flows import FLOW_STEPS_MAX
 
 QUIET_S = 3
 POLLS, ROWS_PER_POLL = 100, 20
-WATCHERS, WATCHED_STEPS, TURNS, TURN_S = 20, 6_400, 5, 3
+WATCHERS, WATCHED_STEPS, TURNS = 20, 6_400, 60
 
 
 class Flow:
@@ -82,8 +82,13 @@ async def measure(scale: float) -> str:
     ]
     for is_forwarded in (False, True):
         lines += [await _polls(step_count, each, is_forwarded=is_forwarded) for each in ("dead", "postponed")]
-    lines += ["", "| other jobs/s alone | beside the watchers | CPU time of the watchers |", "|---:|---:|---:|"]
-    return "\n".join([*lines, await _watchers(round(WATCHED_STEPS * scale))])
+    lines += [
+        "",
+        "| other jobs/s alone | their share of that beside the watchers | CPU time of the watchers |",
+        "|---:|---:|---:|",
+        await _watchers(round(WATCHED_STEPS * scale), max(round(TURNS * scale), 1)),
+    ]
+    return "\n".join(lines)
 
 
 @asynccontextmanager
@@ -143,26 +148,27 @@ async def _polls(step_count: int, trouble: str, *, is_forwarded: bool) -> str:
         return f"| {found['total']:,} | {' | '.join(cells)} |"
 
 
-async def _watchers(step_count: int) -> str:
-    """Each watcher polls a flow of its own once a second. Those flows go on as slowly in the turns without polls."""
+async def _watchers(step_count: int, turn_count: int) -> str:
+    """Each watcher polls a flow of its own once a second. Those flows go on as slowly in the turns without polls.
+
+    A turn lasts a second, and is compared with its neighbour, because a machine's speed drifts by more than a tenth.
+    """
     async with _node() as node:
         flows, others = [Flow(node, f"jobs{number}") for number in range(WATCHERS)], Topic(node, "others")
         await others.create(workQueue=True)
         for flow in flows:
             await flow.begin(step_count // 2)
             await flow.spoil("dead")
-            for _ in range((flow.row_count - 2 * TURNS * TURN_S - 2) // PULLED):  # Single forwards would take minutes.
+            for _ in range((flow.row_count - 2 * turn_count - 2) // PULLED):  # Single forwards would take minutes.
                 await _forward(flow.rows, await flow.rows.lease(PULLED), flow.calls, PULLED, sources=[*range(PULLED)])
                 await flow.calls.settle("complete", await flow.calls.lease(PULLED), result=7)
             await flow.poll()
 
         async def tend(flow: Flow, *, is_watched: bool) -> None:
-            began_s = time.monotonic() + flows.index(flow) / WATCHERS
-            for second in range(TURN_S):
-                await asyncio.sleep(began_s + second - time.monotonic())
-                await flow.run(1, is_forwarded=True)
-                if is_watched:
-                    await flow.poll()
+            await asyncio.sleep(flows.index(flow) / (WATCHERS + 2))
+            await flow.run(1, is_forwarded=True)
+            if is_watched:
+                await flow.poll()
 
         async def work(until_s: float) -> int:
             count = 0
@@ -173,17 +179,18 @@ async def _watchers(step_count: int) -> str:
             return count
 
         rates: dict[bool, list[float]] = {False: [], True: []}
-        for is_watched in (False, True) * TURNS:
-            working = asyncio.gather(*(work(time.monotonic() + TURN_S) for _ in range(8)))
+        for is_watched in (False, True) * turn_count:
+            working = asyncio.gather(*(work(time.monotonic() + 1) for _ in range(8)))
             await asyncio.gather(*(tend(flow, is_watched=is_watched) for flow in flows))
-            rates[is_watched].append(sum(await working) / TURN_S)
+            rates[is_watched].append(sum(await working))
         cost_ms = 0.0
         for flow in flows:
             await flow.run(1, is_forwarded=True)
             began_ms = 1000 * node.cpu_s()
             await flow.poll()
             cost_ms += 1000 * node.cpu_s() - began_ms
-        return f"| {median(rates[False]):,.0f} | {median(rates[True]):,.0f} | {cost_ms / 1000:.1%} |"
+        share = median(watched / alone for alone, watched in zip(rates[False], rates[True], strict=True))
+        return f"| {median(rates[False]):,.0f} | {share:.2f} | {cost_ms / 1000:.1%} |"
 
 
 async def _forward(source: Topic, leases: list[str], target: Topic, count: int, **fields: object) -> None:
