@@ -23,6 +23,7 @@ from falconq_cluster.broker.delivery.dispatcher import LONG_POLLS
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import Deadlines
 from falconq_cluster.broker.quotas.rate_limits import refusal
+from falconq_cluster.clock import Alarm
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.events import (
     ConsumerExpired,
@@ -80,7 +81,7 @@ class JobWaits:
         """Sleeping lookups wait in these queues for the timer: in `_silent` if their job can end without an event."""
         self._due: OrderedDict[JobWait, None] = OrderedDict()
         self._deadlines: Deadlines[JobWait] = Deadlines(engine.clock, self._end)
-        self._is_waking = self._has_turns = False
+        self._next_turn, self._next_wakes = Alarm(engine.clock, self._turn), Alarm(engine.clock, self._wake_some)
 
     def has_spare_room(self, request: KeysRequest) -> bool:
         """Whether a lookup of unique keys may wait.
@@ -129,9 +130,7 @@ class JobWaits:
         if is_silent is None:
             return
         (self._silent if is_silent else self._announced)[wait] = None
-        if not self._has_turns:
-            self._has_turns = True
-            self._engine.clock.call_later(TURN_MS, self._turn)
+        self._next_turn.set_within(TURN_MS)
 
     def end_all(self) -> None:
         self.is_ending = True
@@ -181,9 +180,8 @@ class JobWaits:
 
     def _turn(self) -> None:
         self._make_due([*islice(self._silent, SILENT_PER_TURN), *islice(self._announced, ANNOUNCED_PER_TURN)])
-        self._has_turns = self.count > 0
-        if self._has_turns:
-            self._engine.clock.call_later(TURN_MS, self._turn)
+        if self.count:
+            self._next_turn.set(TURN_MS)
 
     def _sweep(self, topics: Iterable[str]) -> None:
         for topic in topics:
@@ -193,12 +191,10 @@ class JobWaits:
     def _make_due(self, waits: Iterable[JobWait]) -> None:
         for wait in waits:
             self._due[wait] = None
-        if self._due and not self._is_waking:
-            self._is_waking = True
-            self._engine.clock.call_later(0, self._wake_some)
+        if self._due and not self._next_wakes.is_set:
+            self._next_wakes.set(0)
 
     def _wake_some(self) -> None:
-        self._is_waking = False
         for wait in list(islice(self._due, WAKES_PER_ITERATION)):
             wake = wait.wake
             self._forget(wait)

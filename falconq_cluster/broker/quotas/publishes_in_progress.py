@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 
-from falconq_cluster.clock import Clock
+from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError
 
 SLOT_BYTES = 1024
@@ -27,7 +27,6 @@ class AdmissionControl:
     """The publishes that are in progress at one node."""
 
     def __init__(self, clock: Clock, *, slots_max: int) -> None:
-        self._clock = clock
         self._slots_max = slots_max
         self.taken_count = 0
         """Slots of the publishes in progress."""
@@ -36,7 +35,7 @@ class AdmissionControl:
         self._taken: dict[object, int] = {}
         """Token -> its slots, if it has any."""
         self._refused: OrderedDict[asyncio.Future[None], None] = OrderedDict()
-        self._is_turn_due = False
+        self._next_turn = Alarm(clock, self._turn)
 
     def enter(self, connection: object, token: object, body_bytes: int) -> bool:
         """Tries to take slots for the connection's publish. Returns whether it has them, also from an earlier call."""
@@ -70,7 +69,7 @@ class AdmissionControl:
         """
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._refused[turn] = None
-        if not self._is_turn_due:
+        if not self._next_turn.is_set:
             self._turn()
         try:
             await turn
@@ -80,9 +79,8 @@ class AdmissionControl:
         return FalconQError("overloaded", f"{text}; nothing was stored, try again shortly")
 
     def _turn(self) -> None:
-        self._is_turn_due = bool(self._refused)
-        if self._is_turn_due:
-            self._clock.call_later(REFUSALS_MS, self._turn)
+        if self._refused:
+            self._next_turn.set(REFUSALS_MS)
         for _ in range(min(REFUSALS_COUNT, len(self._refused))):
             turn, _ = self._refused.popitem(last=False)
             if not turn.done():

@@ -57,7 +57,6 @@ class ClientListener:
         self._sockets: list[socket.socket] = []
         self._handshakes: set[asyncio.Task[None]] = set()
         """The tasks of accepted connections that have no protocol yet."""
-        self._retry: asyncio.TimerHandle | None = None
 
     @property
     def port(self) -> int:
@@ -87,9 +86,6 @@ class ClientListener:
 
     def close(self) -> None:
         """Stops accepting and closes the listening sockets."""
-        if self._retry is not None:
-            self._retry.cancel()
-            self._retry = None
         for listening in self._sockets:
             asyncio.get_running_loop().remove_reader(listening)
         self._close_sockets()
@@ -116,7 +112,6 @@ class ClientListener:
             self._sockets.pop().close()
 
     def _watch(self) -> None:
-        self._retry = None
         for listening in self._sockets:
             asyncio.get_running_loop().add_reader(listening, self._accept_some, listening)
 
@@ -163,5 +158,4 @@ class ClientListener:
         log.error("accept_failed", reason=str(error), retry_ms=int(RETRY_SECONDS * 1000))
         for listening in self._sockets:
             loop.remove_reader(listening)
-        if self._retry is None:
-            self._retry = loop.call_later(RETRY_SECONDS, self._watch)
+        loop.call_later(RETRY_SECONDS, self._watch)  # After `close` there is no socket left to watch.
