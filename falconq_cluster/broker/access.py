@@ -6,9 +6,8 @@ from collections.abc import Mapping
 
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken, SetToken
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.stored_settings import NO_QUOTAS
 
@@ -68,8 +67,7 @@ class AccessTokens(AsyncEngine):
             )
         elif request.quotas != NO_QUOTAS:
             operation = CreateLimitedToken.of(operation, request.quotas)
-        result = await self.propose(operation, request.deadline_ms)
-        accepted(result, Done)
+        index = await self.apply(operation, request.deadline_ms)
         token = Token(
             name=request.name,
             digest=request.digest,
@@ -78,10 +76,8 @@ class AccessTokens(AsyncEngine):
             expires_ms=expires_ms,
             quotas=request.quotas,
         )
-        return self.tokens().get(request.name, token), result.index
+        return self.tokens().get(request.name, token), index
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
         """Revokes a token, and returns the log index of the revocation. Raises: token_not_found."""
-        result = await self.propose(RevokeToken(NO_DEADLINE, name), deadline_ms)
-        accepted(result, Done)
-        return result.index
+        return await self.apply(RevokeToken(NO_DEADLINE, name), deadline_ms)

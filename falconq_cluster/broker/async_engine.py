@@ -8,8 +8,9 @@ from functools import partial
 from typing import TypeVar
 
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult
+from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
 from falconq_cluster.errors import FalconQError, copied, detached
+from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.codec import ClientOperation
 
 T = TypeVar("T")
@@ -25,6 +26,29 @@ class AsyncEngine:
     async def propose(self, operation: ClientOperation, deadline_ms: int) -> ProposalResult:
         """Proposes the operation and awaits its result. Raises: FalconQError (it was not accepted)."""
         return await self.result_of(lambda done: self._engine.submit(operation, deadline_ms=deadline_ms, done=done))
+
+    async def apply(self, operation: ClientOperation, deadline_ms: int) -> int:
+        """Proposes an operation whose result is `Done`, and returns its log index. Raises: FalconQError."""
+        result = await self.propose(operation, deadline_ms)
+        accepted(result, Done)
+        return result.index
+
+    async def propose_and_read(
+        self, operation: ClientOperation, deadline_ms: int, read: Callable[[ProposalResult], T]
+    ) -> T | FalconQError:
+        """Proposes the operation, and calls `read` as soon as it is applied, before a later entry changes the state.
+
+        An error of `read` is returned. Raises: FalconQError if the operation was not accepted.
+        """
+
+        def read_or_error(applied: ProposalResult) -> T | FalconQError:
+            try:
+                return read(applied)
+            except FalconQError as error:
+                return detached(error)
+
+        submit = partial(self._engine.submit, operation, deadline_ms=deadline_ms)
+        return await self.result_of(lambda done: submit(done=lambda applied: done(read_or_error(applied))))
 
     async def propose_all(
         self, operations: Sequence[ClientOperation], deadline_ms: int

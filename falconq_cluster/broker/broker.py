@@ -76,7 +76,7 @@ from falconq_cluster.broker.room.fill import drops_for_size, fill_of, lost_dead_
 from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError, bad_field, copied, detached
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import (
     ConsumerOperation,
     ConsumerSet,
@@ -443,9 +443,7 @@ class Broker:
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""
-        result = await self._waits.propose(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
-        accepted(result, Done)
-        return result.index
+        return await self._waits.apply(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
 
     async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
         """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""
@@ -454,9 +452,7 @@ class Broker:
 
     async def delete_outcomes(self, topic: str, *, deadline_ms: int) -> int:
         """Begins to delete the outcomes of the topic's jobs that have ended; returns the log index of that."""
-        result = await self._waits.propose(DeleteOutcomes(NO_DEADLINE, topic), deadline_ms)
-        accepted(result, Done)
-        return result.index
+        return await self._waits.apply(DeleteOutcomes(NO_DEADLINE, topic), deadline_ms)
 
     async def topic(self, topic: str) -> TopicInfo:
         """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
@@ -505,9 +501,7 @@ class Broker:
 
     async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
         """Deletes the consumer and its cursors; returns the log index of the deletion."""
-        result = await self._waits.propose(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
-        accepted(result, Done)
-        return result.index
+        return await self._waits.apply(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
 
     async def seek_consumer(self, request: SeekRequest) -> ConsumerInfo:
         """Moves the consumer's cursors; all its leases end."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -18,9 +19,9 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import delayed_report, not_found, report
 from falconq_cluster.broker.jobs.search import Search
 from falconq_cluster.broker.listings import is_beyond
-from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
+from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.broker.publish.partitioner import level_of
-from falconq_cluster.errors import FalconQError, detached, quoted
+from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.deliver import LeaseSettled, RetryJobs
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
@@ -182,19 +183,7 @@ class Messages:
         async def propose() -> T | FalconQError:
             """Returns the machine's refusals instead of raising them, so that `_retry_if_stale` does not retry them."""
             proposed = operation(message, await self._find(topic, message, deadline_ms))
-
-            def result_of(applied: ProposalResult) -> T | FalconQError:
-                try:
-                    return done(message, applied)
-                except FalconQError as error:
-                    return detached(error)
-
-            def begin(finish: Callable[[T | FalconQError], None]) -> Waiter:
-                return self._engine.submit(
-                    proposed, deadline_ms=deadline_ms, done=lambda applied: finish(result_of(applied))
-                )
-
-            return await self._service.result_of(begin)
+            return await self._service.propose_and_read(proposed, deadline_ms, partial(done, message))
 
         result = await self._retry_if_stale(propose)
         if isinstance(result, FalconQError):

@@ -21,7 +21,6 @@ from falconq_cluster.machine.commands.sqs import (
     QueueConfig,
     Receipt,
     SetQueue,
-    SqsOperation,
     StartLimitedMove,
     StartMove,
     UseGroups,
@@ -113,23 +112,23 @@ class QueueService(AsyncEngine):
                 return
 
     async def delete_queue(self, topic: str, *, deadline_ms: int) -> int:
-        return await self._apply(DeleteQueue(NO_DEADLINE, topic), deadline_ms)
+        return await self.apply(DeleteQueue(NO_DEADLINE, topic), deadline_ms)
 
     async def purge_queue(self, topic: str, *, deadline_ms: int) -> int:
-        return await self._apply(PurgeQueue(NO_DEADLINE, topic), deadline_ms)
+        return await self.apply(PurgeQueue(NO_DEADLINE, topic), deadline_ms)
 
     async def use_groups(self, topic: str, *, deadline_ms: int) -> int:
-        return await self._apply(UseGroups(NO_DEADLINE, topic), deadline_ms)
+        return await self.apply(UseGroups(NO_DEADLINE, topic), deadline_ms)
 
     async def start_move(
         self, topic: str, task_id: str, destination: str, rate: int, *, deadline_ms: int, count_max: int | None = None
     ) -> int:
         fields = NO_DEADLINE, topic, task_id, destination, rate
         operation = StartMove(*fields) if count_max is None else StartLimitedMove(*fields, count_max)
-        return await self._apply(operation, deadline_ms)
+        return await self.apply(operation, deadline_ms)
 
     async def cancel_move(self, topic: str, task_id: str, *, deadline_ms: int) -> int:
-        return await self._apply(CancelMove(NO_DEADLINE, topic, task_id), deadline_ms)
+        return await self.apply(CancelMove(NO_DEADLINE, topic, task_id), deadline_ms)
 
     async def is_lost(self, topic: str, receipt: Receipt, message_id: str) -> bool:
         """Whether the receipt's message was lost in a restore, so that another message may now have its offset.
@@ -166,8 +165,3 @@ class QueueService(AsyncEngine):
             partial(self._settler.settle_receipts, topic, receipts, deadline_ms)
         )
         return accepted(result, LeaseSettled).failed, result.index
-
-    async def _apply(self, operation: SqsOperation, deadline_ms: int) -> int:
-        result = await self.propose(operation, deadline_ms)
-        accepted(result, Done)
-        return result.index

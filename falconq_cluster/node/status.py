@@ -13,11 +13,10 @@ from collections.abc import Callable, Generator
 from falconq_cluster import __version__
 from falconq_cluster.broker.api.activity import Activity
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import ClusterEvent
 from falconq_cluster.gateway.rendering.cluster_shapes import ReportAnswer
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.cluster import AddMember, RemoveMember, SetClockBack
 from falconq_cluster.machine.versions import require_version
 from falconq_cluster.node.activity import Sampler
@@ -167,8 +166,7 @@ class NodeReport:
             await self._ask(SetClockBack(NO_DEADLINE, machine.state.clock.offset_ms + ahead_ms), deadline_ms)
 
     async def _ask(self, operation: AddMember | RemoveMember | SetClockBack, deadline_ms: int) -> None:
-        waiting = AsyncEngine(self._node.engine, asyncio.get_running_loop())
-        accepted(await waiting.propose(operation, deadline_ms), Done)
+        await AsyncEngine(self._node.engine, asyncio.get_running_loop()).apply(operation, deadline_ms)
 
     def check_data(self) -> None:
         self._bulletins.request_checks()

@@ -12,10 +12,9 @@ from msgspec.structs import astuple
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.homes import Homes
-from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.capacity import limits_within
 from falconq_cluster.machine.commands.cluster import RaiseIds
 from falconq_cluster.machine.commands.directory import NOWHERE, ChangeDirectory, DirectoryOperation, Entry, Member, Move
@@ -219,7 +218,7 @@ class LocalShard(AsyncEngine):
 
     async def commit(self, operation: DirectoryOperation | ImportOperation | RaiseIds, deadline_ms: int = 0) -> None:
         """Raises: FalconQError."""
-        accepted(await self.propose(operation, deadline_ms or self.deadline_ms()), Done)
+        await self.apply(operation, deadline_ms or self.deadline_ms())
 
     async def raise_ids(self, id_index: int | None) -> None:
         """Makes this shard's new ids higher than those of another shard, whose families may come here (P14).

@@ -27,9 +27,8 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer
 from falconq_cluster.broker.jobs.tallies import Tallies, Tally, Urgency
-from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
+from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
 from falconq_cluster.machine.format.job_rows import Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
@@ -136,7 +135,7 @@ class StepLookups:
                 return before
             assert start.steps is not None
             named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
-            accepted(await self._waits.propose(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms), Done)
+            await self._waits.apply(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms)
         while self._cancellation(first) == "pending" and clock.monotonic_ms() < until_ms:
             if self._lookups.is_cut_short(asked):
                 break

@@ -13,13 +13,13 @@ from falconq_cluster.broker.api.schedules import ScheduleAccount, ScheduleInfo, 
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.results import known_config
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
+from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.broker.quotas.token_quotas import SHARE, Account, Usages
 from falconq_cluster.broker.schedules.cron import has_later_syntax
 from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, spans_of, stored_message
 from falconq_cluster.broker.schedules.skipping import CONSUMERS_ASKED_MAX, awaited_job, is_skipping
 from falconq_cluster.broker.schedules.timing import first_run_ms
-from falconq_cluster.errors import FalconQError, bad_field, detached
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.append import Appended, Duplicate
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.schedules import (
@@ -229,9 +229,7 @@ class Schedules:
             expected = _expected_version(self._info(topic, name).row, if_version)
             if self._engine.views().version >= DeleteScheduleVersion.since:
                 operation = DeleteScheduleVersion(NO_DEADLINE, topic, name, expected)
-        result = await self._waits.propose(operation, deadline_ms)
-        accepted(result, Done)
-        return result.index
+        return await self._waits.apply(operation, deadline_ms)
 
     async def pause(
         self, topic: str, name: str, *, is_paused: bool, if_version: int = ANY_VERSION, deadline_ms: int
@@ -276,20 +274,12 @@ class Schedules:
     async def _changed(self, operation: ScheduleOperation, deadline_ms: int) -> ScheduleInfo:
         """Proposes the operation, and returns the schedule as its entry has left it."""
 
-        def read(applied: ProposalResult) -> ScheduleInfo | FalconQError:
-            result = applied.result
-            try:
-                if not isinstance(result, ScheduleSet | Appended | Duplicate):
-                    accepted(applied, Done)
-                is_new = isinstance(result, ScheduleSet) and result.is_new
-                return self._info(operation.topic, operation.name, is_new=is_new)
-            except FalconQError as error:
-                return detached(error)
+        def read(applied: ProposalResult) -> ScheduleInfo:
+            if not isinstance(result := applied.result, ScheduleSet | Appended | Duplicate):
+                accepted(applied, Done)
+            return self._info(operation.topic, operation.name, is_new=isinstance(result, ScheduleSet) and result.is_new)
 
-        def begin(done: Callable[[ScheduleInfo | FalconQError], None]) -> Cancellable:
-            return self._engine.submit(operation, deadline_ms=deadline_ms, done=lambda applied: done(read(applied)))
-
-        info: ScheduleInfo | FalconQError = await self._waits.result_of(begin)
+        info = await self._waits.propose_and_read(operation, deadline_ms, read)
         if isinstance(info, FalconQError):
             raise info
         return info
