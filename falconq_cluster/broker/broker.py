@@ -42,7 +42,6 @@ from falconq_cluster.broker.consumers import (
     consumers_page,
     first_consumer,
     offsets_at,
-    seek_operation,
     set_operation,
     topic_workload,
 )
@@ -85,6 +84,7 @@ from falconq_cluster.machine.commands.consumers import (
     PauseConsumer,
     PauseFor,
     Redriven,
+    Seek,
 )
 from falconq_cluster.machine.commands.deliver import LeaseSettled
 from falconq_cluster.machine.commands.topics import (
@@ -458,8 +458,10 @@ class Broker:
         """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
         await self.confirm_absence(topic)
         views, raft = self._engine.views(), self._engine.raft
-        info = self._described(topic_info(known_topic(views, topic), raft.applied_index))
-        return replace(info, workload=topic_workload(views, topic, raft.elapsed_ms()))
+        workload = topic_workload(views, known_topic(views, topic), raft.elapsed_ms())
+        view = views.topic(topic)
+        assert view is not None
+        return replace(self._described(topic_info(view, raft.applied_index)), workload=workload)
 
     def topics_after(self, after: str, limit: int, sees: Callable[[str], bool]) -> Sequence[TopicInfo]:
         """The first topics after this name that `sees` admits, sorted by name."""
@@ -495,9 +497,8 @@ class Broker:
                 raise bad_field(*mistakes[0])
             await self._create_topic(request.topic, request.deadline_ms)
         offsets = await offsets_at(self._engine.views, request.topic, request.given.start)
-        return await self._consumer_set(
-            set_operation(request, offsets, self._engine.views().version), request.deadline_ms
-        )
+        operation = set_operation(request, offsets, self._engine.views().version)
+        return await self._consumer_set(operation, request.deadline_ms)
 
     async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
         """Deletes the consumer and its cursors; returns the log index of the deletion."""
@@ -506,7 +507,8 @@ class Broker:
     async def seek_consumer(self, request: SeekRequest) -> ConsumerInfo:
         """Moves the consumer's cursors; all its leases end."""
         offsets = await offsets_at(self._engine.views, request.topic, request.to)
-        return await self._consumer_set(seek_operation(request, offsets), request.deadline_ms)
+        operation = Seek(NO_DEADLINE, request.topic, request.consumer, request.to, offsets)
+        return await self._consumer_set(operation, request.deadline_ms)
 
     async def pause_consumer(self, topic: str, consumer: str, *, is_paused: bool, deadline_ms: int) -> ConsumerInfo:
         """Pauses or resumes delivery to the consumer."""
@@ -532,15 +534,9 @@ class Broker:
     def _consumer_after(self, operation: ConsumerOperation, result: ProposalResult) -> ConsumerInfo | FalconQError:
         try:
             is_new = accepted(result, ConsumerSet).is_new
-            return self._consumer_info(operation.topic, operation.consumer, index=result.index, is_new=is_new)
+            return consumer_info(self._engine, operation.topic, operation.consumer, index=result.index, is_new=is_new)
         except FalconQError as error:
             return detached(error)
-
-    def _consumer_info(self, topic: str, name: str, *, index: int, is_new: bool = False) -> ConsumerInfo:
-        views, raft = self._engine.views(), self._engine.raft
-        return consumer_info(
-            views, topic, name, log_time_ms=raft.log_time_ms(), elapsed_ms=raft.elapsed_ms(), index=index, is_new=is_new
-        )
 
     async def only_consumer(self, topic: str, deadline_ms: int) -> str:
         """Returns the consumer that a request means if it names none. Raises: bad_request if that is not clear."""
@@ -557,22 +553,13 @@ class Broker:
         """The consumer on this node, whose state is refreshed first if the consumer is missing there."""
         if not self._engine.views().consumer_exists(topic, consumer):
             await self._waits.confirm_unless_cut_off()
-        return self._consumer_info(topic, consumer, index=self._engine.raft.applied_index)
+        return consumer_info(self._engine, topic, consumer, index=self._engine.raft.applied_index)
 
     async def consumers_after(self, topic: str, after: str, limit: int) -> tuple[Sequence[ConsumerInfo], bool]:
         """Consumers after this name, sorted by name, and whether there are more."""
         await self.confirm_absence(topic)
-        views, raft = self._engine.views(), self._engine.raft
-        page = consumers_page(
-            views,
-            topic,
-            after,
-            limit,
-            log_time_ms=raft.log_time_ms(),
-            elapsed_ms=raft.elapsed_ms(),
-            index=raft.applied_index,
-        )
-        return page, bool(page) and views.consumers.more_after(topic, page[-1].view.name)
+        page = consumers_page(self._engine, topic, after, limit)
+        return page, bool(page) and self._engine.views().consumers.more_after(topic, page[-1].view.name)
 
     async def leases(self, topic: str, consumer: str) -> LeasesView:
         """What the consumer's workers hold. Raises: FalconQError (topic_not_found, consumer_not_found)."""

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
+from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest
 from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.settings_operations import consumer_operation
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Seek, SetConsumer, Start, StartKind
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer, Start, StartKind
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import LATEST
 from falconq_cluster.machine.views.consumers import ConsumerView
@@ -41,80 +43,63 @@ def first_consumer(topic: TopicState, deadline_ms: int) -> ConsumerRequest:
     return ConsumerRequest(topic=topic.name, consumer=DEFAULT, given=given, deadline_ms=deadline_ms)
 
 
-def seek_operation(request: SeekRequest, offsets: tuple[int, ...]) -> Seek:
-    return Seek(NO_DEADLINE, request.topic, request.consumer, request.to, offsets)
-
-
 def known_consumer(views: Views, topic: str, consumer: str) -> tuple[TopicState, ConsumerState]:
     """Raises: topic_not_found, consumer_not_found."""
-    known_topic(views, topic)
-    found = views.state.topics[topic]
+    found = known_topic(views, topic)
     if consumer not in found.consumers:
         text = f"topic {topic!r} has no consumer {consumer!r}; create it with PUT or a pull"
         raise FalconQError("consumer_not_found", text)
     return found, found.consumers[consumer]
 
 
-def consumer_info(
-    views: Views, topic: str, consumer: str, *, log_time_ms: int, elapsed_ms: int, index: int, is_new: bool = False
-) -> ConsumerInfo:
+def consumer_info(engine: BrokerEngine, topic: str, consumer: str, *, index: int, is_new: bool = False) -> ConsumerInfo:
     """Reads the consumer from this node's state. Raises: topic_not_found, consumer_not_found."""
-    levels = known_consumer(views, topic, consumer)[0].config.levels
+    views, elapsed_ms = engine.views(), engine.raft.elapsed_ms()
+    found, _ = known_consumer(views, topic, consumer)
     view = views.consumers.consumer(topic, consumer)
     assert view is not None
-    view = _at(views, topic, view, elapsed_ms)
+    view = _at(found, view, elapsed_ms)
     return ConsumerInfo(
         topic=topic,
-        levels=levels,
+        levels=found.config.levels,
         view=view,
-        log_time_ms=log_time_ms,
+        log_time_ms=engine.raft.log_time_ms(),
         index=index,
         is_new=is_new,
         error_job_ids=_error_job_ids(views, topic, view),
         oldest_returned_ms=_oldest_returned_ms(views, topic, consumer, elapsed_ms) if view.returned_count else None,
-        workload=_workload(views, topic, view, elapsed_ms),
+        workload=_workload(views, found, view, elapsed_ms),
     )
 
 
-def consumers_page(
-    views: Views, topic: str, after: str, limit: int, *, log_time_ms: int, elapsed_ms: int, index: int
-) -> list[ConsumerInfo]:
+def consumers_page(engine: BrokerEngine, topic: str, after: str, limit: int) -> list[ConsumerInfo]:
     """Returns consumers whose names follow `after`. Raises: topic_not_found."""
-    levels = known_topic(views, topic).config.levels
+    views, raft = engine.views(), engine.raft
+    found, now_ms, elapsed_ms = known_topic(views, topic), raft.log_time_ms(), raft.elapsed_ms()
+    info_of = partial(ConsumerInfo, topic=topic, levels=found.config.levels, log_time_ms=now_ms)
     page: list[ConsumerInfo] = []
     reads_left = ERROR_JOBS_MAX
     for view in views.consumers.consumers_after(topic, after, limit):
         ids = _error_job_ids(views, topic, view) if reads_left > 0 else ()
         reads_left -= len(ids)
-        page.append(
-            ConsumerInfo(
-                topic=topic,
-                levels=levels,
-                view=_at(views, topic, view, elapsed_ms),
-                log_time_ms=log_time_ms,
-                index=index,
-                error_job_ids=ids,
-            )
-        )
+        page.append(info_of(view=_at(found, view, elapsed_ms), index=raft.applied_index, error_job_ids=ids))
     return page
 
 
-def topic_workload(views: Views, topic: str, elapsed_ms: int) -> int | None:
+def topic_workload(views: Views, topic: TopicState, elapsed_ms: int) -> int | None:
     """Returns the workload of the consumer that is meant if none is named, or None if that is not clear.
 
     Before the first worker has created a consumer, it is all that the topic stores.
     """
-    found = views.state.topics[topic]
-    if not found.consumers:
-        return found.retained_count
-    view = views.consumers.consumer(topic, found.consumers.sorted_names[0] if len(found.consumers) == 1 else DEFAULT)
-    return None if view is None else _workload(views, topic, _at(views, topic, view, elapsed_ms), elapsed_ms)
+    if not (names := topic.consumers.sorted_names):
+        return topic.retained_count
+    view = views.consumers.consumer(topic.name, names[0] if len(names) == 1 else DEFAULT)
+    return None if view is None else _workload(views, topic, _at(topic, view, elapsed_ms), elapsed_ms)
 
 
-def _workload(views: Views, topic: str, view: ConsumerView, elapsed_ms: int) -> int:
+def _workload(views: Views, topic: TopicState, view: ConsumerView, elapsed_ms: int) -> int:
     """Counts the jobs that are running or due."""
-    found = views.state.topics[topic]
-    retry_count = views.consumers.due_retry_count(found, found.consumers[view.name], elapsed_ms)
+    retry_count = views.consumers.due_retry_count(topic, topic.consumers[view.name], elapsed_ms)
     return sum(view.lag) + view.leased_count + retry_count
 
 
@@ -122,9 +107,9 @@ def _error_job_ids(views: Views, topic: str, view: ConsumerView) -> list[str | N
     return [None if at is None else views.consumers.id_at(topic, *at) for at in view.error_positions]
 
 
-def _at(views: Views, topic: str, view: ConsumerView, elapsed_ms: int) -> ConsumerView:
+def _at(topic: TopicState, view: ConsumerView, elapsed_ms: int) -> ConsumerView:
     """Returns the view with expired leases counted as `returned`, although no operation has recorded their expiry."""
-    leased_count = views.state.topics[topic].consumers[view.name].in_flight.leased_count_at(elapsed_ms)
+    leased_count = topic.consumers[view.name].in_flight.leased_count_at(elapsed_ms)
     return replace(
         view, leased_count=leased_count, returned_count=view.returned_count + view.leased_count - leased_count
     )

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.delivery.results import check_home, known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import delayed_report, not_found, report
 from falconq_cluster.broker.jobs.search import Search
@@ -25,7 +25,6 @@ from falconq_cluster.errors import FalconQError, quoted
 from falconq_cluster.machine.commands.base import NO_DEADLINE, Done
 from falconq_cluster.machine.commands.deliver import LeaseSettled, RetryJobs
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
-from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
 
@@ -75,7 +74,7 @@ class Messages:
 
     async def _change(self, request: ChangeRequest) -> JobLookup:
         def operation(current: MessageId, position: MessagePosition) -> ChangeMessage:
-            topic = known_topic(self._engine.views(), request.topic)
+            topic, priority = known_topic(self._engine.views(), request.topic), request.priority
             return ChangeMessage(
                 not_after_ms=NO_DEADLINE,
                 topic=request.topic,
@@ -83,9 +82,7 @@ class Messages:
                 number=current.number,
                 partition=position.partition,
                 offset=position.offset,
-                level=-1
-                if request.priority is None
-                else level_of(request.priority, topic.config.levels, topic.later.default_priority or ""),
+                level=-1 if priority is None else level_of(priority, topic.config.levels, topic.default_priority),
                 due_ms=-1 if request.due_ms is None else request.due_ms,
                 delay_ms=-1 if request.delay_ms is None else request.delay_ms,
             )
@@ -122,8 +119,7 @@ class Messages:
     def latest_of(self, topic: str, unique_key: str) -> list[MessageId]:
         """Returns the ids of the key's jobs here, the latest first. Raises: topic_not_found, message_not_found."""
         views = self._engine.views()
-        if (refused := misplaced(views.state, topic)) is not None:
-            raise FalconQError(refused.code, refused.detail)
+        check_home(views, topic)
         known_topic(views, topic)
         if not (found := views.messages.latest_of(topic, unique_key)):
             raise FalconQError("message_not_found", f"topic {topic!r} knows no job with the key {quoted(unique_key)}")

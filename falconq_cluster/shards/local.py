@@ -10,6 +10,7 @@ from contextlib import suppress
 from msgspec.structs import astuple
 
 from falconq_cluster.broker.async_engine import AsyncEngine
+from falconq_cluster.broker.delivery.results import check_home
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.homes import Homes
 from falconq_cluster.config.shards import FIRST_SHARD
@@ -22,7 +23,6 @@ from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.events import DirectoryChanged, Event
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.directory import OUTDATED
-from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.state.directory import Directory
 from falconq_cluster.machine.state.state import State
 from falconq_cluster.machine.versions import RECORDED_MOVES_VERSION
@@ -194,8 +194,7 @@ class LocalShard(AsyncEngine):
 
     def check_home(self, topic: str) -> None:
         """Raises: wrong_shard, family_moving or shard_unavailable, unless this shard serves the topic."""
-        if (refusal := misplaced(self.state, topic)) is not None:
-            raise FalconQError(refusal.code, refusal.detail)
+        check_home(self._engine.views(), topic)
 
     async def until(self, is_done: Callable[[], bool], deadline_ms: int | None) -> bool:
         """Waits for a condition on the directory, and returns whether it holds."""

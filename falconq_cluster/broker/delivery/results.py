@@ -22,8 +22,8 @@ from falconq_cluster.machine.commands.topics import TopicSet
 from falconq_cluster.machine.delivery.crashes import is_last_try
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import skip_records
-from falconq_cluster.machine.format.rows import TopicRow
-from falconq_cluster.machine.state.state import ConsumerState
+from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.reading import Order, Searched
 from falconq_cluster.machine.views.topics import TopicView, Views
@@ -66,7 +66,7 @@ def leased(views: Views, request: PullRequest, result: Leased | None, index: int
     name = request.topic
     if result is None:
         return Deliveries(topic=name, consumer=request.consumer, index=index, reason=_why_empty(views, request))
-    config = known_config(views, name)
+    config = known_topic(views, name).config
     levels, ranges = config.levels, [found.messages for found in result.ranges]
     slices = [
         DeliveredSlice(
@@ -266,7 +266,7 @@ def partition_statuses(views: Views, name: str, leader: str | None) -> Sequence[
 
 def config_with_partition(views: Views, name: str, partition: int | None) -> TopicConfig:
     """Returns the settings of a topic that has this partition. Raises: topic_not_found, unknown_partition."""
-    config = known_config(views, name)
+    config = known_topic(views, name).config
     if partition is not None and not 0 <= partition < config.partitions:
         text = f"topic {name!r} has partitions 0 to {config.partitions - 1}, not {partition}"
         raise FalconQError("unknown_partition", text)
@@ -292,35 +292,24 @@ def topic_info(topic: TopicView | TopicSet, index: int) -> TopicInfo:
     )
 
 
-def known_config(views: Views, name: str) -> TopicConfig:
-    """Returns the topic's settings. Raises: topic_not_found."""
-    return known_row(views, name).config
-
-
-def known_row(views: Views, name: str) -> TopicRow:
-    """Returns the topic's stored fields, which costs less than its view. Raises: topic_not_found."""
+def known_topic(views: Views, name: str) -> TopicState:
+    """Returns the topic. Raises: topic_not_found."""
     topic = views.state.topics.get(name)
     if topic is None:
-        raise _no_topic(name)
+        raise FalconQError("topic_not_found", f"there is no topic {name!r}; create it first, or see GET /topics")
     return topic
+
+
+def check_home(views: Views, name: str) -> None:
+    """Raises: wrong_shard, family_moving or shard_unavailable, unless this shard serves the topic."""
+    if (refused := misplaced(views.state, name)) is not None:
+        raise FalconQError(refused.code, refused.detail)
 
 
 def least_level(views: Views, name: str, priority: str | int | None) -> int:
     """Returns the least urgent level that a pull takes from. Raises: topic_not_found, unknown_priority."""
-    topic = known_row(views, name)
+    topic = known_topic(views, name)
     return 0 if priority is None else level_of(priority, topic.config.levels, topic.default_priority)
-
-
-def known_topic(views: Views, name: str) -> TopicView:
-    """Returns the topic. Raises: topic_not_found."""
-    topic = views.topic(name)
-    if topic is None:
-        raise _no_topic(name)
-    return topic
-
-
-def _no_topic(name: str) -> FalconQError:
-    return FalconQError("topic_not_found", f"there is no topic {name!r}; create it first, or see GET /topics")
 
 
 def _single_partition(config: TopicConfig, partition: int | None) -> int | None:

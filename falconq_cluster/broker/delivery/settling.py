@@ -14,7 +14,7 @@ from typing import Any
 from falconq_cluster.broker.api.settlements import Settled, SettleRequest
 from falconq_cluster.broker.delivery.details import details_of
 from falconq_cluster.broker.delivery.lease_ids import COUNT_MAX, Settlement, as_ranges
-from falconq_cluster.broker.delivery.results import known_row
+from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
 from falconq_cluster.errors import FalconQError, detached
@@ -65,7 +65,7 @@ class Settler:
         """Settles each lease independently. `done` is called once, perhaps within this call."""
         engine, views = self._engine, self._engine.views()
         try:
-            topic = known_row(views, request.topic)
+            topic = known_topic(views, request.topic)
         except FalconQError as error:
             if is_fresh:
                 done(detached(error))

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from falconq_cluster.broker.api.message import JobLookup, KeyMessage, KeysRequest, LookupRequest
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.delivery.results import known_topic
+from falconq_cluster.broker.delivery.results import check_home, known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.reports import has_consumer, report
 from falconq_cluster.broker.jobs.search import Search
@@ -121,10 +121,8 @@ class Lookups:
     def _of_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
         """Raises: wrong_shard, topic_not_found."""
         views, bytes_left = self._engine.views(), self._engine.limits.pull_bytes_max
-        if (refused := misplaced(views.state, request.topic)) is not None:
-            raise FalconQError(refused.code, refused.detail)
-        known_topic(views, request.topic)
-        topic, now_ms = views.state.topics[request.topic], self.views().passed_ms
+        check_home(views, request.topic)
+        topic, now_ms = known_topic(views, request.topic), self.views().passed_ms
         found: list[KeyMessage | None] = []
         for key in request.keys:
             if bytes_left <= 0:
@@ -227,8 +225,7 @@ class Lookups:
 
     def _report(self, request: LookupRequest, job: JobView | None) -> JobLookup:
         # The new home of a moving topic may already be delivering its messages.
-        if (refused := misplaced(self._engine.views().state, request.topic)) is not None:
-            raise FalconQError(refused.code, refused.detail)
+        check_home(self._engine.views(), request.topic)
         self._responses.check()
         return report(self._engine, request, job)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.message import JOB_STATUS, JobLookup, JobReport, LookupRequest, MessageId
-from falconq_cluster.broker.delivery.results import known_config
+from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.operations.dead_letters.dead_letters import job_id_of, own_headers
@@ -69,7 +69,7 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
 
 def check_known(views: Views, request: LookupRequest, job: JobView | None) -> JobView:
     """Returns the job. Raises: topic_not_found, consumer_not_found, message_not_found."""
-    known_config(views, request.topic)
+    known_topic(views, request.topic)
     if job is None:
         raise not_found(request.topic, request.id)
     if not has_consumer(views, request, job):
@@ -189,7 +189,7 @@ def _explained(
         message=b"null" if body is None else body.message,
         has_message=body is not None,
         job_id=job_id_of(name, None if body is None else body.headers),
-        priority=known_config(engine.views(), topic).levels[position.level],
+        priority=known_topic(engine.views(), topic).config.levels[position.level],
         level=position.level,
         offset=None if body is None or body.offset < 0 else body.offset,
         partition=position.partition,

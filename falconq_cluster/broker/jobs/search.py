@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager
 
 from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.delivery.results import known_config
+from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.views.delivery_state import MessagePosition
@@ -32,7 +32,7 @@ class Search:
         Raises: topic_not_found, overloaded.
         """
         views = self._engine.views()
-        known_config(views, topic)
+        known_topic(views, topic)
         if message.log_index > self._engine.raft.applied_index + views.state.imports.id_shift:
             return None  # This node has not applied the publish yet.
         if views.messages.keep_ms(views.state.topics[topic], message.log_index, message.number):
@@ -51,7 +51,7 @@ class Search:
         wanted = message.log_index, message.number
         while True:
             views = self._engine.views()
-            known_config(views, topic)
+            known_topic(views, topic)
             locator = views.locator(topic, [wanted])
             for _ in locator.steps():
                 if locator.found:

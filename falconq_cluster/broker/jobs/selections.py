@@ -231,8 +231,7 @@ class _Action:
 
     def __init__(self, engine: BrokerEngine, waits: AsyncEngine, selection: Selection) -> None:
         self._engine, self._waits, self._selection = engine, waits, selection
-        known_topic(engine.views(), selection.topic)
-        self.topic_number = engine.views().state.topics[selection.topic].receipt_number
+        self.topic_number = known_topic(engine.views(), selection.topic).receipt_number
         self.ids = list(dict.fromkeys(selection.ids))
         self._errors: dict[MessageId, FalconQError] = {}
         self._done: set[MessageId] = set()

@@ -23,6 +23,7 @@ from falconq_cluster.broker.api.steps import (
     StepsRequest,
 )
 from falconq_cluster.broker.async_engine import AsyncEngine
+from falconq_cluster.broker.delivery.results import check_home
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer
@@ -279,8 +280,7 @@ class StepLookups:
 
     def _first(self, request: LookupRequest) -> JobView:
         """Raises: FalconQError, if the topic has moved, or the job's outcome is not kept."""
-        if (refused := misplaced(self._engine.views().state, request.topic)) is not None:
-            raise FalconQError(refused.code, refused.detail)
+        check_home(self._engine.views(), request.topic)
         request = replace(request, is_only_kept=True, consumer=None)
         job = check_known(self._engine.views(), request, self._lookups.follow(request))
         if not job.facts.published_ms:

@@ -11,7 +11,7 @@ from msgspec.structs import astuple, replace
 
 from falconq_cluster.broker.api.schedules import ScheduleAccount, ScheduleInfo, ScheduleSettings, keeps_skipping
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.delivery.results import known_config
+from falconq_cluster.broker.delivery.results import check_home, known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.broker.quotas.token_quotas import SHARE, Account, Usages
@@ -286,10 +286,9 @@ class Schedules:
 
     def _topic(self, topic: str) -> TopicState:
         views = self._engine.views()
-        if topic not in views.state.topics and (refused := misplaced(views.state, topic)) is not None:
-            raise FalconQError(refused.code, refused.detail)
-        known_config(views, topic)
-        return views.state.topics[topic]
+        if topic not in views.state.topics:
+            check_home(views, topic)
+        return known_topic(views, topic)
 
     def _info(self, topic: str, name: str, *, is_new: bool = False) -> ScheduleInfo:
         row = self._topic(topic).schedules.get(name)
