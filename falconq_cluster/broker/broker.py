@@ -17,17 +17,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
-from falconq_cluster.broker.api.dead_letters import DeadLetterPage, DeadLettersRequest, RedriveInfo, RedriveRequest
+from falconq_cluster.broker.api.dead_letters import RedriveInfo, RedriveRequest
 from falconq_cluster.broker.api.deliveries import IN_FLIGHT_FULL, Deliveries
 from falconq_cluster.broker.api.entry_times import EntryTimes
-from falconq_cluster.broker.api.message import (
-    ChangeRequest,
-    JobLookup,
-    KeyMessage,
-    KeysRequest,
-    LookupRequest,
-    MessageId,
-)
+from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
 from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
 from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
@@ -46,7 +39,7 @@ from falconq_cluster.broker.consumers import (
     topic_workload,
 )
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
-from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_info, redrive_operation
+from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_operation
 from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.forwards import Forwarding
@@ -124,17 +117,20 @@ class Broker:
         self.renew_session, self.before_forwarding = engine.renew_session, engine.before_forwarding
         self.stalls = engine.raft.stalls
         self._pulls = Dispatcher(engine)
-        self.responses, self.work = self._pulls.responses, self._pulls.work
+        self.responses, self.work, self.take_pulling = self._pulls.responses, self._pulls.work, self._pulls.take_pulling
         self._settler = Settler(engine)
         self.workers, self.room_waits = engine.workers, engine.room_waits
         self._loop = loop
         search = Search(engine, self._waits, asyncio.Lock())
         self._messages = Messages(engine, self._waits, search)
+        self.change_message, self.cancel_message = self._messages.change, self._messages.cancel
         self.delayed_messages, self.list_end = self._messages.delayed, partial(present_end, engine)
         self.job_waits = JobWaits(engine)
-        self._lookups = Lookups(engine, self._waits, search, self.job_waits, self.responses, self.confirm_read)
-        self.steps = StepLookups(engine, self._waits, self._lookups, self.confirm_read)
+        lookups = Lookups(engine, self._waits, search, self.job_waits, self.responses, self.confirm_read)
+        self.look_up_job, self.look_up_keys = lookups.look_up, lookups.look_up_keys
+        self.steps = StepLookups(engine, self._waits, lookups, self.confirm_read)
         self.jobs = JobLists(engine, self._waits)
+        self.dead_letters = partial(dead_letter_page, engine, self._waits)
         self.selections = Selections(engine, self._waits, self.confirm_read)
         self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_topic)
         self._is_ending = False
@@ -143,10 +139,6 @@ class Broker:
     def polls_count(self) -> int:
         """Pulls that wait for messages."""
         return self._pulls.waiting_count
-
-    def take_pulling(self) -> set[tuple[str, str]]:
-        """Returns each (topic, consumer) that has pulled from this node since the last call, or waits here now."""
-        return self._pulls.take_pulling()
 
     def end_waits(self) -> None:
         """Responds to every waiting pull and lookup: the node stops and its clients move to another one."""
@@ -348,10 +340,6 @@ class Broker:
             except ReadUnfinishedError:
                 await self._waits.rest(0)
 
-    async def look_up_job(self, request: LookupRequest) -> JobLookup:
-        """Returns a message and what has become of its job, if need be after waiting for the job's end."""
-        return await self._lookups.look_up(request)
-
     async def unique_jobs(self, topic: str, unique_key: str, deadline_ms: int) -> list[MessageId]:
         """Returns the ids of the key's latest job and of an earlier one that may still wait.
 
@@ -359,18 +347,6 @@ class Broker:
         """
         await self.confirm_read(deadline_ms)
         return self._messages.latest_of(topic, unique_key)
-
-    async def look_up_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
-        """Returns the messages of unique keys, and may first wait for a publish with one of them."""
-        return await self._lookups.look_up_keys(request)
-
-    async def change_message(self, request: ChangeRequest) -> JobLookup:
-        """Updates a message that was never delivered; returns it as it is when the update is applied."""
-        return await self._messages.change(request)
-
-    async def cancel_message(self, topic: str, message: MessageId, *, deadline_ms: int) -> int:
-        """Cancels a message that was never delivered, and returns the log index of the cancellation."""
-        return await self._messages.cancel(topic, message, deadline_ms=deadline_ms)
 
     def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int, int]:
         """Returns the bytes in all topics that match a pattern, and how many of them are dead letters and outcomes."""
@@ -566,15 +542,18 @@ class Broker:
         await self.consumer(topic, consumer)
         return self._engine.views().consumers.leases(topic, consumer, self._engine.raft.elapsed_ms())
 
-    async def dead_letters(self, request: DeadLettersRequest) -> DeadLetterPage:
-        """Reads one page of the topic's dead letters on this node."""
-        return await dead_letter_page(self._engine, self._waits, request)
-
     async def redrive(self, request: RedriveRequest) -> RedriveInfo:
         """Moves dead letters back to the topic."""
         result = await self._waits.propose(redrive_operation(request), request.deadline_ms)
         queue = dead_letter_queue_of(self._engine.views().state, request.topic)
-        return redrive_info(accepted(result, Redriven), result.index, None if queue is None else queue.name)
+        moved = accepted(result, Redriven)
+        return RedriveInfo(
+            topic=moved.topic,
+            dead_letter_topic=moved.dead_letter_topic,
+            count=moved.count,
+            index=result.index,
+            dead_letter_queue=None if queue is None else queue.name,
+        )
 
     unfit = property(attrgetter("_raft.unfit"))
     """Why this node can't serve clients, or None if it can (P30).

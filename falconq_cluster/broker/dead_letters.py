@@ -8,13 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.dead_letters import (
-    DeadLetter,
-    DeadLetterPage,
-    DeadLettersRequest,
-    RedriveInfo,
-    RedriveRequest,
-)
+from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, DeadLettersRequest, RedriveRequest
 from falconq_cluster.broker.api.job_lists import STEPS_MAX
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.dead_letter_queues import (
@@ -28,7 +22,7 @@ from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.listings import is_beyond
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redriven, RedriveToFailed
+from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, RedriveToFailed
 from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks
 from falconq_cluster.machine.state.state import TopicState
@@ -50,16 +44,6 @@ _Page = tuple[list[DeadLetter], tuple[int, int] | None, int]
 def redrive_operation(request: RedriveRequest) -> Redrive:
     count_max = 0 if request.count_max is None else request.count_max or NOTHING
     return (RedriveToFailed if request.is_to_failed else Redrive)(NO_DEADLINE, request.topic, count_max, request.rate)
-
-
-def redrive_info(moved: Redriven, index: int, dead_letter_queue: str | None = None) -> RedriveInfo:
-    return RedriveInfo(
-        topic=moved.topic,
-        dead_letter_topic=moved.dead_letter_topic,
-        count=moved.count,
-        index=index,
-        dead_letter_queue=dead_letter_queue,
-    )
 
 
 async def dead_letter_page(engine: BrokerEngine, waits: AsyncEngine, request: DeadLettersRequest) -> DeadLetterPage:
