@@ -23,14 +23,6 @@ _MISSING_FIELD = re.compile(r"missing required field `([^`]*)`(?: - at `\$(.*)`)
 _PATH = re.compile(r" - at `\$\.?(.*)`$", re.DOTALL)
 
 
-class _RepeatedFieldError(ValueError):
-    """A JSON object repeats a name."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self.name = name
-
-
 def body_text(data: bytes) -> str:
     """Decodes a request body, which may have been saved with a byte order mark or as UTF-16. Raises: bad_request."""
     try:
@@ -67,15 +59,6 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
     return body
 
 
-def refuse_repeats(text: str) -> None:
-    """Raises: bad_request if an object in this valid JSON has a name twice."""
-    try:
-        _refuse_repeats(text)
-    except _RepeatedFieldError as error:
-        name = error.name[:QUOTED_CHARS_MAX]
-        raise bad_field(name, f"field {quoted(error.name)} appears more than once; give it one value") from error
-
-
 def decode_struct(text: str | bytes, shape: type[T]) -> T:
     """Decodes the body, accepting a number such as 600000.0 where a whole number is expected."""
     try:
@@ -98,14 +81,15 @@ def _without_repeats(pairs: list[tuple[str, object]]) -> dict[str, object]:
     values: dict[str, object] = {}
     for name, value in pairs:
         if name in values:
-            raise _RepeatedFieldError(name)
+            raise bad_field(name[:QUOTED_CHARS_MAX], f"field {quoted(name)} appears more than once; give it one value")
         values[name] = value
     return values
 
 
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 # Numbers stay text, because Python refuses to convert very long ones.
-_refuse_repeats = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_int=str, parse_float=str).decode
+refuse_repeats = json.JSONDecoder(object_pairs_hook=_without_repeats, parse_int=str, parse_float=str).decode
+"""Raises: bad_request if an object in this valid JSON has a name twice."""
 
 
 def too_deep(depth_max: int) -> FalconQError:

@@ -99,7 +99,7 @@ class Routes(ABC):
 
         Another request may come between this check and the change. Raises: bad_request, precondition_failed.
         """
-        wanted = read_condition(request.header(IF_MATCH.name), request.header(IF_NONE_MATCH.name), may_create=True)
+        wanted = condition_of(request)
         if wanted == ANY_VERSION:
             return
         await self._service.confirm_read(request.deadline_ms)
@@ -142,6 +142,12 @@ async def refuse_body(request: Request) -> None:
     """Raises: bad_request unless the body is empty, or is `{}`, which many HTTP clients send with every POST."""
     if _NO_BODY.fullmatch(await request.body()) is None:
         raise bad_field("body", f"{request.method} {request.route.pattern} takes no body; send an empty one")
+
+
+def condition_of(request: Request) -> int:
+    """Returns the version that the request's conditional headers ask for. Raises: bad_request, precondition_failed."""
+    if_match, if_none_match = request.header(IF_MATCH.name), request.header(IF_NONE_MATCH.name)
+    return read_condition(if_match, if_none_match, may_create=request.method == "PUT")
 
 
 def prefers(request: Request, preference: str) -> bool:

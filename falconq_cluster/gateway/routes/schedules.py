@@ -42,13 +42,13 @@ from falconq_cluster.gateway.declarations import (
 )
 from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.routing import Request, Route
-from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
+from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH
 from falconq_cluster.gateway.parsing.fields import check_content_type
 from falconq_cluster.gateway.parsing.publish import read_idempotency_key
 from falconq_cluster.gateway.parsing.schedule_settings import EXAMPLE, ScheduleBody, read_schedule
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
+from falconq_cluster.gateway.routes.base import READ, Routes, condition_of, next_page, refuse_body
 from falconq_cluster.gateway.routes.operating.activity import FILTER, OFFSET, Matching, filter_words, has_words
 from falconq_cluster.gateway.routes.operating.activity import MAX as ROWS_MAX
 from falconq_cluster.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
@@ -284,7 +284,7 @@ class ScheduleRoutes(Routes):
                 settings = read_schedule(await request.body() or b"{}", depth_max=self._limits.json_depth_max)
                 await self._wait_min_index(request)
                 await self._confirm_token(request)
-                account, if_version = _account_of(request.caller), _condition(request)
+                account, if_version = _account_of(request.caller), condition_of(request)
                 info = await schedules.put(
                     topic, name, settings, account=account, if_version=if_version, deadline_ms=request.deadline_ms
                 )
@@ -293,7 +293,7 @@ class ScheduleRoutes(Routes):
                 await refuse_body(request)
                 await self._wait_min_index(request)
                 index = await schedules.delete(
-                    topic, name, if_version=_condition(request), deadline_ms=request.deadline_ms
+                    topic, name, if_version=condition_of(request), deadline_ms=request.deadline_ms
                 )
                 return Response(encode(ScheduleDeletedAnswer(DELETED, topic, name)), index=index)
             case _:
@@ -308,7 +308,7 @@ class ScheduleRoutes(Routes):
             _require_publish(request)
             await self._confirm_token(request)
         info = await schedules.pause(
-            topic, name, is_paused=is_paused, if_version=_condition(request), deadline_ms=request.deadline_ms
+            topic, name, is_paused=is_paused, if_version=condition_of(request), deadline_ms=request.deadline_ms
         )
         return _response(request, info)
 
@@ -323,7 +323,7 @@ class ScheduleRoutes(Routes):
             name,
             key=key,
             account=request.caller,
-            if_version=_condition(request),
+            if_version=condition_of(request),
             deadline_ms=request.deadline_ms,
         )
         return _response(request, info)
@@ -332,11 +332,6 @@ class ScheduleRoutes(Routes):
 def _require_publish(request: Request) -> None:
     if not request.caller.may(Role.PUBLISH, request.topic):
         raise forbidden(request.caller, Role.PUBLISH, request.topic)
-
-
-def _condition(request: Request) -> int:
-    if_match, if_none_match = request.header(IF_MATCH.name), request.header(IF_NONE_MATCH.name)
-    return read_condition(if_match, if_none_match, may_create=request.method == "PUT")
 
 
 def _account_of(caller: Caller) -> ScheduleAccount | None:

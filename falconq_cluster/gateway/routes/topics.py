@@ -49,7 +49,7 @@ from falconq_cluster.gateway.parsing.topic_settings import (
 from falconq_cluster.gateway.parsing.topic_warnings import warnings_of
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
+from falconq_cluster.gateway.routes.base import READ, Routes, condition_of, next_page, refuse_body
 from falconq_cluster.gateway.routes.sqs_queues import QueueSummaryAnswer
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
@@ -267,10 +267,8 @@ class TopicRoutes(Routes):
         """Reads, creates, updates or deletes one topic, by method."""
         topic = request.topic
         match request.method:
-            case "PUT":
-                return await self._set(request, topic, is_change=False)
-            case "PATCH":
-                return await self._set(request, topic, is_change=True)
+            case "PUT" | "PATCH":
+                return await self._set(request, topic, is_change=request.method == "PATCH")
             case "DELETE":
                 return await self._delete(request, topic)
             case _:
@@ -298,9 +296,7 @@ class TopicRoutes(Routes):
         return Response(encode(OutcomesDeletedAnswer(OUTCOMES_DELETED, request.topic)), index=index)
 
     async def _set(self, request: Request, topic: str, *, is_change: bool) -> Response:
-        if_version = read_condition(
-            request.header("If-Match"), request.header("If-None-Match"), may_create=not is_change
-        )
+        if_version = condition_of(request)
         body = await request.body()
         if body:
             check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
@@ -362,7 +358,7 @@ class TopicRoutes(Routes):
         return True
 
     async def _delete(self, request: Request, topic: str) -> Response:
-        if_version = read_condition(request.header("If-Match"), request.header("If-None-Match"), may_create=False)
+        if_version = condition_of(request)
         await refuse_body(request)
         await self._wait_min_index(request)
         index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=request.deadline_ms)

@@ -310,10 +310,8 @@ class ConsumerRoutes(Routes):
         """Reads, creates, updates or deletes one consumer, by method."""
         topic, consumer = request.topic, request.variable("consumer")
         match request.method:
-            case "PUT":
-                return await self._set(request, topic, consumer, is_change=False)
-            case "PATCH":
-                return await self._set(request, topic, consumer, is_change=True)
+            case "PUT" | "PATCH":
+                return await self._set(request, topic, consumer, is_change=request.method == "PATCH")
             case "DELETE":
                 await refuse_body(request)
                 await self._wait_min_index(request)
