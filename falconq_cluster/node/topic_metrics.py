@@ -53,21 +53,7 @@ class TopicMetrics:
     def update(self) -> Iterator[None]:
         """Updates all rows, step by step."""
         metrics = self._metrics
-        for rows in (
-            *(metrics.topic_published, metrics.topic_delivered, metrics.topic_redelivered, metrics.topic_acked),
-            *(metrics.topic_dead_letters, metrics.topic_stored, metrics.topic_delayed, metrics.topic_oldest_age),
-            *(metrics.topic_outcome_bytes, metrics.topic_stored_bytes, metrics.topic_fill, metrics.waiting_for_room),
-            *(metrics.dead_letters_lost, metrics.dead_letters_expiry, metrics.dead_letters_fill),
-            *(metrics.topic_recently_lost, metrics.consumer_is_waiting_for_room, metrics.consumer_unattended),
-            *(metrics.consumer_lag, metrics.consumer_oldest_age, metrics.consumer_in_flight),
-            *(metrics.consumer_redelivered, metrics.consumer_failed, metrics.consumer_is_failing),
-            *(
-                metrics.consumer_is_rate_limited,
-                metrics.consumer_has_pause,
-                metrics.consumer_long_job,
-                metrics.schedule_skipped,
-            ),
-        ):
+        for rows in metrics.of_topics:
             rows.clear()
             yield
         names = list(self._node.machine.state.topics) if self._node.raft.leads else []

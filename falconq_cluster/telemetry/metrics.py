@@ -65,6 +65,8 @@ class Metrics:
         self._topics()
         self._room()
         self._consumers()
+        self.of_topics = [each for each in self._parted if isinstance(each, Rows)]
+        """The rows about topics, consumers and schedules, which each scrape writes anew."""
         self._raft()
         self._disk()
         self._shards()
