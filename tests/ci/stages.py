@@ -199,7 +199,7 @@ OUTSIDE = (
             ),
             *product("__init__.py config declarations"),
             *within("docs/operate", "helm.md kubernetes.md production.md recovery.md shards.md upgrade.md"),
-            *("docs/internals/chaos.md", "tests/kube/*.py", *DEPLOY_SUPPORT),
+            *("docs/internals/chaos.md", "docs/reference/manifests.md", "tests/kube/*.py", *DEPLOY_SUPPORT),
             *within("tests/deploy", "chart.py crds.py schemas"),
         ),
         packages=(*BASICS, "prometheus"),
@@ -373,7 +373,7 @@ OWN = (
         paths=(
             *product("outbox client/connections supervisor/command.py supervisor/probes.py cli/commands/outbox.py"),
             *cluster("support/postgres.py support/outbox_relay.py"),
-            "docs/guides/outbox.md",
+            *("docs/guides/outbox.md", "docs/operate/production.md", "deploy/production", "examples/shop"),
         ),
         packages=(*BASICS, "postgresql", "pgbouncer"),
         tools=("node",),
@@ -447,6 +447,7 @@ HEAVY = (
             "k8s/deploy",
             "Makefile:deploy",
             "docs/operate/kubernetes.md",
+            "docs/reference/manifests.md",
             "tests/kube",
         ),
         packages=(

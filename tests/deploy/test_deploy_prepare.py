@@ -56,7 +56,7 @@ def prepare(monkeypatch, tmp_path):
     monkeypatch.chdir(ROOT)
     monkeypatch.syspath_prepend(ROOT / "k8s/deploy")
     step = re.search(r"^#   (python3 .*)", (ROOT / "k8s/kustomization.yaml").read_text(), re.MULTILINE)[1]
-    assert block("operate/kubernetes.md", "--prepare").splitlines() == [step, "kubectl apply -k k8s/"]
+    assert block("reference/manifests.md", "--prepare").splitlines() == [step, "kubectl apply -k k8s/"]
     _, program, option, top = step.split()
 
     def run(cluster, overlay=top):

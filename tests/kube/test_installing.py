@@ -17,6 +17,7 @@ from tests.kube.kubectl import image, items, until
 pytestmark = pytest.mark.xdist_group("installing")
 
 GUIDE = "operate/kubernetes.md"
+BY_HAND = "reference/manifests.md"
 MISTYPED = "localhost/falconq-clustr:mistyped"
 
 
@@ -45,14 +46,14 @@ def test_with_deploy_a_wrong_first_install_is_explained_and_repaired(reader):
 def test_by_hand_a_wrong_first_install_is_repaired(reader):
     """On one machine, the first attempt leaves one pod running and two without a machine."""
     write_overlay(reader, block(GUIDE, "kind: Kustomization"))
-    reader.run(block(GUIDE, "k8s/namespace.yaml"))
+    reader.run(block(BY_HAND, "k8s/namespace.yaml"))
     if len(items(reader.namespace, "nodes")) == 1:
         assert "one-machine" in reader.run("make deploy TIMEOUT=10", fails=True)
     reader.overlay.write_text(
         reader.overlay.read_text().replace("# - ../../components/one-", "- ../../components/one-")
     )
-    reader.run(block(GUIDE, "apply -k", "delete pod -l"))
-    assert '"hello"' in reader.run(block(GUIDE, "publish greetings")).splitlines()
+    reader.run(block(BY_HAND, "apply -k", "delete pod -l"))
+    assert '"hello"' in reader.run(block(BY_HAND, "publish greetings")).splitlines()
 
 
 def test_the_top_folder_needs_one_step_and_deleting_it_keeps_the_namespace_the_secrets_and_the_data(reader):
@@ -60,7 +61,7 @@ def test_the_top_folder_needs_one_step_and_deleting_it_keeps_the_namespace_the_s
     prod = reader.directory / "k8s/overlays/prod/kustomization.yaml"
     prod.write_text(prod.read_text().replace("namespace: falconq", f"namespace: {reader.namespace}"))
     assert f'namespaces "{reader.namespace}" not found' in reader.run("kubectl apply -k k8s/", fails=True)
-    output = reader.run(block(GUIDE, "--prepare"))
+    output = reader.run(block(BY_HAND, "--prepare"))
     assert ("its own machine" in output) == (len(items(reader.namespace, "nodes")) == 1)
     until("only the image is missing", lambda: "ImagePull" in reader.k("get", "pods"))
 
@@ -69,7 +70,7 @@ def test_the_top_folder_needs_one_step_and_deleting_it_keeps_the_namespace_the_s
 
     until("each member has its claim", lambda: len(items(reader.namespace, "pvc")) == 3)
     before = kept()
-    reader.run(block(GUIDE, "--prepare"))
+    reader.run(block(BY_HAND, "--prepare"))
     deploy = f"python3 k8s/deploy --namespace {reader.namespace} --image {image()}"
     assert "kubectl delete -k k8s/" in reader.run(deploy, fails=True)
     reader.run("kubectl delete -k k8s/")
@@ -94,7 +95,7 @@ def test_an_upgrade_from_the_last_release_under_load_loses_nothing(reader):
     overlay["patches"] = [{"target": {"kind": "StatefulSet"}, "patch": json.dumps(small)}]
     write_overlay(reader, "")
     reader.overlay.write_text(yaml.safe_dump(overlay | {"namespace": reader.namespace}))
-    reader.run(block(GUIDE, "k8s/namespace.yaml"))
+    reader.run(block(BY_HAND, "k8s/namespace.yaml"))
     reader.k("rollout", "status", "statefulset/falconq", "--timeout=10m")
 
     kept = reader.overlay.read_text()

@@ -1,4 +1,4 @@
-"""The default memory budgets fit the limit of the Kubernetes manifest, and docs/operate/quotas.md adds them up."""
+"""The default memory budgets fit the Kubernetes manifest's limit, and docs/reference/operations.md adds them up."""
 
 from __future__ import annotations
 
@@ -40,5 +40,5 @@ def test_the_default_budgets_fit_the_memory_limit_of_the_manifest():
 
 
 def test_the_manual_has_each_default_budget_and_their_sum():
-    documented = re.findall(r"\| (\d+) \|$", (ROOT / "docs/operate/quotas.md").read_text(), re.MULTILINE)
+    documented = re.findall(r"\| (\d+) \|$", (ROOT / "docs/reference/operations.md").read_text(), re.MULTILINE)
     assert list(map(int, documented)) == [*budgets_mib(), sum(budgets_mib())]

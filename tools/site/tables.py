@@ -65,7 +65,7 @@ GUIDES = {
     "checkData": "../operate/recovery.md#checking-a-disk",
     "addMember": "../operate/cluster.md#adding-and-removing-members",
     "listClusterEvents": "#cluster-events",
-    "getActivity": "../operate/dashboard.md#where-the-numbers-come-from",
+    "getActivity": "operations.md#the-dashboards-numbers",
     "getMetrics": "metrics.md",
 }
 """Where the row of an operation leads, by the operation's id."""
