@@ -43,6 +43,8 @@ IDLE_RATE, IDLE_LONGER = 20, 5
 """The idle queue's turns are this many times longer, so that a default run has 400 jobs for the percentiles."""
 BACKLOG_PER_S = 10_000
 """A backlog has this many jobs for each second of a turn."""
+WARM_UPS = {SEQUENTIAL: 8}
+"""These warm-ups last so many turns, because Node.js needs thousands of requests to compile its `fetch`."""
 ROWS = (
     ("from publish to handler on an idle queue, median ms", IDLE, "p50"),
     ("its p99", IDLE, "p99"),
@@ -114,5 +116,5 @@ def _take_turns(sides: Mapping[str, Side], works: list[str], rounds: int, second
                         if number:
                             results[name][title].append(WORKS[title](sides[name], seconds))
                         else:  # This creates the queue and the connections.
-                            WORKS[title](sides[name], seconds / 4)
+                            WORKS[title](sides[name], seconds * WARM_UPS.get(title, 0.25))
     return results

@@ -37,6 +37,7 @@ STARTS = {"start of `falconq dev up --nodes 1`": dev_up, "start of the pytest pl
 
 def turn(title: str, tree: Path) -> Figures:
     command, environment = [sys.executable, *STARTS[title]()], os.environ | {"PYTHONPATH": str(tree)}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # Every start would compile all modules again.
     with tempfile.TemporaryDirectory() as directory:
         began = time.monotonic()
         with subprocess.Popen(command, cwd=directory, env=environment, stdout=subprocess.PIPE, text=True) as process:
