@@ -21,7 +21,6 @@ from rich.markup import escape
 from rich.table import Table
 
 from falconq_cluster.config.problems import doubts_of_size
-from falconq_cluster.config.settings import Settings
 from falconq_cluster.dev.cluster import OK, POLL_SECONDS, LocalCluster, LocalNode
 from falconq_cluster.dev.http import call
 from falconq_cluster.environment import PREFIX
@@ -76,6 +75,10 @@ def up(
 
 
 def _ignored_variables() -> list[str]:
+    if not any(name.startswith(PREFIX) for name in os.environ):
+        return []
+    from falconq_cluster.config.settings import Settings  # noqa: PLC0415 (it would delay the start of the nodes)
+
     names = (PREFIX + setting.upper() for setting in Settings.model_fields)
     return [f"These nodes ignore {name}; to try it, use 'falconq serve'." for name in names if name in os.environ]
 

@@ -129,6 +129,7 @@ class RaftDriver:
         """Start the heartbeat and the first step."""
         if len(self.core.membership.voters) == 1:
             self.core.election.leader_lost(turn=0)  # A sole voter has no leader to wait for.
+            self._step_when_due()
         self.beat_timer.set()
         self._tell_network()
         self.request_step()
