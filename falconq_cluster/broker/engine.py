@@ -331,6 +331,7 @@ class BrokerEngine:
     def _batch_waiting(self) -> None:
         for submit_held in self.before_commands:
             submit_held()
+        self._disks_low = None  # Until here, an operation has joined this turn without asking for another.
         # Make commands only once this node's session is open, because each command carries the session's number (its
         # epoch). The log time must be known too, because the operations' deadlines are computed from it.
         if self._opening.is_open and self._raft.log_time_ms() > 0 and not self._gathering.pause.is_set:
@@ -361,8 +362,8 @@ class BrokerEngine:
 
     def collect(self, bytes_max: int) -> Sequence[bytes]:
         """The commands to append now, in order."""
-        self._disks_low = None
         if not self._is_running or not self._raft.is_leader:
+            self._disks_low = None
             return ()
         self._observe_leadership()
         self._batch_waiting()

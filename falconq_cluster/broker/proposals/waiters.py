@@ -198,15 +198,17 @@ class Deadlines(Generic[Item]):
     def _fire(self) -> None:
         now_ms = self._clock.monotonic_ms()
         left_count = EXPIRED_MAX
-        while self._order and self._order[0] * GRAIN_MS <= now_ms and left_count > 0:
+        while self._order and left_count > 0:
             # `expire` may add or remove other items, also in an earlier bucket.
-            if bucket := self._buckets[self._order[0]]:
+            if not (bucket := self._buckets[self._order[0]]):
+                del self._buckets[heapq.heappop(self._order)]  # Even if it is not due, since it would wake the process.
+            elif self._order[0] * GRAIN_MS > now_ms:
+                break
+            else:
                 item = next(iter(bucket))
                 del bucket[item]
                 left_count -= 1
                 self._expire(item)
-            else:
-                del self._buckets[heapq.heappop(self._order)]
         self._arm()
 
 

@@ -25,7 +25,7 @@ RESTING_BEATS = 5
 class BeatTimer:
     """Calls `beat` every `heartbeat_ms`.
 
-    An idle leader, and a follower that hears its leader, call it less often. This is called *resting*.
+    An idle leader, a sole member, and a follower that hears its leader, call it less often. This is called *resting*.
     """
 
     def __init__(self, core: Core, leader_rest: LeaderRest, beat: Callable[[], None]) -> None:
@@ -62,7 +62,7 @@ class BeatTimer:
             until_ms = core.election.live_until_ms - core.times.election_timeout_min_ms + core.times.ask_after_ms
             delay_ms = max(1, min(until_ms - now_ms, RESTING_BEATS * delay_ms))
             self._rest = core.clock.call_later(delay_ms, self._fire)
-        elif self._leader_rest.is_throttled:
+        elif self._leader_rest.is_throttled or (core.library.leads and not core.others):
             delay_ms = until_tick_ms(core.clock, self._leader_rest.interval_ms)
             self._rest = core.clock.call_later(delay_ms, self._fire)
         else:

@@ -31,6 +31,14 @@ def test_a_waiting_pull_is_served_by_the_entry_of_the_publish(rig, node):
     assert (worker.got, worker.answer.index) == (['"job"'], index)
 
 
+def test_a_pull_that_follows_a_publish_costs_the_leader_no_further_step(rig):
+    leader, worker = rig.cluster["n1"], rig.pull(wait_ms=20_000, pull_id="p")
+    leader.submit(append('"job"'))
+    assert (leader.step(), leader.wants_step) == (1, False)
+    rig.cluster.settle()
+    assert worker.got == ['"job"']
+
+
 def test_a_pull_that_its_client_cannot_retry_waits_until_the_publish_is_applied(rig):
     worker = rig.pull(wait_ms=20_000)
     index = publish_at(rig, "n1", '"job"')

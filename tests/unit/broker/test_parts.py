@@ -90,6 +90,21 @@ def test_of_very_many_items_of_one_moment_each_expires_once_in_its_order_over_se
     assert clock.live_count == 0
 
 
+def test_one_wake_up_drops_the_deadlines_of_all_requests_that_have_ended():
+    clock, expired = ManualClock(), list[int]()
+    deadlines: Deadlines[int] = Deadlines(clock, expired.append)
+    for at_ms in range(2_000, 3_000, 50):
+        deadlines.add(at_ms, at_ms)
+        if at_ms != 2_500:
+            deadlines.remove(at_ms, at_ms)
+    woken_ms = []
+    for now_ms in range(2_000, 3_000):
+        clock.now_ms = now_ms
+        if clock.run_due():
+            woken_ms.append(now_ms)
+    assert (woken_ms, expired) == ([2_000, 2_500], [2_500])
+
+
 def test_waits_for_an_index_are_bounded_and_those_that_ended_do_not_gather():
     cluster = Loopback("n1", limits=BrokerLimits(index_waits_max=5))
     waits, done = cluster["n1"].engine.index_waits, list[bool]()

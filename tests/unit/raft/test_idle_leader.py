@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import pairwise
 
 import pytest
 
@@ -41,6 +42,23 @@ def test_a_publish_waits_for_no_heartbeat_and_ends_the_rest(cluster: QuietCluste
     assert cluster.world.now_us - began_us < 5000
     cluster.run(110)
     assert not leader_of(cluster).rest.is_throttled
+
+
+def test_a_sole_member_leads_before_its_first_heartbeat() -> None:
+    with QuietCluster.started(nodes=("n1",)) as cluster:
+        cluster.run(RaftTimes().heartbeat_ms - 10)
+        assert cluster.node("n1").node.raft.is_leader
+
+
+def test_a_sole_member_beats_less_often_even_while_its_log_grows() -> None:
+    with QuietCluster.formed(nodes=("n1",)) as cluster:
+        leader, due_ms = leader_of(cluster), set()
+        cluster.run(200)
+        for _ in range(50):
+            cluster.publish_many(1)
+            cluster.run(20)
+            due_ms.add(leader.beat_timer.due_ms)
+    assert {later - earlier for earlier, later in pairwise(sorted(due_ms))} == {leader.rest.interval_ms}
 
 
 def test_a_linearizable_read_waits_for_no_heartbeat(cluster: QuietCluster) -> None:
