@@ -71,7 +71,6 @@ class Receiving:
             attempt=(request.receive_request_attempt_id or "") if queue.is_fifo else "",
             may_create=False,
             waits_for_room=True,
-            is_of_sqs=True,
             token_quota=context.caller.token_quota,
             is_revoked=context.caller.is_consume_revoked,
             deadline_ms=context.deadline_ms + wait_ms,

@@ -49,8 +49,6 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The worker, if it has named itself."""
     is_isolating: bool = False
     """Whether the worker runs a job alone when that job is suspected of a crash (machine/delivery/crashes.py)."""
-    is_of_sqs: bool = False
-    """Whether it is an SQS receive, which its clients repeat after any error of the server."""
     pull_id: str = ""
     """A secret id that the client has chosen for this pull.
 

@@ -200,7 +200,7 @@ class Dispatcher:
             poll.is_at_once
             or is_new
             or must_show_use
-            or self._coming_count(poll)
+            or (poll.consumer in self._coming and poll.may_follow)
             or poll.available_count(views, elapsed_ms)
         ):
             self._propose(poll)
@@ -525,17 +525,13 @@ class Dispatcher:
             for topic, count in self._engine.outbox.due_counts(self._by_topic).items()
             if count * len(self._by_topic[topic]) <= SMALL_COUNT
             for consumer in self._by_topic[topic]
-            if consumer not in self._outstanding and self._is_idle(consumer)
+            if consumer not in self._outstanding and self._has_no_backlog(consumer)
         }
         for consumer in self._coming:
             self._wake(consumer, may_have_room=False)
         self._coming = {}
 
-    def _coming_count(self, poll: Poll) -> int:
-        """A poll that follows a publish shares its unknown outcome, so the client must be one that retries it."""
-        return self._coming.get(poll.consumer, 0) if poll.request.pull_id or poll.request.is_of_sqs else 0
-
-    def _is_idle(self, consumer: ConsumerName) -> bool:
+    def _has_no_backlog(self, consumer: ConsumerName) -> bool:
         """A backlog beside waiting polls means that something holds them back, such as a rate or a pause."""
         views = self._engine.views()
         return views.consumer_exists(*consumer) and not any(views.pending(*consumer))
@@ -628,7 +624,7 @@ class Dispatcher:
             while queue and free_count > 0:
                 poll = next(iter(queue))
                 lacked_room = poll.no_room is not None
-                if lacked_room and not may_have_room:
+                if (lacked_room and not may_have_room) or (self._coming and not poll.may_follow):
                     break
                 if self.work.is_spent:
                     self.wake_soon({consumer: None})
@@ -642,9 +638,8 @@ class Dispatcher:
 
     def _free_count(self, poll: Poll) -> int:
         """Counts the messages available to the poll that no outstanding pull of this node is about to take."""
-        available = poll.available_count(self._engine.views(), self._engine.raft.elapsed_ms()) + self._coming_count(
-            poll
-        )
+        available = poll.available_count(self._engine.views(), self._engine.raft.elapsed_ms())
+        available += self._coming.get(poll.consumer, 0)
         return available - sum(
             other.request.count for other in self._outstanding.get(poll.consumer, ()) if poll.competes_with(other)
         )

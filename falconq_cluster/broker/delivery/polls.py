@@ -168,6 +168,16 @@ class Poll(Pending[Deliveries | FalconQError]):
     @abstractmethod
     def _operation(self, version: int, *, may_create: bool) -> ClientOperation: ...
 
+    @property
+    def may_follow(self) -> bool:
+        """Whether the poll may be proposed behind a publish that is not applied yet.
+
+        It then shares that publish's unknown outcome, so its retry must be able to find its leases. A quota of messages
+        in flight can be reserved only for messages that exist.
+        """
+        token_quota = self.request.token_quota
+        return bool(self.request.pull_id) and (token_quota is None or token_quota.in_flight is None)
+
     def _reserve_quota(self, _token_quota: TokenQuota) -> None:
         """Holds room for the messages that the poll may put in flight. Raises: quota_exceeded."""
 

@@ -35,7 +35,9 @@ TOPICS_MAX = 200
 """Topics that are scanned in one loop iteration, or named by one command."""
 LOOKS_MAX = 4_000
 """The scans of one loop iteration do at most this many units of `RetentionScanner`'s work, which take about 2 ms."""
-REST_MS, BUSY_COUNT = 100, 8
+REST_MS = 100
+BUSY_COUNT = 8
+"""A topic is busy if one command removes at least this many of its messages."""
 ITEMS_MAX = 500
 """A command takes no further topics once it names this many positions to trim, since one entry can't remove more."""
 

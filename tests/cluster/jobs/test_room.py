@@ -1,6 +1,7 @@
 """On a real node, a limit refuses new work, lets accepted work end, and gives its room back on time."""
 
 import asyncio
+import secrets
 import shutil
 from itertools import count
 
@@ -482,3 +483,21 @@ async def test_a_refusal_says_if_acknowledgements_free_no_room(queue):
     await log.finish((await log.fill(50 * ORDER))[0])
     refusal = await refusal_of(log, 50 * ORDER)
     assert "its limit retention.bytes is 1048576; it keeps acknowledged messages, so make it a work queue" in refusal
+
+
+async def test_a_waiting_pull_with_a_quota_of_messages_in_flight_gets_a_whole_batch(queue, http, url):
+    admin = queue("batches")
+    await admin.put(workQueue=True)
+    assert await admin.pull() == []
+    body = {"name": "batches", "roles": ["consume:batches"], "quotas": {"inFlight": 100}}
+    token = (await http.call("POST", f"{url}/v1/tokens", json=body, headers=admin.headers)).body["token"]
+    worker = Queue(http, url, "batches", {"Authorization": f"Bearer {token}", "Pull-Id": secrets.token_hex(16)})
+    pulling = asyncio.create_task(worker.pull(10, wait_ms=20_000))
+
+    async def is_waiting():
+        metrics = await http.call("GET", f"{url}/metrics", headers=admin.headers)
+        return 'falconq_broker_waiting_polls{shard="shard-0"} 1.0' in str(metrics.body)
+
+    await until("the pull waits", is_waiting)
+    await admin.publish(*range(10))
+    assert len(await pulling) == 10

@@ -45,6 +45,12 @@ def test_a_pull_that_its_client_cannot_retry_waits_until_the_publish_is_applied(
     assert (worker.got, worker.answer.index) == (['"job"'], index + 1)
 
 
+def test_such_a_pull_does_not_follow_a_batch_behind_another_pull(rig):
+    first, second = rig.pull(wait_ms=20_000, pull_id="p"), rig.pull(wait_ms=20_000)
+    index = publish_at(rig, "n1", "1", "2")
+    assert [(each.got, each.answer.index) for each in (first, second)] == [(["1"], index), (["2"], index + 1)]
+
+
 def test_only_as_many_pulls_are_proposed_as_the_publish_can_serve(rig):
     workers, before = [rig.pull(count=2, wait_ms=20_000, pull_id=f"p{n}") for n in range(5)], rig.pull_count()
     publish_at(rig, "n1", "1", "2", "3")
