@@ -187,8 +187,11 @@ def _check_progress(action: LeaseAction, count: int, version: int, bytes_max: in
         raise FalconQError("operation_unknown", "progress is not stored until all nodes have release 0.5.0 or later")
 
 
-def as_ranges(request: SettleRequest) -> AckRanges | None:
-    """Returns the compact operation for a request that only acknowledges several distinct leases, or else None."""
+def as_ack_ranges(request: SettleRequest) -> AckRanges | None:
+    """Returns the compact operation for a request that only acknowledges several distinct leases, or else None.
+
+    Its leases have the order of a `Settlement`'s items, because the result names the failed ones by their positions.
+    """
     if len(request.actions) == 1 and "-" not in request.actions[0].lease_id:
         return None
     if request.has_details or any(action.kind is not ActionKind.ACK for action in request.actions):
@@ -200,5 +203,5 @@ def as_ranges(request: SettleRequest) -> AckRanges | None:
     ordered = sorted(ranges, key=attrgetter("partition", "offset"))
     if any(one.partition == other.partition and other.offset in one.offsets for one, other in pairwise(ordered)):
         return None
-    operation = AckRanges(NO_DEADLINE, request.topic, request.consumer, ranges)
+    operation = AckRanges(NO_DEADLINE, request.topic, request.consumer, ordered)
     return operation if 1 < operation.count <= COUNT_MAX else None

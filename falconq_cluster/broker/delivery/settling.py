@@ -13,7 +13,7 @@ from typing import Any
 
 from falconq_cluster.broker.api.settlements import Settled, SettleRequest
 from falconq_cluster.broker.delivery.details import details_of
-from falconq_cluster.broker.delivery.lease_ids import COUNT_MAX, Settlement, as_ranges
+from falconq_cluster.broker.delivery.lease_ids import COUNT_MAX, Settlement, as_ack_ranges
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import SHARED_DEADLINE_MS, BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, accepted
@@ -80,7 +80,7 @@ class Settler:
                 text = "crashes and pauses are not stored until all nodes have release 0.6.0 or later"
                 raise FalconQError("unknown_field", text)  # Clients then act as they do with an earlier node.
             has_kept = version >= SettleJobs.since and topic.outcomes.message_count > 0
-            ranges = as_ranges(request) if version >= AckRanges.since else None
+            ranges = as_ack_ranges(request) if version >= AckRanges.since else None
             # Don't use the compact `AckRanges` for kept jobs. Their outcomes record the worker, and only `SettleJobs`
             # carries its name.
             if ranges is not None and not (has_kept and views.keeps_any(request.topic, ranges.ranges)):

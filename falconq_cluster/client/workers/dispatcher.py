@@ -30,7 +30,7 @@ from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.key_order import KeyOrder
 from falconq_cluster.client.workers.outcomes import NoRoom, Released
 from falconq_cluster.client.workers.plan import RunState
-from falconq_cluster.client.workers.runners import Duty, Ended, Runner, Tasks, Threads
+from falconq_cluster.client.workers.runners import Assignment, Ended, Runner, Tasks, Threads
 from falconq_cluster.client.workers.settings import Settings
 from falconq_cluster.client.workers.watch import HandlersStuck, HandlerWatch
 
@@ -56,8 +56,8 @@ class Dispatcher:
             handle = in_trace_of_message(handle, lambda: state.source, is_async=is_async)
         loan = Loan(state.reserve_headers, lambda: bool(self.runner.running))
         outcome_of = partial(conclude, state.source.topic, settings, loan)
-        duty = Duty(state, handle, outcome_of, on_ended=partial(state.call_soon, self.collect))
-        self.runner: Runner = Tasks(duty) if is_async else Threads(duty)
+        assignment = Assignment(state, handle, outcome_of, on_ended=partial(state.call_soon, self.collect))
+        self.runner: Runner = Tasks(assignment) if is_async else Threads(assignment)
         self.watch = HandlerWatch(self.runner, state)
         self.order = KeyOrder(settings.lease_ms)
         self.forwards = Forwards(state, keeper, on_wait=self._forward_waits, on_ended=self._forward_ended)

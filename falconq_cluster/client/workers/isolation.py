@@ -102,7 +102,7 @@ class Isolation:
     async def _first_suspect(self, jobs: Sequence[Job]) -> Job | None:
         has_retries = bool([job for job in jobs if job.delivery_count > 1 or job.crashes])
         for job in {job.topic: job for job in jobs}.values() if self.state.is_spread else jobs[:1]:
-            await self._settings.prepare(job, has_retries=has_retries)
+            await self._settings.refresh_deliveries_max(job, has_retries=has_retries)
         if not has_retries and not self.state.host.suspects:
             return None
         heads: dict[object, Job] = {}  # A job can't run before an earlier one of its ordered key.

@@ -233,7 +233,7 @@ class Leases:
     def take_acks(self, source: Source, only: Sequence[str] | None = None, most: int = LEASES_MAX) -> list[str]:
         """Hands waiting acks to a pull, which must call `acks_sent`. With `only`, it gets all of those or none."""
         with self._lock:
-            if self._progress and not self._progress.keys().isdisjoint(self._outcomes[source].ack):
+            if self._repeated or (self._progress and not self._progress.keys().isdisjoint(self._outcomes[source].ack)):
                 return []
             if acks := self._outcomes[source].take_acks(only, most):
                 self._carried[acks[0]] = time.monotonic(), source, acks

@@ -59,7 +59,7 @@ Offloads are the work that the handler has started, such as calls in pools.
 
 
 @dataclass(frozen=True, slots=True)
-class Duty:
+class Assignment:
     """What a `Runner` gets from its engine."""
 
     state: RunState
@@ -75,9 +75,9 @@ class Runner(ABC):
 
     can_cancel = False
 
-    def __init__(self, duty: Duty) -> None:
-        self._handle, self._conclude, self._on_ended = duty.handle, duty.conclude, duty.on_ended
-        self._host, self._count = duty.state.host, duty.state.options.concurrency
+    def __init__(self, assignment: Assignment) -> None:
+        self._handle, self._conclude, self._on_ended = assignment.handle, assignment.conclude, assignment.on_ended
+        self._host, self._count = assignment.state.host, assignment.state.options.concurrency
         self._is_supervised = self._host.is_supervised
         """Only a supervised host records the start and the end of each call."""
         self._process_id = os.getpid()
@@ -98,8 +98,8 @@ class Runner(ABC):
 
         `HandlerWatch.look` removes the entries whose work has ended.
         """
-        self._has_time_limit = duty.state.options.time_limit_s is not None
-        self._reserve_headers = duty.state.reserve_headers
+        self._has_time_limit = assignment.state.options.time_limit_s is not None
+        self._reserve_headers = assignment.state.reserve_headers
         pass_reserve_on()
         self.is_stopped = False
         """Whether waiting work must not start any more."""
@@ -255,8 +255,8 @@ class Threads(Runner):
     handler that returns at once causes no thread switch.
     """
 
-    def __init__(self, duty: Duty) -> None:
-        super().__init__(duty)
+    def __init__(self, assignment: Assignment) -> None:
+        super().__init__(assignment)
         self._calls: SimpleQueue[bool] = SimpleQueue()
         """Idle threads wait here. False ends them."""
         self._idle: deque[None] = deque()
@@ -346,8 +346,8 @@ class Tasks(Runner):
 
     can_cancel = True
 
-    def __init__(self, duty: Duty) -> None:
-        super().__init__(duty)
+    def __init__(self, assignment: Assignment) -> None:
+        super().__init__(assignment)
         self._loop = asyncio.get_running_loop()
         offloads.follow(self._loop, with_tasks=self._has_time_limit)
         self._create_task = offloads.task_creator(self._loop)

@@ -77,7 +77,7 @@ class Settings:
             self._is_wanted.set()
         return self._ahead_count if now - self._ahead_read_at < SETTINGS_S else 0
 
-    async def prepare(self, job: Job, *, has_retries: bool) -> None:
+    async def refresh_deliveries_max(self, job: Job, *, has_retries: bool) -> None:
         """Reads the `maxDeliveries` of the job's topic if it is old, and a failure might now make a dead letter."""
         known = self._known[job.topic or self._state.source.topic]
         may_be_last = has_retries or known.deliveries_max == 1 or known.read_at == -math.inf

@@ -13,7 +13,7 @@ from functools import partial
 
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.delivery.lease_ids import as_ranges, lease_id
+from falconq_cluster.broker.delivery.lease_ids import as_ack_ranges, lease_id
 from falconq_cluster.broker.proposals.waiters import ProposalResult
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, Appended, AppendedKeyed, AppendedMany, Duplicate
@@ -294,7 +294,7 @@ def _shortened(operation: ClientOperation, version: int) -> ClientOperation:
         for item in operation.items
     ]
     request = SettleRequest(topic=operation.topic, consumer=operation.consumer, actions=actions, deadline_ms=0)
-    return as_ranges(request) or operation
+    return as_ack_ranges(request) or operation
 
 
 def _check_refusal(error: FalconQError) -> None:

@@ -6,7 +6,13 @@ import pytest
 
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.delivery.dispatcher import ROOM_CHECK_MS
-from falconq_cluster.broker.delivery.lease_ids import Settlement, as_ranges, joint_lease_ids, lease_id, read_lease_id
+from falconq_cluster.broker.delivery.lease_ids import (
+    Settlement,
+    as_ack_ranges,
+    joint_lease_ids,
+    lease_id,
+    read_lease_id,
+)
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Range, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetLimitedTopic, SetTopic
@@ -255,12 +261,12 @@ def test_more_leases_than_one_entry_settles_are_refused_as_a_whole():
 def test_acknowledgements_travel_as_ranges_only_if_these_name_the_same_leases(names: list[str], range_count: int):
     actions = [LeaseAction(kind=ActionKind.ACK, lease_id=f"{name}.{NONCE.hex()}") for name in names]
     request = SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0)
-    short = as_ranges(request)
+    short = as_ack_ranges(request)
     assert (0 if short is None else len(short.ranges)) == range_count
-    items = [] if short is None else sorted(short.one_by_one().items, key=lambda item: (item.partition, item.offset))
-    assert short is None or items == Settlement(request, TOPIC_ROW).items
+    # The result names failed leases by their positions, so both forms must have the same order.
+    assert short is None or list(short.one_by_one().items) == Settlement(request, TOPIC_ROW).items
     actions.append(LeaseAction(kind=ActionKind.NACK, lease_id=lease_id(9, 0, NONCE)))
-    assert as_ranges(request) is None
+    assert as_ack_ranges(request) is None
 
 
 @pytest.mark.parametrize("is_named_alone", [False, True])

@@ -49,6 +49,18 @@ def test_a_repeated_ack_that_finds_its_lease_gone_warns_only_if_that_can_have_ex
     assert (leases.is_settled, "may be redelivered" in caplog.text) == (True, warns)
 
 
+def test_no_pull_carries_acks_until_the_failed_ones_have_had_their_own_request():
+    leases = Leases(30_000)
+    leases.hold(SOURCE, ["a", "b", "c"])
+    leases.acknowledge(SOURCE, ["a"])
+    leases.acks_sent(SOURCE, leases.take_acks(SOURCE), failed=["a"])
+    leases.acknowledge(SOURCE, ["b"])
+    assert leases.take_acks(SOURCE) == []
+    leases.complete(leases.next_request(), Settled(ok=2))
+    leases.acknowledge(SOURCE, ["c"])
+    assert leases.take_acks(SOURCE) == ["c"]
+
+
 def test_a_lease_is_extended_while_its_ack_waits_in_a_pull(monkeypatch):
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)

@@ -116,7 +116,7 @@ async function post(worker, body, { isQuiet } = {}) {
   if (isQuiet || now() - (worker.warnedAt ?? -Infinity) < worker.warnAfterMs) return;
   worker.warnedAt = now();
   const advice = /certificate/i.test(cause) ? " For a private authority, set NODE_EXTRA_CA_CERTS." : "";
-  await warn("The worker of " + worker.name + " is blocked, and its second thread can't keep its leases: " + cause +
+  await warn("The second thread of the worker of " + worker.name + " can't keep its leases: " + cause +
     ". That thread does not use the program's dispatcher." + advice);
 }
 
