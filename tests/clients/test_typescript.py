@@ -1021,6 +1021,28 @@ def test_an_outcome_whose_first_try_has_arrived_causes_no_warning(script, client
     assert unsettled(client, topic) == 0
 
 
+def test_an_ack_in_a_pull_whose_first_try_has_arrived_causes_no_warning(script, client, topic):
+    client.publish_batch(topic, [1, 2, 3])
+    text = """
+    let count = 0;
+    async function loseFirst(to, init) {
+      const response = await fetch(to, init);
+      const hasAcks = to.includes("/pull") && (await new Response(init.body).json()).ack;
+      if (hasAcks && count++ === 0) throw new TypeError("fetch failed");
+      return response;
+    }
+    const handled = [];
+    const handle = (job) => void handled.push(job.message);
+    const worker = connect(url, { fetch: loseFirst }).worker(topic, "c", handle, { concurrency: 1, logger });
+    const running = worker.run();
+    await until(() => handled.length === 3);
+    await Promise.all([worker.stop(), running]);
+    assert.deepEqual([count > 1, logged.filter((each) => /redelivered/.test(each))], [true, []]);
+    """
+    script(text)
+    assert unsettled(client, topic) == 0
+
+
 def test_a_worker_outlasts_an_outage_and_then_settles_what_it_has_done(script, client, topic):
     client.publish(topic, "first")
     text = """

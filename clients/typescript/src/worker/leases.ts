@@ -199,7 +199,7 @@ export class Leases {
       const failedIds = failed && new Set(failed.map(({ id }) => id));
       for (const outcome of taken.splice(0)) {
         if (failedIds?.has(outcome.lease.id) === false) this.#forget(outcome);
-        else this.#outcomes.push({ ...outcome, mayBeSettled: !failed });
+        else this.#outcomes.push({ ...outcome, mayBeSettled: true });
       }
       if (this.#outcomes.length > 0) this.#settling ??= this.#settleAll();
     };
