@@ -43,7 +43,7 @@ IDLE_RATE, IDLE_LONGER = 20, 5
 """The idle queue's turns are this many times longer, so that a default run has 400 jobs for the percentiles."""
 BACKLOG_PER_S = 10_000
 """A backlog has this many jobs for each second of a turn."""
-WARM_UPS = {SEQUENTIAL: 8}
+WARM_UPS = {SEQUENTIAL: 8, CONCURRENT: 8}
 """These warm-ups last so many turns, because Node.js needs thousands of requests to compile its `fetch`."""
 ROWS = (
     ("from publish to handler on an idle queue, median ms", IDLE, "p50"),
