@@ -31,7 +31,8 @@ def remedy(tx: Transaction, topic: TopicState, usage: Usage, outcome_bytes: int)
         return f"{who} is paused, so resume it"
     if _has_no_workers(tx, slowest):
         return f"{who} has no workers, so start one" + ("" if who == "it" else " or delete the consumer")
-    return f"{who} has a backlog, so {'wait for its workers' if slowest.rates is None else 'raise its rate'}"
+    remedy = "wait for its workers" if slowest.rates is None else "check that its workers run, or raise its rate"
+    return f"{who} has a backlog, so {remedy}"
 
 
 def _has_no_workers(tx: Transaction, consumer: ConsumerState) -> bool:
