@@ -14,8 +14,8 @@ groups:
             For two minutes, either all nodes have been down, or Prometheus has not been able to reach them. Without
             metrics, the other alerts can't tell you what is wrong with the cluster.
           runbook: >-
-            Request /readyz from each node. If a node responds, fix the scrape job or the network policy. If none
-            responds, read the last lines of their logs and their exit codes, which FalconQNodeDown explains.
+            Request /readyz from each node. If a node responds, fix Prometheus's scrape job or the network policy. If
+            none responds, read the last lines of their logs and their exit codes, which FalconQNodeDown explains.
       - alert: FalconQNoLeader
         expr: max by (namespace, job, shard) (falconq_raft_is_leader) < 1
         for: 30s
@@ -24,8 +24,8 @@ groups:
         annotations:
           summary: "{{ $labels.shard }} has no leader, so its topics accept no publish or pull."
           description: >-
-            There has been no leader for 30 seconds, although an election takes under a second. Writes are refused with
-            503 no_leader, and no acknowledged message is lost.
+            There has been no leader for 30 seconds, although an election normally takes under a second. Writes are
+            refused with 503 no_leader, and no acknowledged message is lost.
           runbook: >-
             Request /readyz from each node, whose response names the missing members. Bring back members until a
             majority is running and connected. Never delete a volume to make a node start.
@@ -37,8 +37,8 @@ groups:
         annotations:
           summary: If one more node of {{ $labels.shard }} fails, the shard accepts no writes.
           description: >-
-            For a minute, the leader and the members that are connected to it have been only just a majority, such as
-            two of three.
+            For a minute, only the smallest possible majority of the members, such as two of three, has been running and
+            connected to the leader.
           runbook: >-
             Bring back the missing member first; falconq cluster status shows which one it is. Until it is back, don't
             drain, update or restart any other member.
@@ -79,9 +79,8 @@ groups:
             For three minutes, the node has had more than 5,000 committed log entries left to apply. Reads from this
             node return old data, and its clients wait longer for their responses.
           runbook: >-
-            Compare its disk sync time and CPU use with those of the other members, and give it a faster disk or more
-            CPU time. You need not copy any data. If the leader's journal no longer has the entries that the node lacks,
-            the leader sends it a snapshot.
+            Compare this node's disk sync time and CPU use with those of the other members, and give it a faster disk or
+            more CPU time. You need not copy any data, because the leader sends the node all that it lacks.
       - alert: FalconQLeaderChanges
         expr: max by (namespace, job, shard) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
         for: 1m
@@ -109,7 +108,7 @@ groups:
             other members are much faster.
           runbook: >-
             Check the volume's IOPS and throughput limits, and whether other programs write to it. If the nodes need
-            faster disks, move one node at a time.
+            faster disks, replace the disk of one node at a time.
       - alert: FalconQDiskLow
         expr: falconq_disk_free_bytes / falconq_disk_size_bytes < 0.15
         for: 5m
@@ -125,8 +124,8 @@ groups:
             Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished
             and dead jobs, so let its workers finish them. Don't give it an age limit, which would drop those jobs. On
             any other topic, a shorter retention frees room, but also drops messages that slow consumers have not read.
-            A new retention replaces all limits of such a topic, so repeat its size limit. To delete the stored results
-            of jobs, run falconq topic delete-outcomes. Never delete a node's files to make room.
+            A new retention replaces all limits of such a topic, so include its present size limit. To delete the stored
+            results of jobs, run falconq topic delete-outcomes. Never delete a node's files to make room.
       - alert: FalconQDiskFillsSoon
         expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
         for: 15m
@@ -190,12 +189,12 @@ groups:
         annotations:
           summary: "No worker takes the jobs of {{ $labels.topic }}, although {{ $value }} are due."
           description: >-
-            For five minutes, jobs have been due and none has run. Retries whose time has come count too, as do jobs
-            whose leases have expired. A paused queue does not raise this alert.
+            For five minutes, jobs have been due and none has run. The due jobs include retries whose time has come, and
+            jobs whose leases have expired. A paused queue does not raise this alert.
           runbook: >-
             Start the workers, or read in their logs why they exit. If an autoscaler starts them, check that it can read
-            the queue. If they run only at certain times, silence the alert for this topic. If the alert's label
-            consumer names one that no program will use again, delete that consumer.
+            the queue. If the workers run only at certain times, silence the alert for this topic. If no program will
+            use the consumer in the alert's labels again, delete that consumer.
       - alert: FalconQLagGrows
         expr: >-
           (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
@@ -240,8 +239,8 @@ groups:
           summary: The message of a schedule was refused.
           description: >-
             At least once in the last ten minutes, a schedule was due and could not publish, for example because its
-            topic was full. A run that lacks room waits until there is room, and the schedule treats the runs that were
-            due meanwhile as it would after an outage. A run that was refused for another reason is not repeated.
+            topic was full. A run that lacks room waits until there is room. Runs that become due meanwhile count as
+            missed once they are a minute late. A run that was refused for another reason is not repeated.
           runbook: >-
             Find the schedule's name in the leader's log event schedule_run_refused, and read the error with falconq
             schedule show. If the run lacks room, make room. The run is then published automatically, unless it is late
@@ -289,9 +288,9 @@ groups:
             For five minutes, at least half of its deliveries, or all of its last five, have ended in a nack, a
             rejection or an expired lease. Jobs that keep failing become dead letters.
           runbook: >-
-            Read its last errors with falconq consumer show or falconq top. If no error is shown, its workers are
-            crashing, or are taking longer than their leases last. Run falconq consumer pause while you fix the cause,
-            so that the jobs don't use up their tries.
+            Read the consumer's last errors with falconq consumer show or falconq top. If no error is shown, its workers
+            are crashing, or are taking longer than their leases last. Run falconq consumer pause while you fix the
+            cause, so that the jobs don't use up their tries.
       - alert: FalconQDeadLetters
         expr: sum by (namespace, job, topic) (increase(falconq_topic_dead_letters_total[10m])) > 0
         labels:
@@ -315,8 +314,8 @@ groups:
             a weekend.
           runbook: >-
             Read the dead letters with falconq dlq list, and retry or delete them. To keep them for longer, set a longer
-            retention on the topic that the alert names. The new retention replaces all limits, so repeat the size limit
-            if there is one. For an SQS queue, raise its MessageRetentionPeriod instead.
+            retention on the topic that the alert names. The new retention replaces all limits, so include the present
+            size limit if there is one. For an SQS queue, raise its MessageRetentionPeriod instead.
       - alert: FalconQDeadLettersNearlyFull
         expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
         labels:
@@ -327,10 +326,10 @@ groups:
             The alert fires at 50%, because an outage that fails every job can fill the rest within minutes. At the
             limit, the oldest dead letters are deleted to make room for new ones.
           runbook: >-
-            Pause the failing consumer, and retry or delete the dead letters. You can also prevent any from being
-            dropped. If the alert names jobs.dead, for example, make jobs a work queue with a size limit, and then set
-            retention=forever on jobs.dead. The dead letters then count toward the limit of jobs, which refuses new
-            messages when it is full.
+            Pause the failing consumer, and retry or delete the dead letters. You can also keep the cluster from ever
+            dropping a dead letter. If the alert names the topic mail.dead, for example, make the topic mail a work
+            queue with a size limit, and then set retention=forever on mail.dead. The dead letters then count toward the
+            size limit of that work queue, which refuses new messages when it is full.
       - alert: FalconQMessagesLost
         expr: max by (namespace, job, topic) (falconq_topic_recently_lost_messages) > 0
         labels:
@@ -340,8 +339,8 @@ groups:
           description: >-
             In the last 15 minutes, an age or size limit has removed at least one message that a consumer had not
             settled, a job of a work queue, or a dead letter. The cluster can't bring these messages back, and may drop
-            more. Messages that you purge don't trigger this alert. It is only a warning, because some topics are meant
-            to drop messages. Route it to your pager for the topics that must lose none.
+            more. Messages that you purge don't trigger this alert. The alert is only a warning, because some topics are
+            meant to drop messages. Route it to your pager for the topics that must lose none.
           runbook: >-
             Raise the topic's retention at once, or make it a work queue, which refuses new messages instead of dropping
             old ones. For dead letters, see FalconQDeadLettersNearlyFull. Each consumer counts the messages that it has
@@ -358,10 +357,11 @@ groups:
             For two minutes, the topic has used at least 80% of its retention limit or of its quota storedBytes. At the
             limit, new publishes get 429, but workers can still finish the jobs that were already accepted.
           runbook: >-
-            Run falconq topic list to see whether messages, outcomes or dead letters take the room. Accordingly, start
-            more workers, delete outcomes with falconq topic delete-outcomes, or retry or delete dead letters. Otherwise
-            raise the limit, if the disks have room. The name (other) stands for all topics that have no metrics of
-            their own. If the alert has that name, find the topic by sorting the dashboard's topics by their fill level.
+            Run falconq topic list to see whether messages, outcomes or dead letters take the room. If messages do,
+            start more workers. If outcomes do, run falconq topic delete-outcomes. If dead letters do, retry or delete
+            them. Otherwise raise the limit, if the disks have room. If the alert names the topic (other), which stands
+            for all topics that have no metrics of their own, find the real topic by sorting the dashboard's topics by
+            their fill level.
       - alert: FalconQWaitingForRoom
         expr: max by (namespace, job, topic, limit) (max_over_time(falconq_waiting_for_room[1m])) > 0
         for: 5m
@@ -376,8 +376,8 @@ groups:
           runbook: >-
             If the workers of the full topic have stopped, start them. If dead letters fill the topic, retry or delete
             them. If the topic keeps its messages for a consumer that nobody uses, delete that consumer. Otherwise raise
-            the limit that the alert names. It is the topic's retention, a quota of the topic or of the writer's token,
-            or a setting of the nodes. If it is disk_low_bytes, free disk space instead, as described for
+            the limit that the alert names. That limit is the topic's retention, a quota of the topic or of the writer's
+            token, or a setting of the nodes. If it is disk_low_bytes, free disk space instead, as described for
             FalconQDiskLow. The dashboard shows which consumer is waiting, and the error that it gets.
       - alert: FalconQLagNotShown
         expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
@@ -387,9 +387,10 @@ groups:
         annotations:
           summary: The metrics leave out the lag of {{ $value }} consumers.
           description: >-
-            For five minutes, at least one consumer has been left out, so FalconQLagGrows can't fire for it. Measuring a
-            consumer's lag takes one lookup for each priority of each partition, such as 30 lookups for ten partitions
-            with three priorities. A scrape makes at most 20,000 lookups in all, and at most 500 for one consumer.
+            For five minutes, the metrics have lacked the lag of at least one consumer, so FalconQLagGrows can't fire
+            for it. Measuring a consumer's lag takes one lookup for each priority of each partition, such as 30 lookups
+            for ten partitions with three priorities. A scrape makes at most 20,000 lookups in all, and at most 500 for
+            one consumer.
           runbook: >-
             Read the lag of important consumers from GET /v1/topics/{topic}/consumers. To reduce the number of lookups,
             delete consumers that nobody uses, or give new topics fewer partitions.
@@ -419,8 +420,8 @@ groups:
             other process never becomes ready.
           runbook: >-
             Read the log event second_process_refused, which names the member and both disks. Stop the process that does
-            not have the recorded disk, and make sure that it does not start again. Look for it in an old pod, or on a
-            machine that was thought to be dead.
+            not have the recorded disk, and make sure that it does not start again. Look for that process in an old pod,
+            or on a machine that was thought to be dead.
       - alert: FalconQOverloaded
         expr: sum by (namespace, job, shard) (rate(falconq_broker_refused_operations_total[5m])) > 0
         for: 5m
@@ -473,8 +474,8 @@ groups:
             seconds old. The shard still serves its topics, but it accepts tokens that were revoked after that copy was
             made.
           runbook: >-
-            Check that shard-0 has a leader, and that this shard can reach the addresses in its directory setting. The
-            event directory_unreachable in this shard's log gives the reason.
+            Check that shard-0 has a leader, and that this shard can reach the addresses in its setting named directory.
+            The event directory_unreachable in this shard's log gives the reason.
       - alert: FalconQFamiliesPaused
         expr: max by (namespace, job, shard) (falconq_families_moving) > 0
         for: 15m

@@ -46,7 +46,7 @@ groups:
           description: >-
             Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes, or
             more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail over 30
-            days. These two rates use up that allowance in about two and five days.
+            days. At 1.44%, that allowance is used up in about two days, and at 0.6% in five.
           runbook: >-
             Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look up
             the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For 500,
@@ -75,10 +75,10 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of all publishes take longer than 0.25 s."
           description: >-
-            More than 14.4% of the publishes were this slow in both the last hour and the last five minutes, or more
+            More than 14.4% of the publishes took that long in both the last hour and the last five minutes, or more
             than 6% in both the last six hours and the last 30 minutes. The objective allows 1% to be slow over 30 days.
-            These two rates use up that allowance in about two and five days. Publishers wait longer, but no message is
-            lost.
+            At 14.4%, that allowance is used up in about two days, and at 6% in five. Publishers wait longer, but no
+            message is lost.
           runbook: >-
             Set slow_request_ms to 250, and read the log event request_slow, which shows where each slow request spent
             its time. A high sync_ms points to this node's disk (FalconQSyncSlow). A high replication_ms points to the
@@ -95,4 +95,4 @@ groups:
             goes on, the cluster misses its objective that 99% take under 0.25 s over 30 days.
           runbook: >-
             Find the cause as described for FalconQPublishesSlow. It is normal for a batch of thousands of messages to
-            take this long, so if you publish such batches, raise the threshold of 0.25 s in slo.yaml.
+            take longer than 0.25 s, so if you publish such batches, raise the threshold of 0.25 s in slo.yaml.
