@@ -40,7 +40,6 @@ metadata:
 spec:
   secretTargetRef:
     - {parameter: token, name: falconq-autoscaler-token, key: token}
-    - {parameter: ca, name: falconq-tls, key: ca.crt}
 ---
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject

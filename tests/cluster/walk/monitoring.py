@@ -30,19 +30,26 @@ def autoscalers():
     return [each["spec"] for each in documents if each.get("kind") in ("ScaledObject", "HorizontalPodAutoscaler")]
 
 
+def keda_has_the_ca():
+    """With a bearer token, KEDA ignores a trigger's `ca`. It trusts only what its operator finds in /custom/ca."""
+    volumes = yaml.safe_load((ROOT / "deploy/production/keda.yaml").read_text())["volumes"]["keda"]
+    mounts = {each["name"]: each["mountPath"] for each in volumes["extraVolumeMounts"]}
+    return any(mounts.get(each["name"]) == "/custom/ca" for each in volumes["extraVolumes"])
+
+
 @dataclass
 class Monitoring:
     url: str
-    """The address of the cluster, as KEDA reaches it."""
+    """The address of the cluster, which may be that of a proxy without TLS."""
     nodes: list[str]
     folder: Path | None = None
     """The directory with the tokens and certificates of a production cluster."""
 
-    def _get(self, url, token):
+    def _get(self, url, token, *, has_ca=True):
         headers, context = {}, None
         if self.folder is not None:
             headers["Authorization"] = f"Bearer {(self.folder / f'{token}.token').read_text().strip()}"
-            context = ssl.create_default_context(cafile=self.folder / "certs/ca.crt")
+            context = ssl.create_default_context(cafile=self.folder / "certs/ca.crt" if has_ca else None)
         with build_opener(ProxyHandler({}), HTTPSHandler(context=context)).open(Request(url, headers=headers)) as reply:
             return reply.read().decode()
 
@@ -59,12 +66,13 @@ class Monitoring:
         return sum(each.value for each in self.scrape() if (each.name, each.labels.get("topic")) == (metric, QUEUE))
 
     def workloads(self):
-        """Returns what each KEDA trigger reads that asks a node."""
+        """Returns what each KEDA trigger reads that asks a node, both directly and through the proxy."""
         triggers = [each for spec in autoscalers() for each in spec.get("triggers", ())]
         return [
-            reduce(getitem, asked["valueLocation"].split("."), json.loads(self._get(url, "autoscaler")))
+            reduce(getitem, asked["valueLocation"].split("."), json.loads(reply))
             for asked in (each["metadata"] for each in triggers if each["type"] == "metrics-api")
-            for url in [self.url + urlsplit(asked["url"]).path]
+            for url in {address + urlsplit(asked["url"]).path for address in (self.url, self.nodes[0])}
+            for reply in [self._get(url, "autoscaler", has_ca=keda_has_the_ca())]
         ]
 
     def check(self, *, waiting, alerts):
