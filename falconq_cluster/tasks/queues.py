@@ -27,9 +27,9 @@ WORK_QUEUE = "workQueue"
 QUEUE_SETTINGS = {
     "levels": [str(priority) for priority in range(PRIORITIES)],
     "maxInFlight": 50_000,
-    "retention": {"acked": True},
     WORK_QUEUE: True,
 }
+"""These name no `retention`, because that would replace the size limit of the nodes' `topic_defaults`."""
 QUEUE_MAY_BE_GONE = (UnknownPriority, TopicNotFound)
 """After these refusals of a publish, a broker calls `ensure_queue` again, and retries once."""
 
@@ -42,7 +42,8 @@ def ensure_queue(client: Client, source: Source, settings: Mapping[str, Any] = Q
         try:
             topic = client.put_topic(source.topic, settings)
         except (UnknownField, OperationUnknown):  # Nodes before 0.5.0 know no work queues.
-            topic = client.put_topic(source.topic, {name: settings[name] for name in settings if name != WORK_QUEUE})
+            known = {name: settings[name] for name in settings if name != WORK_QUEUE}
+            topic = client.put_topic(source.topic, {"retention": {"acked": True}, **known})
         client.put_consumer(*source)
         return topic
 

@@ -23,7 +23,7 @@ from falconq_cluster.client.errors import Forbidden, NoLeader, OperationUnknown
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.leases import LeaseKeeper
-from falconq_cluster.tasks.queues import QUEUE_SETTINGS
+from falconq_cluster.tasks.queues import QUEUE_SETTINGS, ensure_queue
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.support.single import single_node
 from tests.cluster.support.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
@@ -69,6 +69,19 @@ def celery_url(url, token):
 
 def reasons(client, topic):
     return [letter.reason for letter in client.dead_letters(topic).dead_letters]
+
+
+@pytest.mark.parametrize(("own", "expected"), [({}, {"acked": True}), ({"retention": {"ms": 5000}}, {"ms": 5000})])
+def test_a_queue_gets_its_retention_from_nodes_that_know_no_work_queues(client, topic, monkeypatch, own, expected):
+    real = Client.put_topic
+
+    def put_topic(self, name, settings):
+        if "workQueue" in settings:
+            raise OperationUnknown("the cluster is at version 7")
+        return real(self, name, settings)
+
+    monkeypatch.setattr(Client, "put_topic", put_topic)
+    assert ensure_queue(client, Source(topic, "celery"), QUEUE_SETTINGS | own).settings["retention"] == expected
 
 
 # Celery.

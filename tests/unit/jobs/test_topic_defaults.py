@@ -8,8 +8,10 @@ import pytest
 from falconq_cluster.assembly import topic_defaults_from
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import ProblemError, TopicNotFound, UnknownPriority
+from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.config.settings import load_settings
 from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.tasks.queues import ensure_queue
 from falconq_cluster.testing import drain_flow
 from tests.unit.jobs.memory_node import memory_node
 
@@ -94,6 +96,13 @@ def test_concurrent_first_publishes_all_get_the_default_priority(client):
 def test_a_request_overrides_the_defaults_and_another_kind_of_topic_gets_none(client, asked, expected):
     client.put_topic("new", asked)
     assert settings_of(client, "new") == expected
+
+
+@pytest.mark.parametrize(("defaults", "limit"), [(WORDS, {"bytes": 1 << 20}), ({}, {})])
+def test_the_queue_of_a_task_broker_has_the_default_size_limit(defaults, limit):
+    with memory_node(topic_defaults=defaults) as url, Client(url) as client:
+        settings = ensure_queue(client, Source("new", "celery")).settings
+    assert (settings["workQueue"], settings["retention"]) == (True, limit | {"acked": True})
 
 
 def test_an_existing_topic_and_a_topic_of_dead_letters_get_no_defaults(client):
