@@ -62,6 +62,7 @@ def results_after_the_outage():
     assert "unknown_priority" in refused.errors[0].traceback
     client = task_backends["default"].client
     assert client.unique_job("django.default", urgent.id[-12:], consumer="django").priority == "50"
+    assert client.unique_job("django.default", outside[-12:], consumer="django").priority == "0"
     assert client.unique_job("django.default", late.id[-12:], consumer="django").status == "delayed"
     assert task_backends["default"].cancel(late.id)
 
