@@ -25,10 +25,11 @@ ROWS_MAX, BYTES_MAX = 1_000, 8 << 20
 WAIT_S = 10
 """The timeout for connecting, and for one statement."""
 
+# Only the TCP timeout ends a session that is blocked in sending rows to a frozen relay.
 _LOCK = """
 SELECT pg_try_advisory_xact_lock('falconq_outbox'::regclass::oid::int, hashtext('falconq outbox')),
-    set_config('idle_in_transaction_session_timeout', %s, true), set_config('statement_timeout', %s, true),
-    set_config('jit', 'off', true)
+    set_config('idle_in_transaction_session_timeout', %(lock)s, true), set_config('tcp_user_timeout', %(lock)s, true),
+    set_config('statement_timeout', %(wait)s, true), set_config('jit', 'off', true)
 """
 # The recursion jumps through the index from one topic to the next, so the backlog of a paused topic is never read.
 # The topics then take turns, each with its oldest rows.
@@ -128,7 +129,7 @@ class Table:
         watchdog = asyncio.get_running_loop().call_later(self._lock_s + WAIT_S, self._disconnect)
         try:
             async with self._connection.transaction():
-                cursor = await self._connection.execute(_LOCK, [f"{self._lock_s}s", f"{WAIT_S}s"])
+                cursor = await self._connection.execute(_LOCK, {"lock": f"{self._lock_s}s", "wait": f"{WAIT_S}s"})
                 [(has_lock, *_)] = await cursor.fetchall()
                 yield has_lock
         finally:
@@ -149,4 +150,6 @@ class Table:
         if published:
             await self._connection.execute(_DELETE, [list(published)])
         if refused:
-            await self._connection.execute(_REFUSE, [list(refused), list(refused.values())])
+            # An error may quote characters that the database's encoding lacks.
+            errors = [text.encode("ascii", "backslashreplace").decode() for text in refused.values()]
+            await self._connection.execute(_REFUSE, [list(refused), errors])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 
@@ -11,6 +12,7 @@ import pytest
 from falconq_cluster import outbox
 from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.outbox import table
+from tests.cluster.support.postgres import database_url
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
@@ -173,3 +175,29 @@ async def test_a_silent_database_ends_the_round(database, url, monkeypatch):
                     pass
         finally:
             os.kill(server, signal.SIGCONT)
+
+
+async def test_a_relay_that_freezes_during_a_large_read_loses_the_lock(database, url):
+    locks = "SELECT FROM pg_locks WHERE locktype = 'advisory'"
+    async with table.Table.open(url, 2) as opened, opened.transaction() as has_lock:
+        assert has_lock
+        # The result does not fit into the sockets' buffers, and nothing reads it while `wait_for` blocks the loop.
+        reading = asyncio.create_task(opened._connection.execute("SELECT repeat('x', 64 << 20)"))
+        await asyncio.sleep(0)
+        wait_for("the lock is free", lambda: not database.execute(locks).rowcount)
+        with pytest.raises(psycopg.OperationalError):
+            await reading
+
+
+def test_a_refusal_is_stored_even_if_the_database_s_encoding_lacks_its_characters(
+    empty_database, postgres_port, start_relay, falconq_url
+):
+    name = f"{empty_database.info.dbname}_latin"
+    empty_database.execute(f"CREATE DATABASE {name} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
+    with psycopg.connect(url := database_url(postgres_port, name), autocommit=True) as database:
+        database.execute(outbox.CREATE_TABLE)
+        insert(database, [("jobs", '{"message": 1, "priority": "\\u4e2d"}'), outbox.row("jobs", 2)])
+        start_relay(falconq_url, database=url)
+        wait_until_relayed(database)
+        [(error,)] = database.execute("SELECT error FROM falconq_outbox")
+    assert "\\u4e2d" in error
