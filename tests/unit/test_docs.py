@@ -51,6 +51,10 @@ def test_the_page_about_production_explains_each_of_its_files_and_of_their_topic
     assert not [name for name in (*defaults, *(path.name for path in files.iterdir())) if f"`{name}`" not in text]
 
 
+def test_a_setting_can_be_appended_to_the_production_file() -> None:
+    assert "node_id" in tomllib.loads((ROOT / "deploy/production/falconq.toml").read_text() + 'node_id = "n1"')
+
+
 def test_every_limit_of_capacity_is_a_setting_with_the_same_default() -> None:
     limits = asdict(MachineLimits())
     for name, ceiling in msgspec.structs.asdict(CEILINGS).items():
