@@ -62,7 +62,7 @@ def _convert(name: str, value: Any) -> Any:
         if name in ("weights", "overdueAfterMs", "maxWaitMs"):  # Their keys are names of levels, not of settings.
             return {level: _convert(name, each) for level, each in value.items()}
         return converted(value)
-    if not isinstance(value, str) or name == "deadLetterTopic":
+    if not isinstance(value, str) or name in ("deadLetterTopic", "defaultPriority"):
         return value
     if name == "levels":
         return [level.strip() for level in value.split(",")]

@@ -147,6 +147,12 @@ def test_a_table_json_and_words_mean_the_same_and_nothing_is_the_default(tmp_pat
     assert topic_defaults_from(load_settings()) is topic_defaults_from(load_settings({"topic_defaults": {}})) is None
 
 
+@pytest.mark.parametrize("level", ["0", "on"])
+def test_a_default_priority_stays_a_name_even_if_it_looks_like_another_value(level):
+    settings = load_settings({"topic_defaults": f"levels=low,{level} defaultPriority={level}"})
+    assert topic_defaults_from(settings).later.default_priority == level
+
+
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
