@@ -282,9 +282,7 @@ def wait_for_steps(
 def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
     """Returns the results on a page of the steps before a final job. Raises: JobError, unless all have succeeded."""
     if (step := page.cause) is not None:
-        name = job_name(step)
-        late = f"{name} is still {step.status}, because it was retried or the flow's time is over{_last_failure(step)}"
-        error = _error_of_end(name, step) or WaitTimeout(late, step)
+        error = _error_of_end(job_name(step), step) or _too_early(step)
         error.steps = page
         raise error
     return [each.own_result for each in page.steps if each.last]
@@ -294,21 +292,25 @@ def last_of_awaited() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
     """Returns a function that takes each page of the steps before a final job in turn, and gives its last steps.
 
     A step follows its ancestors, which may be on an earlier page, so the function remembers the latest `index`.
-    It raises WaitTimeout for a row whose retry has not ended, because a report would list that row as failed for good.
+    It raises WaitTimeout for a step that has not ended, because a report would list that step as failed for good.
     """
-    index, is_retried = -1, False
+    index = -1
 
     def last_of(page: JobSteps[Result]) -> list[JobStep[Result]]:
-        nonlocal index, is_retried
+        nonlocal index
         for step in page.steps:
             index = index if step.depth else step.position or 0
-            is_retried = bool(step.redrives or (step.depth and is_retried))
-            if is_retried and not step.ended:
-                raise WaitTimeout(f"{job_name(step)} is still {step.status}, because it was retried", step)
+            if not step.ended:
+                raise _too_early(step)
             force_setattr(step, "index", index)
         return [step for step in page.steps if step.last]
 
     return last_of
+
+
+def _too_early(step: JobInfo) -> WaitTimeout:
+    why = "because it was retried or the flow's time is over"
+    return WaitTimeout(f"{job_name(step)} is still {step.status}, {why}{_last_failure(step)}", step)
 
 
 def _error_of_end(name: str, job: JobInfo) -> JobError | None:

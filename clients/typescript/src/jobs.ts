@@ -168,17 +168,16 @@ export async function* awaitedResults<R>(name: string, read: ReadPage<R>): Async
 
 /**
  * Yields the last steps before a final job. A step follows its ancestors, which may be on an earlier page.
- * It throws for a row whose retry has not ended, because a report would list that row as failed for good.
+ * It throws for a step that has not ended, because a report would list that step as failed for good.
  */
 export async function* awaitedSteps<R>(read: ReadPage<R>): AsyncGenerator<AwaitedStep<R>> {
   let index = -1;
-  let isRetried = false;
   for await (const page of pages(read)) {
     for (const step of page.steps) {
       if (step.depth === 0) index = step.position;
-      isRetried = step.redrives > 0 || (step.depth > 0 && isRetried);
-      if (isRetried && !step.ended) {
-        throw new WaitTimeout(`${jobName(step.topic, step.id)} is still ${step.status}, because it was retried`, page);
+      if (!step.ended) {
+        const why = "because it was retried or the flow's time is over";
+        throw new WaitTimeout(`${jobName(step.topic, step.id)} is still ${step.status}, ${why}`, page);
       }
       const reason = step.reason === "maxDeliveries" ? null : step.reason;
       const failure = step.status === "acked" ? null : reason || step.error || step.status;

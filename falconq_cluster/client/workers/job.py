@@ -153,7 +153,7 @@ class Job(Message, Generic[Body], frozen=True):
         Each has its `index` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step that
         has forwarded others, those are yielded with its `index`. Errors need the role `consume` for the step's topic.
         If several consumers process the steps, `consumer` names the one that counts.
-        Raises: WaitTimeout while a dead step is being retried, so that this job's next try sees how that has ended.
+        Raises: WaitTimeout at a step that has not ended, as after a retry or at the flow's deadline.
         """
         _refuse_copy(self, "steps")
         last_of = last_of_awaited()

@@ -74,6 +74,19 @@ def test_a_final_job_does_not_report_a_retried_step_before_that_has_ended(stage)
     assert [each["steps"] for each in worker.events("listed")] == [[[0, "dead", "it is invalid"]]]
 
 
+def test_a_final_job_at_its_deadline_does_not_report_a_waiting_step_as_failed(stage):
+    client, rows = stage.client, f"{stage.topic}.rows"
+    client.put_consumer(rows, CONSUMER, {})
+    first = client.publish(stage.topic, "import", keep_outcome_ms="5s").id
+    [job] = client.pull(stage.topic, CONSUMER)
+    final = stage.topic, {"name": "final", "steps": [["list"]]}
+    client.forward(stage.topic, CONSUMER, [job.lease.id], rows, ["row"], final_job=final)
+    final_id, worker = client.job(stage.topic, first).final_job.id, stage.start()
+    worker.wait_for("the final job has run", lambda: worker.events("listed") or client.job(stage.topic, final_id).error)
+    assert worker.events("listed") == []
+    assert "the flow's time is over" in client.job(stage.topic, final_id).error
+
+
 def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage):
     [first] = stage.publish(["wait"], ["join", [[], []]], is_kept=True)
     worker = stage.start()
