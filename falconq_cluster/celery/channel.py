@@ -3,8 +3,9 @@
 - A durable queue is a topic of its own, whose workers share one consumer.
 - Any other queue that is bound to an exchange is a consumer of the exchange's topic, and keeps the messages that its
   binding matches. Broadcasts and replies therefore need no state that processes share.
-- That topic keeps messages only briefly, so a task for such a queue goes to the queue's own topic too. The first task
-  creates it, and the queue is then read from both. Release 0.6.0 and earlier sent those tasks to the exchange's topic.
+- That topic keeps messages only briefly, so a task that names such a queue goes to the queue's own topic. The first
+  task creates it, and the queue is then read from both. A task with any other routing key goes to the exchange's topic,
+  because other processes may have bound queues to that key. Release 0.6.0 and earlier sent all those tasks there.
 - The delivery tag of a message is its lease id.
 """
 
@@ -316,10 +317,11 @@ class TopicChannel(virtual.Channel):
         declared = self.state.exchanges.get(exchange, {})
         kind, queues = declared.get("type", "direct"), self._bound(exchange, routing_key) if exchange else {routing_key}
         is_task = "task" in headers and kind != "fanout"
+        names_queue = is_task and kind == "direct" and routing_key in queues
         keys = defaultdict[str, str](new_key)
 
         def send() -> None:
-            for topic in self._targets(exchange, queues, is_task=is_task):
+            for topic in self._targets(exchange, queues, names_queue=names_queue):
                 patiently(partial(self._publish, client, encoded, message, topic, keys[topic]))
 
         if is_dispensable(message, exchange):
@@ -369,10 +371,10 @@ class TopicChannel(virtual.Channel):
         levels, urgency = self.session.levels[topic], PRIORITIES - 1 - priority if is_zero_first else priority
         return levels.name(urgency * len(levels.names) // PRIORITIES)
 
-    def _targets(self, exchange: str, queues: set[str], *, is_task: bool) -> list[str]:
+    def _targets(self, exchange: str, queues: set[str], *, names_queue: bool) -> list[str]:
         """Returns the topics of those of these queues that get the message in their own, or else the exchange's."""
         session = self.session
-        if is_task:
+        if names_queue:
             for queue in queues & session.subscriptions.keys() - session.with_tasks:
                 self._create(queue)
                 session.with_tasks.add(queue)

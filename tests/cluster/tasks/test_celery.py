@@ -334,6 +334,16 @@ def test_temporary_queues_get_what_other_connections_publish_to_their_exchange(b
         assert [reader.read(len(wanted)) for reader in readers] == [wanted, wanted]
 
 
+@pytest.mark.parametrize("kind", ["topic", "direct"])
+def test_a_task_reaches_the_temporary_queue_of_each_host_that_has_its_binding(broker: str, kind: str) -> None:
+    exchange = Exchange(f"cache.{kind}", type=kind)
+    web, one, other = (Queue(f"{host}@{kind}", exchange, "users", auto_delete=True) for host in ("web", "one", "other"))
+    with Connection(broker) as first, Connection(broker) as second, Connection(broker) as sender:
+        readers = [Reader(first, one, no_ack=True), Reader(second, other, no_ack=True)]
+        Producer(sender.channel(), exchange).publish("drop", "users", headers={"task": "drop"}, declare=[web])
+        assert [reader.read(1) for reader in readers] == [["drop"], ["drop"]]
+
+
 async def test_a_lease_is_extended_while_its_task_runs(broker: str, node: Node) -> None:
     queue = queue_of("long")
     with Connection(broker, transport_options={"visibility_timeout": 8}) as connection, Client(node.url) as client:
