@@ -89,6 +89,11 @@ class Experiment:
         return duration(self.annotations.get("pause", "0s"))
 
     @property
+    def balanced_pause_seconds(self) -> float:
+        """The same for a client behind a load balancer."""
+        return duration(self.annotations.get("balanced-pause", "0s"))
+
+    @property
     def arguments(self) -> str:
         """The words that name it to `python -m chaos run`."""
         return f"{self.path} --role {self.role}" if self.role else str(self.path)

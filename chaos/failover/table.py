@@ -55,7 +55,8 @@ class Row:
         if self.stuck_seconds < experiment.effect_seconds:
             self.reasons.append(f"the fault delayed no publish at {node} by {experiment.effect_seconds:g} s")
         pause_max = max(pause_max, experiment.pause_seconds)
-        for route, limit in ((DIRECT, pause_max), (BALANCED, pause_max * BALANCED_FACTOR)):
+        balanced_max = max(pause_max * BALANCED_FACTOR, experiment.balanced_pause_seconds)
+        for route, limit in ((DIRECT, pause_max), (BALANCED, balanced_max)):
             names = [name_of(language, kind, route) for kind in KINDS for language in LANGUAGES]
             self.pauses |= {name: found[route][name] for name in names if name in found[route]}
             self.reasons += [f"the {name} was not measured" for name in names if name not in self.pauses]

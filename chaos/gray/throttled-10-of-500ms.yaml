@@ -4,8 +4,8 @@ kind: ProcessChaos
 metadata:
   name: throttled-10-of-500ms
   annotations:
-    # The node still passes some checks of its readiness, so a load balancer keeps sending clients to it.
-    chaos.falconq.io/pause: 2500ms
+    # A load balancer may keep this node, and clients stay for seven seconds with an address that responds to probes.
+    chaos.falconq.io/balanced-pause: 7500ms
 spec:
   action: pause
   pulse:
