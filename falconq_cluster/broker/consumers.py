@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest
 from falconq_cluster.broker.delivery.results import known_topic
-from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.settings_operations import consumer_operation
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
@@ -26,6 +26,9 @@ from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.machine.views.leases import EXAMINED_MAX
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.only_consumer import DEFAULT
+
+if TYPE_CHECKING:  # The client's `apply` imports this module without the packages that a node needs.
+    from falconq_cluster.broker.engine import BrokerEngine
 
 PARTITIONS_READ_MAX = 16
 ERROR_JOBS_MAX = 20
