@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -207,6 +208,15 @@ def test_dramatiq_retries_in_a_queue_without_room_end_as_usual(node, queue, acto
     assert dead_letters(node, queue) == ["the actor fails failed: ValueError"]
 
 
+@pytest.fixture
+def no_garbage_collection():
+    """Dramatiq interrupts a thread only once, and Python discards that exception if a finalizer is running there."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_garbage_collection")
 async def test_a_dramatiq_shutdown_releases_a_finished_actor_whose_next_step_waits(node, queue, actors, monkeypatch):
     fault = Fault("quota", node, queue, monkeypatch)
     step = dramatiq.actor(lambda *_: None, broker=actors, queue_name=queue, actor_name="step", max_retries=0)
