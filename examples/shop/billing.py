@@ -30,7 +30,7 @@ def bill(job: Job[UUID]) -> Invoice:
             continue
         invoice.failed_count += 1
         if invoice.failed_count <= FAILURES_MAX:
-            invoice.failures[step.index + 1] = step.failure[:50]
+            invoice.failures[step.item_index + 1] = step.failure[:50]
     return invoice
 
 

@@ -332,7 +332,7 @@ class JobStep(JobInfo[Result], Generic[Result], frozen=True, kw_only=True):
     """Whether it comes from a forward of several jobs without `sources`, so that it may be another job's."""
     consumer: str | None = None
     """The consumer whose status is shown, or None."""
-    index: int = -1
+    item_index: int = -1
     """In `Job.steps`, the index in the list that was forwarded with the final job, of this step or of its ancestor."""
 
     @property

@@ -291,18 +291,18 @@ def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
 def last_of_awaited() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
     """Returns a function that takes each page of the steps before a final job in turn, and gives its last steps.
 
-    A step follows its ancestors, which may be on an earlier page, so the function remembers the latest `index`.
+    A step follows its ancestors, which may be on an earlier page, so the function keeps the latest `item_index`.
     It raises WaitTimeout for a step that has not ended, because a report would list that step as failed for good.
     """
-    index = -1
+    item_index = -1
 
     def last_of(page: JobSteps[Result]) -> list[JobStep[Result]]:
-        nonlocal index
+        nonlocal item_index
         for step in page.steps:
-            index = index if step.depth else step.position or 0
+            item_index = item_index if step.depth else step.position or 0
             if not step.ended:
                 raise _too_early(step)
-            force_setattr(step, "index", index)
+            force_setattr(step, "item_index", item_index)
         return [step for step in page.steps if step.last]
 
     return last_of

@@ -171,17 +171,17 @@ export async function* awaitedResults<R>(name: string, read: ReadPage<R>): Async
  * It throws for a step that has not ended, because a report would list that step as failed for good.
  */
 export async function* awaitedSteps<R>(read: ReadPage<R>): AsyncGenerator<AwaitedStep<R>> {
-  let index = -1;
+  let itemIndex = -1;
   for await (const page of pages(read)) {
     for (const step of page.steps) {
-      if (step.depth === 0) index = step.position;
+      if (step.depth === 0) itemIndex = step.position;
       if (!step.ended) {
         const why = "because it was retried or the flow's time is over";
         throw new WaitTimeout(`${jobName(step.topic, step.id)} is still ${step.status}, ${why}`, page);
       }
       const reason = step.reason === "maxDeliveries" ? null : step.reason;
       const failure = step.status === "acked" ? null : reason || step.error || step.status;
-      if (step.last) yield Object.assign(step, { index, failure });
+      if (step.last) yield Object.assign(step, { itemIndex, failure });
     }
   }
 }

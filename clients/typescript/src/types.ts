@@ -106,7 +106,7 @@ export interface JobStep<R = unknown> extends Omit<Schemas["StepAnswer"], "resul
 /** A step before a final job, as `job.steps()` yields it. */
 export interface AwaitedStep<R = unknown> extends JobStep<R> {
   /** The index in the list that was forwarded with the final job, of this step or of its ancestor. */
-  index: number;
+  itemIndex: number;
   /** Null if it has succeeded. Otherwise the reason of its rejection, its last error, or else its status. */
   failure: string | null;
 }

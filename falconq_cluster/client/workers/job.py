@@ -150,8 +150,9 @@ class Job(Message, Generic[Body], frozen=True):
     ) -> Iterator[JobStep[Result]]:
         """In a final job, yields the steps before it in the order of their forwards, whatever has become of them.
 
-        Each has its `index` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step that
-        has forwarded others, those are yielded with its `index`. Errors need the role `consume` for the step's topic.
+        Each has its `item_index` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step
+        that has forwarded others, those are yielded with its `item_index`. Errors need the role `consume` for the
+        step's topic.
         If several consumers process the steps, `consumer` names the one that counts.
         Raises: WaitTimeout at a step that has not ended, as after a retry or at the flow's deadline.
         """

@@ -91,7 +91,7 @@ const steps = {
   },
   async list(_, __, job) {
     const steps = [];
-    for await (const step of job.steps()) steps.push([step.index, step.status, step.failure ?? step.result]);
+    for await (const step of job.steps()) steps.push([step.itemIndex, step.status, step.failure ?? step.result]);
     report("listed", { steps });
   },
   publish: (to, _, job) => client.publish(to, job.message.name),

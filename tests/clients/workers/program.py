@@ -129,7 +129,7 @@ def take(job, step, argument=None, last="gather"):
     elif step == "gather":
         report("gathered", results=[each and each[:4] for each in job.step_results()])
     elif step == "list":
-        report("listed", steps=[[each.index, each.status, each.failure or each.result] for each in job.steps()])
+        report("listed", steps=[[each.item_index, each.status, each.failure or each.result] for each in job.steps()])
     elif step == "publish":
         CLIENTS[0].publish(argument, job.message["name"])
     elif step == "cancelled":
@@ -190,7 +190,7 @@ async def handle_async(job):
         elif step == "gather":
             report("gathered", results=[each and each[:4] async for each in job.step_results_async()])
         elif step == "list":
-            steps = [[each.index, each.status, each.failure or each.result] async for each in job.steps_async()]
+            steps = [[each.item_index, each.status, each.failure or each.result] async for each in job.steps_async()]
             report("listed", steps=steps)
         elif step == "offload":
             await asyncio.to_thread(freeze)

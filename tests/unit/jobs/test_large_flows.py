@@ -154,11 +154,11 @@ def test_a_report_names_its_failed_rows_across_pages_and_further_stages(album, i
         return job.message
 
     def report(job):
-        return [(step.index, step.failure or step.result) for step in job.steps(str)]
+        return [(step.item_index, step.failure or step.result) for step in job.steps(str)]
 
     async def report_async(job):
         await asyncio.sleep(0)
-        return [(step.index, step.failure or step.result) async for step in job.steps_async(str)]
+        return [(step.item_index, step.failure or step.result) async for step in job.steps_async(str)]
 
     reporter.handler(report_async if is_async else report)
     first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
@@ -188,7 +188,7 @@ def test_ten_thousand_steps_are_forwarded_atomically_and_once_and_can_be_cancell
 
 def test_a_job_for_a_test_has_failed_steps_too():
     job = make_job("report", step_results=[7, RejectMessage("it is invalid"), KeyError("email")])
-    assert [(step.index, step.failure) for step in job.steps(int)] == [
+    assert [(step.item_index, step.failure) for step in job.steps(int)] == [
         (0, None),
         (1, "it is invalid"),
         (2, "KeyError: 'email'"),

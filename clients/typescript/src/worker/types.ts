@@ -46,8 +46,8 @@ export interface Job<T = unknown> extends Delivery<T> {
   stepResults<R = unknown>(options?: { consumer?: string }): AsyncIterable<R>;
   /**
    * In a final job, yields the steps before it in the order of their forwards, whatever has become of them.
-   * Each has its `index` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step that has
-   * forwarded others, those are yielded with its `index`. Errors need the role `consume` for the step's topic.
+   * Each has its `itemIndex` in the forwarded list, its `status`, and a `result` or a `failure`. In place of a step that has
+   * forwarded others, those are yielded with its `itemIndex`. Errors need the role `consume` for the step's topic.
    * It throws `WaitTimeout` at a step that has not ended, as after a retry or at the flow's deadline.
    */
   steps<R = unknown>(options?: { consumer?: string }): AsyncIterable<AwaitedStep<R>>;

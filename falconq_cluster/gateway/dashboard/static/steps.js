@@ -67,7 +67,7 @@ export function stepsCard({ steps, next, error }, query) {
   const shown = matching.slice(offset, offset + PAGE_SIZE);
   const columns = [
     { title: "Step", class: "text step", cell: (step) => [stepLink(step), step.final && [" ", badge("Final job")]] },
-    { title: "After", class: "minor", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
+    { title: "Forwarded by", class: "minor", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
     steps.some((step) => step.partitionKey) && { title: "Key", class: "minor", cell: keyText },
     { title: "Status", cell: statusBadge },
     PROGRESS,
