@@ -183,7 +183,7 @@ from tests.stored.opened import archive_of, without_owner
 from tests.unit.machine.helpers import Node
 from tests.unit.machine.scans import remove_settled_now, trim_now
 
-RELEASED_VERSION = 12
+RELEASED_VERSION = 13
 """The cluster version of the latest release."""
 START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
