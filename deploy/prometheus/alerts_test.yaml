@@ -416,16 +416,16 @@ tests:
             exp_annotations:
               summary: Accepted work waits for room in t, at the limit quotas.storedBytes.
               description: >-
-                For five minutes, this limit has refused forwards, results or runs of schedules, and its reserve has not
-                been enough to let them through. The affected jobs keep their leases and don't fail, but they can't
-                finish until there is room. More workers for those jobs would not help.
+                For five minutes, the limit that the alert names has refused forwards, results or runs of schedules,
+                although they may exceed that limit by a reserve. The affected jobs keep their leases and don't fail,
+                but they can't finish until there is room. More workers for those jobs would not help.
               runbook: >-
                 If the workers of the full topic have stopped, start them. If dead letters fill the topic, retry or
                 delete them. If the topic keeps its messages for a consumer that nobody uses, delete that consumer.
-                Otherwise raise the limit that the alert names. That limit is the topic's retention, a quota of the
-                topic or of the writer's token, or a setting of the nodes. If it is disk_low_bytes, free disk space
-                instead, as described for FalconQDiskLow. The dashboard shows which consumer is waiting, and the error
-                that it gets.
+                Otherwise raise the limit that the alert names, which is the topic's retention, a quota of the topic or
+                of the token that writes to it, or a setting of the nodes. If the limit is disk_low_bytes, free disk
+                space instead, as described for FalconQDiskLow. FalconQ's own dashboard shows which consumer is waiting,
+                and the error that it gets.
 
   - name: A burst fills one topic briefly, and another stays nearly full through a change of leader
     interval: 15s
@@ -728,11 +728,11 @@ tests:
                 their disks fill at the same pace.
               runbook: >-
                 Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only
-                unfinished and dead jobs, so let its workers finish them. Don't give it an age limit, which would drop
-                those jobs. On any other topic, a shorter retention frees room, but also drops messages that slow
-                consumers have not read. A new retention replaces all limits of such a topic, so include its present
-                size limit. To delete the stored results of jobs, run falconq topic delete-outcomes. Never delete a
-                node's files to make room.
+                unfinished and dead jobs, so let its workers finish them. Don't give a work queue an age limit, which
+                would drop those jobs. On any other topic, a shorter retention frees room, but also drops messages that
+                slow consumers have not read. Setting retention replaces both the age limit and the size limit of such a
+                topic, so repeat its present size limit in the new value. To delete the stored results of jobs, run
+                falconq topic delete-outcomes. Never delete a node's files to make room.
 
   - name: Healthy shards with logs of different lengths are silent
     interval: 15s

@@ -46,11 +46,11 @@ groups:
           description: >-
             Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes, or
             more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail over 30
-            days. At 1.44%, that allowance is used up in about two days, and at 0.6% in five.
+            days.
           runbook: >-
             Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look up
-            the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For 500,
-            read the error in the node's log.
+            the error code from the body of a failed response in docs/reference/errors.md. For 504, see
+            FalconQUnknownOutcomes. For 500, read the error in the node's log.
       - alert: FalconQFailedPublishesAddUp
         expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
         for: 1h
@@ -63,8 +63,8 @@ groups:
             on, the cluster misses its objective that 99.9% succeed over 30 days.
           runbook: >-
             Use Grafana's Requests dashboard to find what the failed publishes have in common. Some publishes fail at
-            each change of leader (see FalconQLeaderChanges). They also fail if a load balancer keeps sending requests
-            to a node that is stopping.
+            each change of leader (see FalconQLeaderChanges). Publishes also fail if a load balancer keeps sending
+            requests to a node that is stopping.
       - alert: FalconQPublishesSlow
         expr: >-
           (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
@@ -77,12 +77,12 @@ groups:
           description: >-
             More than 14.4% of the publishes took that long in both the last hour and the last five minutes, or more
             than 6% in both the last six hours and the last 30 minutes. The objective allows 1% to be slow over 30 days.
-            At 14.4%, that allowance is used up in about two days, and at 6% in five. Publishers wait longer, but no
-            message is lost.
+            Publishers wait longer, but no message is lost.
           runbook: >-
-            Set slow_request_ms to 250, and read the log event request_slow, which shows where each slow request spent
-            its time. A high sync_ms points to this node's disk (FalconQSyncSlow). A high replication_ms points to the
-            other members' disks or the network. A high queue_ms means too much load (FalconQOverloaded).
+            Set slow_request_ms to 250 on the nodes, and read the log event request_slow, which shows where each slow
+            request spent its time. A high sync_ms points to the disk of the node that logged the event
+            (FalconQSyncSlow). A high replication_ms points to the other members' disks or the network. A high queue_ms
+            means too much load (FalconQOverloaded).
       - alert: FalconQSlowPublishesAddUp
         expr: namespace_job:falconq_slow_publishes:ratio_rate3d > 0.01 and namespace_job:falconq_slow_publishes:ratio_rate6h > 0.01
         for: 1h
@@ -95,4 +95,5 @@ groups:
             goes on, the cluster misses its objective that 99% take under 0.25 s over 30 days.
           runbook: >-
             Find the cause as described for FalconQPublishesSlow. It is normal for a batch of thousands of messages to
-            take longer than 0.25 s, so if you publish such batches, raise the threshold of 0.25 s in slo.yaml.
+            take longer than 0.25 s, so if you publish such batches, raise that threshold as the comment at the top of
+            slo.yaml describes.

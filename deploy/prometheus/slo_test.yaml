@@ -146,8 +146,8 @@ tests:
               description: >-
                 Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes,
                 or more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail
-                over 30 days. At 1.44%, that allowance is used up in about two days, and at 0.6% in five.
+                over 30 days.
               runbook: >-
                 Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look
-                up the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For
-                500, read the error in the node's log.
+                up the error code from the body of a failed response in docs/reference/errors.md. For 504, see
+                FalconQUnknownOutcomes. For 500, read the error in the node's log.

@@ -17,8 +17,8 @@ spec:
           annotations:
             summary: No node of the cluster can be scraped.
             description: >-
-              For two minutes, either all nodes have been down, or Prometheus has not been able to reach them. Without
-              metrics, the other alerts can't tell you what is wrong with the cluster.
+              For two minutes, either all nodes have been down, or Prometheus has not been able to reach them. Most other
+              alerts can't fire without metrics.
             runbook: >-
               Request /readyz from each node. If a node responds, fix Prometheus's scrape job or the network policy. If
               none responds, read the last lines of their logs and their exit codes, which FalconQNodeDown explains.
@@ -33,8 +33,8 @@ spec:
               There has been no leader for 30 seconds, although an election normally takes under a second. Writes are
               refused with 503 no_leader, and no acknowledged message is lost.
             runbook: >-
-              Request /readyz from each node, whose response names the missing members. Bring back members until a
-              majority is running and connected. Never delete a volume to make a node start.
+              Request /readyz from each node. The responses name the missing members. Bring back members until a majority
+              is running and connected. Never delete a volume to make a node start.
         - alert: FalconQQuorumCritical
           expr: (falconq_raft_is_leader == 1) and (falconq_raft_configured_members > 1) and (falconq_raft_connected_peers + 1 <= floor(falconq_raft_configured_members / 2) + 1)
           for: 1m
@@ -46,8 +46,8 @@ spec:
               For a minute, only the smallest possible majority of the members, such as two of three, has been running and
               connected to the leader.
             runbook: >-
-              Bring back the missing member first; falconq cluster status shows which one it is. Until it is back, don't
-              drain, update or restart any other member.
+              Run falconq cluster status to see which member is missing, and bring it back. Until it is back, don't drain,
+              update or restart any other member.
         - alert: FalconQNodeDown
           expr: up{job="falconq"} == 0
           for: 2m
@@ -59,9 +59,9 @@ spec:
               The node has been down, or out of reach of Prometheus, for two minutes. While it is down, its shard can
               survive one failure fewer.
             runbook: >-
-              Read the node's last log lines, which name the cause, and its exit code. Code 70 means a bug, or that its
-              data differs from that of the majority. Code 74 means a disk error, and 78 means that it can't start with
-              its settings or data. If the node is running, check the scrape job and the network.
+              Read the node's last log lines, which name the cause, and its exit code. Code 70 means a bug, or that the
+              node's data differs from that of the majority. Code 74 means a disk error, and 78 means that the node can't
+              start with its settings or data. If the node is running, check the scrape job and the network.
         - alert: FalconQNodeNotReady
           expr: falconq_node_is_ready == 0
           for: 5m
@@ -85,8 +85,8 @@ spec:
               For three minutes, the node has had more than 5,000 committed log entries left to apply. Reads from this
               node return old data, and its clients wait longer for their responses.
             runbook: >-
-              Compare this node's disk sync time and CPU use with those of the other members, and give it a faster disk or
-              more CPU time. You need not copy any data, because the leader sends the node all that it lacks.
+              Compare this node's disk sync time and CPU use with those of the other members, and give this node a faster
+              disk or more CPU time if it is the slow one.
         - alert: FalconQLeaderChanges
           expr: max by (namespace, job, shard) (max_over_time(falconq_raft_current_term[15m]) - min_over_time(falconq_raft_current_term[15m])) > 4
           for: 1m
@@ -109,9 +109,9 @@ spec:
           annotations:
             summary: The 99th percentile of the disk sync time of {{ $labels.instance }} is {{ $value | humanizeDuration }}.
             description: >-
-              For five minutes, more than 1% of its syncs have taken over 100 ms. Every publish waits until a majority has
-              synced it to disk. A leader steps down if its disk stalls for sync_stall_ms (800 ms by default) while the
-              other members are much faster.
+              For five minutes, more than 1% of its syncs have taken over 100 ms. Every publish waits until a majority of
+              the members has synced it to disk. A leader steps down if its disk stalls for sync_stall_ms (800 ms by
+              default) while the other members' disks are much faster.
             runbook: >-
               Check the volume's IOPS and throughput limits, and whether other programs write to it. If the nodes need
               faster disks, replace the disk of one node at a time.
@@ -128,10 +128,11 @@ spec:
               fill at the same pace.
             runbook: >-
               Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished
-              and dead jobs, so let its workers finish them. Don't give it an age limit, which would drop those jobs. On
-              any other topic, a shorter retention frees room, but also drops messages that slow consumers have not read.
-              A new retention replaces all limits of such a topic, so include its present size limit. To delete the stored
-              results of jobs, run falconq topic delete-outcomes. Never delete a node's files to make room.
+              and dead jobs, so let its workers finish them. Don't give a work queue an age limit, which would drop those
+              jobs. On any other topic, a shorter retention frees room, but also drops messages that slow consumers have
+              not read. Setting retention replaces both the age limit and the size limit of such a topic, so repeat its
+              present size limit in the new value. To delete the stored results of jobs, run falconq topic
+              delete-outcomes. Never delete a node's files to make room.
         - alert: FalconQDiskFillsSoon
           expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
           for: 15m
@@ -140,8 +141,8 @@ spec:
           annotations:
             summary: The disk of {{ $labels.instance }} will be full within four hours if it keeps filling as in the last hour.
             description: >-
-              Less than 40% of the disk is free. New messages will be refused with 429 disk_low before the disks are
-              completely full.
+              Less than 40% of the disk is free. Once a majority of the members has less than disk_low_bytes free, new
+              messages get 429 disk_low.
             runbook: >-
               Enlarge the volumes or free room now, as described for FalconQDiskLow. Slow down the publishers if you can.
         - alert: FalconQStoreDamaged
@@ -152,7 +153,7 @@ spec:
             summary: "{{ $labels.instance }} has found its store damaged."
             description: >-
               The node is copying an intact store from another member, or has done so within the last hour. It serves no
-              clients during that repair. If it finds damage again within a day, it stops.
+              clients during that repair. If it finds damage again within a day of the repair, it exits.
             runbook: >-
               Look at the kernel's log and the disk's health, and plan to replace the disk. If the node is not ready, its
               /readyz says what the repair is waiting for. Don't delete the node's data while the repair is unfinished.
@@ -165,7 +166,7 @@ spec:
             summary: The check of the data of {{ $labels.instance }} is more than a day late.
             description: >-
               Each node regularly reads all its data to find damage. Without that check, damage in data that no client
-              reads stays unnoticed, so you may have fewer intact copies than you expect.
+              reads stays unnoticed, so fewer members may have an intact copy than you expect.
             runbook: >-
               Run falconq cluster status to see the progress of the check, and look for store_check_failed in the node's
               log. If the check takes too long, raise store_check_bytes_per_s. A node that restarts begins its check from
@@ -183,10 +184,10 @@ spec:
               for one node only, that node's own clock is wrong. If log time is ahead on all nodes, the clocks of a
               majority were ahead earlier.
             runbook: >-
-              Check the clocks of all nodes, for example with chronyc tracking, and correct them. If log time is behind,
-              it then jumps forward by itself. If it is ahead, the difference shrinks by only three seconds a minute. To
-              remove a large difference at once, run falconq cluster reset-clock, and add --shard if the cluster has
-              several shards.
+              Check the clocks of all nodes, for example with chronyc tracking, and correct them. If log time is behind
+              the corrected clocks, it jumps forward by itself. If log time is ahead of them, the difference shrinks by
+              only three seconds a minute. To set log time back at once, run falconq cluster reset-clock. If the cluster
+              has several shards, run it for each affected shard, with --shard.
         - alert: FalconQNoWorkers
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_unattended_messages[1m])) > 0
           for: 5m
@@ -198,9 +199,9 @@ spec:
               For five minutes, jobs have been due and none has run. The due jobs include retries whose time has come, and
               jobs whose leases have expired. A paused queue does not raise this alert.
             runbook: >-
-              Start the workers, or read in their logs why they exit. If an autoscaler starts them, check that it can read
-              the queue. If the workers run only at certain times, silence the alert for this topic. If no program will
-              use the consumer in the alert's labels again, delete that consumer.
+              Start the workers, or read in their logs why they exit. If an autoscaler should start them, check that it
+              can read the queue's number of due jobs. If the workers run only at certain times, silence the alert for
+              this topic. If no program will use the consumer in the alert's labels again, delete that consumer.
         - alert: FalconQLagGrows
           expr: >-
             (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
@@ -214,11 +215,12 @@ spec:
             summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
             description: >-
               For ten minutes, this consumer's backlog has been growing, and its oldest message has been more than five
-              minutes old. If that goes on, jobs run later and later, and the topic may fill up or drop them.
+              minutes old. If that goes on, jobs run later and later, and the topic may reach its retention limit, where
+              it refuses new messages or drops old ones.
             runbook: >-
-              Check that the workers are running, and that their jobs succeed. If they are too slow, start more of them.
-              If nobody needs the messages, stop the workers and then delete the consumer. A worker that still runs would
-              create the consumer again, and repeat finished jobs.
+              Check that the workers are running, and that their jobs succeed. If the workers can't keep up, start more of
+              them. If nobody needs the messages, stop the workers and then delete the consumer. A worker that still runs
+              would create the deleted consumer again, and then repeat finished jobs that the topic still holds.
         - alert: FalconQRateTooLow
           expr: >-
             (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
@@ -231,9 +233,8 @@ spec:
           annotations:
             summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }} at its delivery rate: {{ $value }} messages wait."
             description: >-
-              For ten minutes, more has been published than the consumer's rate or ratePerKey allows it to take, and its
-              oldest message has been more than five minutes old. Jobs run later and later, and more workers would not
-              help.
+              For ten minutes, messages have been published faster than the consumer's setting rate or ratePerKey lets it
+              take them, and its oldest waiting message has been more than five minutes old. More workers would not help.
             runbook: >-
               Raise the rate with falconq consumer set, or publish less. If the consumer has a ratePerKey, falconq
               consumer keys shows which partition keys have a backlog.
@@ -245,13 +246,14 @@ spec:
             summary: The message of a schedule was refused.
             description: >-
               At least once in the last ten minutes, a schedule was due and could not publish, for example because its
-              topic was full. A run that lacks room waits until there is room. Runs that become due meanwhile count as
-              missed once they are a minute late. A run that was refused for another reason is not repeated.
+              topic was full. A run that lacks room waits until there is room. Further runs that become due during that
+              wait count as missed once they are a minute late. A run that was refused for another reason is not repeated.
             runbook: >-
               Find the schedule's name in the leader's log event schedule_run_refused, and read the error with falconq
-              schedule show. If the run lacks room, make room. The run is then published automatically, unless it is late
-              enough to count as missed and the schedule has missed=skip. If the cause is another one, fix it, and publish
-              the message with falconq schedule run.
+              schedule show. If the error names a limit, raise that limit or free room, as described for
+              FalconQWaitingForRoom. The waiting run is then published automatically, unless it is late enough to count as
+              missed and the schedule has missed=skip. If the cause is another one, fix it, and publish the message with
+              falconq schedule run.
         - alert: FalconQScheduleSkipping
           expr: max by (namespace, job, topic, schedule) (max_over_time(falconq_schedule_runs_skipped_in_a_row[1m])) > 0
           for: 5m
@@ -263,10 +265,10 @@ spec:
               The schedule has been skipping its runs for at least five minutes. It has the setting skipIfUnsettled, so it
               publishes nothing until the job of its last run has ended.
             runbook: >-
-              Read the schedule's field waitsFor, which names that job, its consumer and the reason why it has not ended.
-              Depending on the reason, restart the worker that hangs, retry or give up the failing job, or resume the
-              paused consumer. If FalconQWaitingForRoom fires too, handle that first, because the job may just be waiting
-              for room. Delete a consumer only if no program will use it again.
+              Run falconq schedule show with --json. The field waitsFor names the unfinished job, its consumer, and the
+              reason why the job has not ended. Depending on the reason, restart the worker that hangs, retry or give up
+              the failing job, or resume the paused consumer. If FalconQWaitingForRoom fires too, handle that alert first,
+              because the job may just be waiting for room. Delete a consumer only if no program will use it again.
         - alert: FalconQLongJob
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_long_job_seconds[1m])) > 0
           for: 5m
@@ -276,13 +278,13 @@ spec:
             summary: "A job of {{ $labels.consumer }} on {{ $labels.topic }} has been running for {{ $value }} seconds."
             description: >-
               The job has run for longer than long_job_ms (five minutes by default), and three times as long as any job
-              that this consumer has recently finished. It may hang, and no other worker can take it while its worker
-              keeps extending the lease.
+              that this consumer has recently finished. The job may be hanging, and no other worker can take it while its
+              worker keeps extending the lease.
             runbook: >-
               Run falconq consumer workers to find the job and its worker's host and process. If the job hangs, restart
-              that worker, and give its handlers a time limit. If FalconQWaitingForRoom fires too, handle that first,
-              because a Celery task may just be waiting for room to store its result. If such long jobs are normal, raise
-              long_job_ms.
+              that worker, and give its handlers a time limit. If FalconQWaitingForRoom fires too, handle that alert
+              first, because a Celery task may just be waiting for room to store its result. If such long jobs are normal,
+              raise long_job_ms.
         - alert: FalconQConsumerFailing
           expr: max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_failing[1m])) > 0
           for: 5m
@@ -291,12 +293,12 @@ spec:
           annotations:
             summary: "{{ $labels.consumer }} fails to process the messages of {{ $labels.topic }}."
             description: >-
-              For five minutes, at least half of its deliveries, or all of its last five, have ended in a nack, a
-              rejection or an expired lease. Jobs that keep failing become dead letters.
+              For five minutes, at least half of this consumer's deliveries, or all of its last five deliveries, have
+              ended in a nack, a rejection or an expired lease. Jobs that keep failing become dead letters.
             runbook: >-
               Read the consumer's last errors with falconq consumer show or falconq top. If no error is shown, its workers
-              are crashing, or are taking longer than their leases last. Run falconq consumer pause while you fix the
-              cause, so that the jobs don't use up their tries.
+              are crashing, or are taking longer than their leases last. Run falconq consumer pause so that the jobs don't
+              use up their tries, fix the cause, and then run falconq consumer resume.
         - alert: FalconQDeadLetters
           expr: sum by (namespace, job, topic) (increase(falconq_topic_dead_letters_total[10m])) > 0
           labels:
@@ -315,13 +317,13 @@ spec:
           annotations:
             summary: "{{ $labels.topic }} drops its oldest dead letter in {{ $value | humanizeDuration }}."
             description: >-
-              In less than three days, a dead letter that nobody has handled will reach the topic's age limit and be
-              deleted. It may be the only copy of a failed job. The alert comes this early so that you can still act after
-              a weekend.
+              In less than three days, a dead letter that nobody has retried or deleted will reach the topic's age limit
+              and be deleted. It may be the only copy of a failed job.
             runbook: >-
               Read the dead letters with falconq dlq list, and retry or delete them. To keep them for longer, set a longer
-              retention on the topic that the alert names. The new retention replaces all limits, so include the present
-              size limit if there is one. For an SQS queue, raise its MessageRetentionPeriod instead.
+              retention on the topic that the alert names. Setting retention replaces all of that topic's retention
+              limits, so repeat its present size limit if it has one. For an SQS dead-letter queue, raise its
+              MessageRetentionPeriod instead.
         - alert: FalconQDeadLettersNearlyFull
           expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
           labels:
@@ -329,8 +331,8 @@ spec:
           annotations:
             summary: Dead letters fill {{ $value | humanizePercentage }} of the size limit of {{ $labels.topic }}.
             description: >-
-              The alert fires at 50%, because an outage that fails every job can fill the rest within minutes. At the
-              limit, the oldest dead letters are deleted to make room for new ones.
+              The alert fires at 50%, because an outage that fails every job can fill the other half within minutes. At
+              the limit, the oldest dead letters are deleted to make room for new ones.
             runbook: >-
               Pause the failing consumer, and retry or delete the dead letters. You can also keep the cluster from ever
               dropping a dead letter. If the alert names the topic mail.dead, for example, make the topic mail a work
@@ -345,13 +347,14 @@ spec:
             description: >-
               In the last 15 minutes, an age or size limit has removed at least one message that a consumer had not
               settled, a job of a work queue, or a dead letter. The cluster can't bring these messages back, and may drop
-              more. Messages that you purge don't trigger this alert. The alert is only a warning, because some topics are
-              meant to drop messages. Route it to your pager for the topics that must lose none.
+              more. Messages that you purge don't trigger this alert. Some topics are meant to drop messages, so this
+              alert is only a warning. Route it to your pager for the topics that must lose none.
             runbook: >-
-              Raise the topic's retention at once, or make it a work queue, which refuses new messages instead of dropping
-              old ones. For dead letters, see FalconQDeadLettersNearlyFull. Each consumer counts the messages that it has
-              missed in its field named lost. Start the workers of the affected consumer, or delete it if nobody uses it.
-              If the topic is meant to drop what slow consumers have not read, silence this alert for that topic.
+              Raise the topic's retention at once, or make the topic a work queue, which refuses new messages instead of
+              dropping old ones. For dead letters, see FalconQDeadLettersNearlyFull. To find the affected consumer, read
+              each consumer's field named lost, which counts the messages that it has missed. Start that consumer's
+              workers, or delete the consumer if nobody uses it. If the topic is meant to drop what slow consumers have
+              not read, silence this alert for that topic.
         - alert: FalconQTopicNearlyFull
           expr: max by (namespace, job, topic) (max_over_time(falconq_topic_fill_ratio[1m])) >= 0.8
           for: 2m
@@ -363,11 +366,11 @@ spec:
               For two minutes, the topic has used at least 80% of its retention limit or of its quota storedBytes. At the
               limit, new publishes get 429, but workers can still finish the jobs that were already accepted.
             runbook: >-
-              Run falconq topic list to see whether messages, outcomes or dead letters take the room. If messages do,
-              start more workers. If outcomes do, run falconq topic delete-outcomes. If dead letters do, retry or delete
-              them. Otherwise raise the limit, if the disks have room. If the alert names the topic (other), which stands
-              for all topics that have no metrics of their own, find the real topic by sorting the dashboard's topics by
-              their fill level.
+              Run falconq topic list to see whether messages, outcomes (the stored statuses and results of jobs) or dead
+              letters take the room. If messages do, start more workers. If outcomes do, run falconq topic
+              delete-outcomes. If dead letters do, retry or delete them. If you can free nothing, raise the limit,
+              provided that the disks have room. The topic name (other) stands for all topics that have no metrics of
+              their own. To find the full one among them, sort the topics by their fill level in FalconQ's own dashboard.
         - alert: FalconQWaitingForRoom
           expr: max by (namespace, job, topic, limit) (max_over_time(falconq_waiting_for_room[1m])) > 0
           for: 5m
@@ -376,15 +379,16 @@ spec:
           annotations:
             summary: Accepted work waits for room in {{ $labels.topic }}, at the limit {{ $labels.limit }}.
             description: >-
-              For five minutes, this limit has refused forwards, results or runs of schedules, and its reserve has not
-              been enough to let them through. The affected jobs keep their leases and don't fail, but they can't finish
-              until there is room. More workers for those jobs would not help.
+              For five minutes, the limit that the alert names has refused forwards, results or runs of schedules,
+              although they may exceed that limit by a reserve. The affected jobs keep their leases and don't fail, but
+              they can't finish until there is room. More workers for those jobs would not help.
             runbook: >-
               If the workers of the full topic have stopped, start them. If dead letters fill the topic, retry or delete
               them. If the topic keeps its messages for a consumer that nobody uses, delete that consumer. Otherwise raise
-              the limit that the alert names. That limit is the topic's retention, a quota of the topic or of the writer's
-              token, or a setting of the nodes. If it is disk_low_bytes, free disk space instead, as described for
-              FalconQDiskLow. The dashboard shows which consumer is waiting, and the error that it gets.
+              the limit that the alert names, which is the topic's retention, a quota of the topic or of the token that
+              writes to it, or a setting of the nodes. If the limit is disk_low_bytes, free disk space instead, as
+              described for FalconQDiskLow. FalconQ's own dashboard shows which consumer is waiting, and the error that it
+              gets.
         - alert: FalconQLagNotShown
           expr: max by (namespace, job, shard) (falconq_consumer_unshown_consumers) > 0
           for: 5m
@@ -398,8 +402,8 @@ spec:
               for ten partitions with three priorities. A scrape makes at most 20,000 lookups in all, and at most 500 for
               one consumer.
             runbook: >-
-              Read the lag of important consumers from GET /v1/topics/{topic}/consumers. To reduce the number of lookups,
-              delete consumers that nobody uses, or give new topics fewer partitions.
+              Read the lag of the consumers that the metrics leave out from GET /v1/topics/{topic}/consumers. To reduce
+              the number of lookups, delete consumers that nobody uses, or give new topics fewer partitions.
         - alert: FalconQUnknownOutcomes
           expr: sum by (namespace, job, shard) (increase(falconq_broker_unknown_outcomes_total[5m])) > 0
           labels:
@@ -412,7 +416,7 @@ spec:
               message twice without one.
             runbook: >-
               Check whether other alerts fire, such as FalconQLeaderChanges or FalconQSyncSlow, and handle those first. If
-              none does, raise the clients' timeouts, which are too short for this load.
+              none does, the clients' timeouts are too short for this load, so raise them.
         - alert: FalconQTwoProcesses
           expr: sum by (namespace, job, shard, instance) (increase(falconq_raft_refused_processes_total[5m])) > 0
           for: 1m
@@ -423,11 +427,11 @@ spec:
             description: >-
               At least once in the last five minutes, two processes have claimed to be the same member. The cluster
               records which disk each member has, and admits only the process with that disk. No data is lost, but the
-              other process never becomes ready.
+              refused process never becomes ready.
             runbook: >-
-              Read the log event second_process_refused, which names the member and both disks. Stop the process that does
-              not have the recorded disk, and make sure that it does not start again. Look for that process in an old pod,
-              or on a machine that was thought to be dead.
+              Read the log event second_process_refused, whose field peer names the member. Of the two processes with that
+              name, stop the one that is not ready, and make sure that it does not start again. Look for that process in
+              an old pod, or on a machine that was thought to be dead.
         - alert: FalconQOverloaded
           expr: sum by (namespace, job, shard) (rate(falconq_broker_refused_operations_total[5m])) > 0
           for: 5m
@@ -436,9 +440,8 @@ spec:
           annotations:
             summary: "{{ $labels.shard }} refuses operations with 429, because too many are waiting to be committed."
             description: >-
-              Writes arrive faster than the shard can commit them, so a node's queue has reached waiting_operations_max or
-              waiting_bytes_max. The alert fires when the five-minute rate of such refusals stays above zero. Clients have
-              to retry the refused requests.
+              Writes arrive faster than the shard can commit them, so the writes that wait on a node have reached
+              waiting_operations_max or waiting_bytes_max. Clients have to retry the refused requests.
             runbook: >-
               Spread the clients over all nodes, and publish in batches. Check whether slow disks (FalconQSyncSlow) or a
               lack of CPU time hold the shard back.
@@ -453,8 +456,8 @@ spec:
               For five minutes, more than 1% of the responses have been server errors. A request that got 503 had no
               effect, and one that got 504 may or may not have taken effect. A 500 means a bug.
             runbook: >-
-              Look up the error code of the responses in docs/reference/errors.md. For 503, see FalconQNoLeader and
-              FalconQNodeNotReady. For 500, read the error in the node's log.
+              Look up the error code from the body of a failed response in docs/reference/errors.md. For 503, see
+              FalconQNoLeader and FalconQNodeNotReady. For 500, read the error in the node's log.
         - alert: FalconQShardMissing
           expr: max by (namespace, job) (falconq_directory_shards) - count by (namespace, job) (count by (namespace, job, shard) (falconq_raft_current_term)) > 0
           for: 1m
@@ -467,7 +470,7 @@ spec:
               topics may be unavailable, and the alerts that need its metrics can't fire.
             runbook: >-
               Run falconq shard list. If a shard does not respond, start its members. If all shards respond, add the
-              missing members to the scrape job.
+              members that Prometheus does not scrape to its scrape job.
         - alert: FalconQDirectoryCopyOld
           expr: min by (namespace, job, shard) (falconq_directory_copy_age_seconds) > 60
           for: 1m
@@ -477,8 +480,8 @@ spec:
             summary: "{{ $labels.shard }} has not heard from shard-0 for {{ $value | humanizeDuration }}."
             description: >-
               This shard's copy of the directory, which lists the shards, their families and the tokens, is more than 60
-              seconds old. The shard still serves its topics, but it accepts tokens that were revoked after that copy was
-              made.
+              seconds old. The shard still serves its topics, but it still accepts tokens that were revoked since it last
+              heard from shard-0.
             runbook: >-
               Check that shard-0 has a leader, and that this shard can reach the addresses in its setting named directory.
               The event directory_unreachable in this shard's log gives the reason.
@@ -494,7 +497,8 @@ spec:
             runbook: >-
               Run falconq shard list to see whether it is a split or a move. Continue a split with falconq shard split, or
               abort it with falconq shard remove and the name of the new shard. For a move, make sure that both the source
-              and the target shard are running, or abort it by running falconq shard move with --abort.
+              and the target shard are running, or abort the move by repeating its falconq shard move command with
+              --abort.
         - alert: FalconQMoveFailing
           expr: max by (namespace, job, state) (falconq_family_moves{state!="running"}) > 0
           for: 5m
@@ -503,9 +507,9 @@ spec:
           annotations:
             summary: The move of {{ $value }} families is in the state {{ $labels.state }}.
             description: >-
-              For five minutes, a move to another shard has been in the state failed or retrying. The families are still
-              served by their present shard, so the move has not yet taken any load or data off that shard.
-            runbook: Run falconq shard list, which shows the reason. After fixing that cause, run falconq shard move again, or give the move up with --abort.
+              For five minutes, a move to another shard has been in the state failed or retrying. The source shard still
+              stores and serves the families.
+            runbook: Run falconq shard list, which shows the reason. After fixing that cause, run falconq shard move again, or add --abort to that command to give the move up.
     - name: falconq-publishes
       rules:
         - record: namespace_job:falconq_publishes:rate5m
@@ -551,11 +555,11 @@ spec:
             description: >-
               Server errors have hit more than 1.44% of the publishes in both the last hour and the last five minutes, or
               more than 0.6% in both the last six hours and the last 30 minutes. The objective allows 0.1% to fail over 30
-              days. At 1.44%, that allowance is used up in about two days, and at 0.6% in five.
+              days.
             runbook: >-
               Check whether other alerts fire, above all FalconQNoLeader and FalconQNodeNotReady. If none does, look up
-              the error code of the responses in docs/reference/errors.md. For 504, see FalconQUnknownOutcomes. For 500,
-              read the error in the node's log.
+              the error code from the body of a failed response in docs/reference/errors.md. For 504, see
+              FalconQUnknownOutcomes. For 500, read the error in the node's log.
         - alert: FalconQFailedPublishesAddUp
           expr: namespace_job:falconq_failed_publishes:ratio_rate3d > 0.001 and namespace_job:falconq_failed_publishes:ratio_rate6h > 0.001
           for: 1h
@@ -568,8 +572,8 @@ spec:
               on, the cluster misses its objective that 99.9% succeed over 30 days.
             runbook: >-
               Use Grafana's Requests dashboard to find what the failed publishes have in common. Some publishes fail at
-              each change of leader (see FalconQLeaderChanges). They also fail if a load balancer keeps sending requests
-              to a node that is stopping.
+              each change of leader (see FalconQLeaderChanges). Publishes also fail if a load balancer keeps sending
+              requests to a node that is stopping.
         - alert: FalconQPublishesSlow
           expr: >-
             (namespace_job:falconq_slow_publishes:ratio_rate1h > 14.4 * 0.01 and namespace_job:falconq_slow_publishes:ratio_rate5m > 14.4 * 0.01)
@@ -582,12 +586,12 @@ spec:
             description: >-
               More than 14.4% of the publishes took that long in both the last hour and the last five minutes, or more
               than 6% in both the last six hours and the last 30 minutes. The objective allows 1% to be slow over 30 days.
-              At 14.4%, that allowance is used up in about two days, and at 6% in five. Publishers wait longer, but no
-              message is lost.
+              Publishers wait longer, but no message is lost.
             runbook: >-
-              Set slow_request_ms to 250, and read the log event request_slow, which shows where each slow request spent
-              its time. A high sync_ms points to this node's disk (FalconQSyncSlow). A high replication_ms points to the
-              other members' disks or the network. A high queue_ms means too much load (FalconQOverloaded).
+              Set slow_request_ms to 250 on the nodes, and read the log event request_slow, which shows where each slow
+              request spent its time. A high sync_ms points to the disk of the node that logged the event
+              (FalconQSyncSlow). A high replication_ms points to the other members' disks or the network. A high queue_ms
+              means too much load (FalconQOverloaded).
         - alert: FalconQSlowPublishesAddUp
           expr: namespace_job:falconq_slow_publishes:ratio_rate3d > 0.01 and namespace_job:falconq_slow_publishes:ratio_rate6h > 0.01
           for: 1h
@@ -600,4 +604,5 @@ spec:
               goes on, the cluster misses its objective that 99% take under 0.25 s over 30 days.
             runbook: >-
               Find the cause as described for FalconQPublishesSlow. It is normal for a batch of thousands of messages to
-              take longer than 0.25 s, so if you publish such batches, raise the threshold of 0.25 s in slo.yaml.
+              take longer than 0.25 s, so if you publish such batches, raise that threshold as the comment at the top of
+              slo.yaml describes.
