@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from pathlib import Path
-from unittest import TestCase, TestSuite
+from unittest import TestCase, TestSuite, mock
 
 import django
 from asgiref.sync import async_to_sync
@@ -133,6 +133,11 @@ def results_and_bad_input():
     for wrong in (f"{start}-{secret[::-1]}", f"default-{'9' * 14}-99999-{secret}", f"other-1-0-{secret}", "", None):
         with raises(exceptions.TaskResultDoesNotExist, ""):
             backend.get_result(wrong)
+
+    with mock.patch.object(timezone, "now", return_value=timezone.now() + timedelta(hours=1)):
+        from_a_fast_clock = samples.echo.enqueue()
+    ended = finished(from_a_fast_clock)
+    assert ended.enqueued_at <= ended.started_at <= ended.finished_at, ended
 
     large = finished(samples.return_much.enqueue())
     assert large.status == "SUCCESSFUL"

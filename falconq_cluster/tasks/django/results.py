@@ -10,7 +10,7 @@ import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -167,13 +167,13 @@ def show_refusal(result: Result, error: str) -> None:
 
 
 def _show(result: Result, job: JobInfo) -> None:
-    started_at = _moment(job.started_at)
+    started_at = _moment(job.started_at, result.enqueued_at)
     update(
         result,
         status=_STATUSES.get(job.status, Status.FAILED),
         started_at=started_at,
         last_attempted_at=started_at,
-        finished_at=_moment(job.ended_at),
+        finished_at=_moment(job.ended_at, result.enqueued_at),
         errors=_errors_of(job),
         worker_ids=worker_ids(job.tries or 0, *((job.worker.host, job.worker.pid) if job.worker else ())),
     )
@@ -226,8 +226,9 @@ def _errors_of(job: JobInfo) -> list[Any]:
     return [base.TaskError(exception_class_path=found[1] if found else _NO_EXCEPTION, traceback=traceback)]
 
 
-def _moment(text: str | None) -> datetime | None:
+def _moment(text: str | None, enqueued_at: datetime) -> datetime | None:
+    """Returns a time of the cluster, but none before `enqueued_at`, which is from another and finer clock."""
     if text is None:
         return None
-    moment = datetime.fromisoformat(text)
+    moment = max(datetime.fromisoformat(text), enqueued_at.astimezone(UTC))
     return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
