@@ -319,7 +319,9 @@ def test_the_applications_code_runs_in_celerys_thread_whether_or_not_the_writes_
         application.go()
         if kind == "disk":
             application.until("its errback has run", lambda: "errback-of-hooked" in str(application.noted("called")))
-            assert application.client.consumer(application.queue, "celery").in_flight == 2
+            # The revoked and the unknown task stay leased too if the disk was full before their states were stored.
+            leased = application.client.jobs(application.queue, "celery", status="running")
+            assert {job.message["headers"]["id"] for job in leased} - {"sleeps", "unknown"} == {"hooked", "dies"}
         elif kind == "outage":
             application.outlast("main")
         end()
