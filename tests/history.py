@@ -15,7 +15,8 @@ RELEASE_0_3_0 = "0bbc589f"
 RELEASE_0_4_0 = "cbcabdbc"
 RELEASE_0_5_0 = "f79abf6e"
 RELEASE_0_6_0 = "74a23eb5"
-LAST_RELEASE = RELEASE_0_6_0
+RELEASE_0_7_0 = "c466950a"
+LAST_RELEASE = RELEASE_0_7_0
 BEFORE_0_1_0 = "4286e8b"
 """A build that people ran before that release. It has no cluster version."""
 
