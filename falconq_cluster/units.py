@@ -9,6 +9,8 @@ from falconq_cluster.errors import quoted
 
 SECOND_MS = 1000
 DAY_MS = 86_400_000
+CHARS_MAX = 80
+"""A longer duration, size or rate is refused unread, because the patterns take far more than linear time."""
 
 _NUMBER = r"(?:[0-9]{1,30}(?:_[0-9]{1,30}){0,9}(?:\.[0-9]{0,30})?|\.[0-9]{1,30})(?:e[+-]?[0-9]{1,2})?"
 _SIGNED = re.compile(rf"[+-]?{_NUMBER}", re.IGNORECASE)
@@ -60,7 +62,7 @@ def parse_rate(text: str) -> dict[str, int] | None:
     """Reads `100/min`, `5/10s,burst=20` or `none`."""
     if text.strip().lower() in ("none", "off"):
         return None
-    found = _RATE.fullmatch(text.strip())
+    found = _RATE.fullmatch(text.strip()) if len(text.strip()) <= CHARS_MAX else None
     if found is None:
         raise ValueError(f"{quoted(text)} is not a rate; write 100/min, 5/10s, 100/min,burst=20 or none")
     rate = {"messages": int(found[1]), "perMs": parse_duration_ms((found[2] or "1") + found[3])}
@@ -92,10 +94,12 @@ def _limit(text: str) -> tuple[str, int | None]:
 
 
 def _amount(text: str, units: dict[str, int], plain: int) -> Decimal | None:
+    words = text.strip().lower()
+    if len(words) > CHARS_MAX:
+        return None
     number = parse_number(text)
     if number is not None:
         return number * plain if number >= 0 else None
-    words = text.strip().lower()
     parts = _WITH_UNIT.findall(words)
     if not parts or _WITH_UNIT.sub("", words) or any(unit not in units for _, unit in parts):
         return None

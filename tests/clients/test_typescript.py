@@ -1441,6 +1441,7 @@ def test_each_timeout_takes_a_unit_and_an_integer_key_stands_for_its_text(script
     const ack = (await client.pull(topic, "c")).map(({ lease }) => lease.id);
     assert.equal((await client.settle(topic, "c", { ack }, call)).ok, 1);
     await assert.rejects(client.topic(topic, { timeoutMs: "soon" }), /is not a duration/);
+    await assert.rejects(client.topic(topic, { timeoutMs: "1s".repeat(41) }), /…" is not a duration/);
     """)
 
 

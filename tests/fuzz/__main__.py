@@ -12,6 +12,7 @@ import time
 from collections import defaultdict
 
 from tests.fuzz.fuzzer import Findings
+from tests.fuzz.long_values import costly_requests
 from tests.fuzz.passes import run_pass
 from tests.fuzz.report import write_report
 
@@ -27,6 +28,7 @@ killed again and again (`kill -9`) and comes back, so that every route meets a c
   different backups, or show a message differently in a consumer's event stream
 - a node that runs and does not answer
 - an operation of which no request succeeded, because then nothing was tested
+- a very long text in any field, parameter or header that costs far more CPU time than a valid request of that size
 - stores that are not equal byte for byte in the end
 
 The last one: seed {seed}, {seconds:.0f} s. {answered:,} answers, {unanswered:,} requests to a node
@@ -49,6 +51,8 @@ def main() -> int:
     findings, kills = asyncio.run(
         run_pass(seed=arguments.seed, valid=VALID, invalid=INVALID, seconds=arguments.seconds)
     )
+    for request in costly_requests()[0]:
+        findings.note(request, "tests/fuzz/long_values.py builds this request")
     text = page(findings, kills, seed=arguments.seed, seconds=time.monotonic() - began)
     print(text)
     for what, request in findings.mistakes.items():

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 from falconq_cluster.raft.snapshots.backup import MAGIC, End, Head, Pairs, _framed
 from tests.fuzz.fuzzer import differences, held_by, lasting, messages_of
+from tests.fuzz.long_values import costly_requests
 from tests.fuzz.passes import run_pass
 
 NOW = datetime(2027, 1, 2, 12, tzinfo=UTC)
@@ -26,6 +27,12 @@ async def test_requests_made_from_the_document_are_answered_as_it_says_and_alike
     assert findings.compared_count > 50
     silent = findings.never_succeeded()
     assert not silent, f"no request succeeded of {silent}: tests/fuzz/pools.py has no values for them"
+
+
+def test_no_long_value_costs_far_more_cpu_time_than_a_valid_request_of_its_size():
+    costly, count = costly_requests()
+    assert not costly, "\n".join(costly)
+    assert count > 3000
 
 
 def test_a_lease_that_ends_between_two_reads_is_no_difference_but_a_missing_message_is():

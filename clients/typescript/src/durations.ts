@@ -15,17 +15,20 @@ const UNITS: [string, number][] = [
   ["w week weeks", 604_800_000],
 ];
 const MS_PER_UNIT = new Map(UNITS.flatMap(([names, ms]) => names.split(" ").map((name) => [name, ms] as const)));
+/** A longer text is refused unread, because the pattern takes far more than linear time. */
+const CHARS_MAX = 80;
 const PART = /(\d+(?:\.\d*)?|\.\d+)\s*([a-z]+)\s*/g;
 
 export function milliseconds(duration: Duration): number {
   // A fraction is rounded up, so that a short duration does not become 0.
   if (typeof duration !== "string") return typeof duration === "number" ? Math.ceil(duration) : duration;
-  const text = duration.trim().toLowerCase();
+  const text = duration.trim().length > CHARS_MAX ? "" : duration.trim().toLowerCase();
   let sum = 0;
   for (const [, count, unit = ""] of text.matchAll(PART)) sum += Number(count) * (MS_PER_UNIT.get(unit) ?? Number.NaN);
   // Elsewhere `1M` is a month, so it is not taken for a minute.
   if (text && !text.replace(PART, "") && !Number.isNaN(sum) && !/M(?![A-Za-z])/.test(duration)) return Math.round(sum);
-  throw new TypeError(`"${duration}" is not a duration; give milliseconds as a number, or a unit as in "30s" or "2m"`);
+  const shown = duration.length > CHARS_MAX ? `${duration.slice(0, CHARS_MAX)}…` : duration;
+  throw new TypeError(`"${shown}" is not a duration; give milliseconds as a number, or a unit as in "30s" or "2m"`);
 }
 
 /** Reads `Retry-After`, which is a number of seconds or a date in GMT. It returns nothing for any other text. */

@@ -184,7 +184,8 @@ def read_producer(raw: bytes) -> Producer | None:
         producer = decode_struct(raw, ProducerBody)
     except msgspec.ValidationError as error:
         code = "unknown_field" if "unknown field" in str(error) else "bad_request"
-        text = str(error).replace("`", "'")
+        unknown = _UNKNOWN_FIELD.search(str(error))
+        text = f"unknown field {quoted(unknown[1])}" if unknown else str(error).replace("`", "'")
         raise bad_field(
             "producer", f'field \'producer\' must be {{"id": …, "sequence": 1 …}}: {text}', code=code
         ) from error

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -24,6 +25,9 @@ _BY_LEVEL = frozenset({"overdueAfterMs", "maxWaitMs"})
 _LISTS_OF_LEASES = frozenset({"nack", "postpone", "extend"})
 _ITEMS_MAX = 1000
 """A longer list is refused anyway, so no time is spent on its units."""
+_FIELDS_MAX = 200
+_LEASE_FIELDS_MAX = 8
+"""A valid body, and a valid item of a list of leases, has fewer fields with units, even counting the nested ones."""
 
 _TEXT = {"type": "string", "pattern": "[A-Za-z]"}
 
@@ -46,19 +50,27 @@ def without_units(data: bytes) -> bytes:
 
 def plain_fields(fields: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
     """Returns those fields that have units, with plain numbers. Raises: bad_request, and errors of malformed JSON."""
-    found: dict[str, Any] = {}
-    for name, raw in fields.items():
-        if name in _LISTS_OF_LEASES and len(items := _decode_list(raw)) <= _ITEMS_MAX:
-            plain = [plain_fields(each) if isinstance(each, dict) else {} for each in items]
+    found = _plain_values(fields, _FIELDS_MAX)
+    for name in fields:
+        if name in _LISTS_OF_LEASES and len(items := _decode_list(fields[name])) <= _ITEMS_MAX:
+            plain = [_plain_values(each, _LEASE_FIELDS_MAX) if isinstance(each, dict) else {} for each in items]
             if any(plain):
                 found[name] = [each | own if own else each for each, own in zip(items, plain, strict=True)]
-        elif _has_units(name) and (value := _plain(name, name, given := json.loads(bytes(raw)))) != given:
-            found[name] = value
     return found
+
+
+def _plain_values(fields: Mapping[str, msgspec.Raw], count_max: int) -> dict[str, Any]:
+    """Converts the fields that have units, unless they are more than `count_max`, with those nested in them."""
+    texts = {name: bytes(raw) for name, raw in islice(fields.items(), count_max) if _has_units(name)}
+    if len(texts) + sum(text.count(b":") for text in texts.values()) > count_max:
+        return {}
+    given = {name: json.loads(text) for name, text in texts.items()}
+    return {name: plain for name, value in given.items() if (plain := _plain(name, name, value)) != value}
 
 
 def _plain(path: str, name: str, value: object) -> object:
     if isinstance(value, dict):
+        path = path[: QUOTED_CHARS_MAX + 1]  # An error shows no more, and a long name would be copied for each value.
         return {key: _plain(f"{path}.{key}", "ms" if name in _BY_LEVEL else key, each) for key, each in value.items()}
     if not isinstance(value, str) or parse_number(value) is not None:
         return value
