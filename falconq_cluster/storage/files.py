@@ -13,6 +13,9 @@ from typing import Protocol
 
 from falconq_cluster.config.platform import sync_data
 
+DIRECTORY_MODE = 0o700
+"""Only the owner may enter a new directory, because LevelDB lets everybody read the tables that it writes there."""
+
 
 class File(Protocol):
     """One open file, addressed by position."""
@@ -134,7 +137,7 @@ class RealFileSystem:
             missing.append(path)
             path = os.path.dirname(path) or "."
         for directory in reversed(missing):
-            os.makedirs(directory, exist_ok=True)
+            os.makedirs(directory, DIRECTORY_MODE if directory == missing[0] else 0o777, exist_ok=True)
             self.sync_directory(os.path.dirname(directory) or ".")
 
     def exists(self, path: str) -> bool:

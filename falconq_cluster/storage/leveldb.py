@@ -28,6 +28,7 @@ from weakref import WeakSet
 
 from falconq_cluster.errors import REPLACE_DATA, CorruptionError
 from falconq_cluster.storage.empty_ranges import EmptyRanges
+from falconq_cluster.storage.files import DIRECTORY_MODE
 from falconq_cluster.storage.held import HeldTables
 from falconq_cluster.storage.library import plyvel
 from falconq_cluster.storage.manifest import POINTER, check_manifest, current_manifest, refuse_hidden_records
@@ -247,7 +248,7 @@ class LevelStore(_LevelReader):
         raised. Other errors of writes, flushes and compactions are only raised.
         Raises: OSError (also when another process has it open), CorruptionError when tables are damaged.
         """
-        Path(path).mkdir(parents=True, exist_ok=True)
+        Path(path).mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         refuse_unnamed_tables(path)
         for log in _log_files(path):
             log.unlink()
