@@ -26,6 +26,8 @@ def read_topic_defaults(text: str, *, partitions_max: int, keep_outcome_ms_max: 
         given, later = read_settings(msgspec.json.encode(shown), depth_max=_DEPTH_MAX)
     except (ValueError, FalconQError) as error:
         raise ConfigurationError(f"topic_defaults: {error}") from error
+    except RecursionError as error:
+        raise ConfigurationError(f"topic_defaults: it is nested deeper than {_DEPTH_MAX} levels") from error
     defaults = TopicDefaults(given, later, shown)
     config = defaults.row().config
     mistakes = [

@@ -54,6 +54,8 @@ def converted(settings: Mapping[str, Any]) -> dict[str, Any]:
             result[name] = _convert(name, value)
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from error
+        except RecursionError:
+            raise ValueError(f"{name}: it is nested too deeply") from None
     return result
 
 

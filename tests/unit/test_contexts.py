@@ -199,3 +199,11 @@ def test_a_shell_completes_the_names_of_contexts(falconq: Falconq, monkeypatch: 
     for name, value in words.items():
         monkeypatch.setenv(name, value)
     assert falconq().output.split() == ["prague", "prod"]
+
+
+def test_the_password_of_a_proxy_is_not_printed_as_json_either(falconq):
+    address = "https://ops:hunter2@queue.example"
+    for words in (("add", "prod", "--url", address), ("use", "prod"), ("list",)):
+        shown = falconq("context", *words, "--json").stdout
+        assert "https://queue.example" in shown
+        assert "hunter2" not in shown

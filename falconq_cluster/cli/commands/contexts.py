@@ -75,7 +75,7 @@ def add(
         known.contexts[name] = targets.Context(url, token, _text(token_file), _text(ca_file))
         targets.write(known)
     text = f"saved context {name} for {targets.without_passwords(url)} (token: {_token(known.contexts[name])})"
-    show({"name": name, "url": url}, as_json=as_json, text=text)
+    show({"name": name, "url": targets.without_passwords(url)}, as_json=as_json, text=text)
 
 
 @app.command()
@@ -92,7 +92,7 @@ def use(name: OptionalName = None, *, as_json: AsJson = False) -> None:
         known.current = name
         targets.write(known)
     show(
-        {"name": name, "url": url},
+        {"name": name, "url": targets.without_passwords(url)},
         as_json=as_json,
         text=f"switched to context {name} ({targets.without_passwords(url)})",
     )
@@ -115,7 +115,7 @@ def list_contexts(*, as_json: AsJson = False) -> None:
             [
                 {
                     "name": name,
-                    "url": each.url,
+                    "url": targets.without_passwords(each.url),
                     "token": _token(each),
                     "caFile": each.ca_file,
                     "inUse": name == known.current,

@@ -164,6 +164,8 @@ def test_a_default_priority_stays_a_name_even_if_it_looks_like_another_value(lev
         ("keepOutcomeMs=40d", "keep_outcome_ms_max"),
         ("partitions=9", "partitions_per_topic_max"),
         ("deadLetterTopic=failures", "for each topic"),
+        pytest.param('{"a":' * 5000 + "1" + "}" * 5000, "nested", id="nested 5000 deep"),
+        pytest.param('{"a":' * 600 + "1" + "}" * 600, "nested", id="nested 600 deep"),
     ],
 )
 def test_defaults_that_no_topic_could_have_are_refused(text, reason):
