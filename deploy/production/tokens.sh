@@ -13,6 +13,6 @@ token() {
 
 token web --role publish:apps
 token builder --role consume:apps
-token autoscaler --role track:apps
+token autoscaler --role metrics
 token metrics --role metrics
 token deploy --role manage:apps --role consume:apps

@@ -21,5 +21,5 @@ tokens:
   declared:
     web: {roles: ["publish:apps"]}
     builder: {roles: ["consume:apps"]}
-    autoscaler: {roles: ["track:apps"]}
+    autoscaler: {roles: [metrics]}
     metrics: {roles: [metrics]}

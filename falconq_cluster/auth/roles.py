@@ -29,6 +29,8 @@ class Role(StrEnum):
 GRANTED_ROLES = tuple(role for role in Role if role not in (Role.EVERYBODY, Role.ANY))
 """The roles that can be given to a token."""
 WITHOUT_TOPICS = (Role.METRICS, Role.ADMIN)
+OPERATORS_ROLES = (Role.MANAGE, Role.METRICS, Role.ADMIN)
+"""If a node has an `admin_address`, what needs one of these roles is served only there."""
 
 
 def read_roles(values: Sequence[str], *, field: str) -> tuple[str, ...]:

@@ -6,6 +6,8 @@ has the messages of its dead-letter topic first, and then those of its dead-lett
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 from msgspec.structs import replace
 
 from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage, DeadLettersRequest, RedriveRequest
@@ -21,6 +23,7 @@ from falconq_cluster.broker.dead_letter_queues import (
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.listings import is_beyond
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, RedriveToFailed
 from falconq_cluster.machine.format.records import read_headers
@@ -66,6 +69,20 @@ async def dead_letter_page(engine: BrokerEngine, waits: AsyncEngine, request: De
         await waits.rest(0)
 
 
+async def letter_origins(engine: BrokerEngine, waits: AsyncEngine, topic: str, deadline_ms: int) -> AsyncIterator[str]:
+    """Yields the origins of all messages in the topic's dead-letter topic. Raises: topic_not_found, overloaded."""
+    request = DeadLettersRequest(topic=topic, after=_START, limit=FILTERED_MAX)
+    while engine.clock.monotonic_ms() < deadline_ms:
+        page = await dead_letter_page(engine, waits, request)
+        for origin in {each.topic or topic for each in page.letters if not each.is_in_queue}:
+            yield origin
+        if page.following is None or page.follows_in_queue:
+            return
+        request = replace(request, after=page.following)
+        await waits.rest(0)
+    raise FalconQError("overloaded", "the dead letters were not checked in time; redrive some by their ids first")
+
+
 def dead_letter_step(views: Views, request: DeadLettersRequest, *, bytes_max: int, index: int) -> DeadLetterPage:
     """Reads as much of a page as fits into one loop iteration. Raises: topic_not_found, ReadUnfinishedError."""
     topic = known_topic(views, request.topic)
@@ -99,11 +116,12 @@ def _topic_page(views: Views, name: str, request: DeadLettersRequest, bytes_max:
     count = FILTERED_MAX if request.is_filtered else request.limit
     letters: list[DeadLetter] = []
     last, read_count = None, 0
+    may_read = request.may_read or (lambda _: True)
     for message in views.peek(
         name, partition=None, offset=offset, count=count, bytes_max=bytes_max, after_partition=partition
     ):
         last, read_count = (message.offset, message.partition), read_count + 1
-        if _is_wanted(request, message):
+        if _is_wanted(request, message) and (may_read(name) or may_read(origin_of(message, request.topic))):
             letters.append(_letter(message, dead_topic.config.levels))
             if len(letters) == request.limit:
                 break
@@ -129,6 +147,11 @@ def _queue_page(views: Views, queue: TopicState, request: DeadLettersRequest, by
         if is_shown and _is_wanted(request, message) and is_undeleted(views, queue, message):
             letters.append(replace(_letter(message, queue.config.levels), is_in_queue=True))
     return letters, None, read_count
+
+
+def origin_of(letter: DeliveredMessage, topic: str) -> str:
+    """Returns the topic whose job a dead letter is. One that was published directly counts as a job of `topic`."""
+    return read_headers(letter.headers).get(marks.TOPIC, topic)
 
 
 def _is_wanted(request: DeadLettersRequest, message: DeliveredMessage) -> bool:

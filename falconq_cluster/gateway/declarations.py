@@ -15,7 +15,7 @@ from enum import Enum, auto
 
 import msgspec
 
-from falconq_cluster.auth.roles import Role
+from falconq_cluster.auth.roles import OPERATORS_ROLES, Role
 from falconq_cluster.broker.api.deliveries import REASONS
 from falconq_cluster.broker.api.response import JSON
 from falconq_cluster.config.addresses import NAME_PATTERN
@@ -247,7 +247,7 @@ class HttpOperation:
     @property
     def is_for_operators(self) -> bool:
         """Whether it is for operators. If `admin_address` is set, the address for clients refuses such operations."""
-        return self.is_dashboard or self.role in (Role.MANAGE, Role.ADMIN, Role.METRICS)
+        return self.is_dashboard or self.role in OPERATORS_ROLES
 
     def refuse_unknown(self, headers: Iterable[str]) -> None:
         """Raises: unknown_field for a misspelled or misplaced `FalconQ-` header, which would otherwise be ignored."""

@@ -65,7 +65,6 @@ class Pipeline:
         self._work = service.work
         self._access, self._relay, self._origins, self._limits = access, relay, origins, limits
         self._publishes = LanePublishes(service, json_depth_max=limits.json_depth_max)
-        self.has_operators_address = False
         self.is_draining = False
         self.busy: set[ClientConnection] = set()
         """The connections with a request in progress. Each has at most one."""
@@ -171,7 +170,7 @@ class Pipeline:
     def _check_limits(self, request: Request) -> None:
         """Checks that the node can serve this request on its connection now. Raises: FalconQError."""
         connection, operation, limits = request.connection, request.operation, self._limits
-        if self.has_operators_address and connection.source is Source.CLIENT and operation.is_for_operators:
+        if self._access.has_operators_address and connection.source is Source.CLIENT and operation.is_for_operators:
             text = f"{request.route.pattern} is for operators: send the request to the node's admin_address"
             raise FalconQError("route_not_found", text)
         if (unfit := self._service.unfit) is not None and not (unfit.serves_reads or operation.is_diagnostic):

@@ -184,7 +184,7 @@ class Gateway:
 
     async def start_for_operators(self, address: Address) -> Address:
         """Listens for operators. The client address then refuses the operators' routes. Raises: OSError."""
-        self._pipeline.has_operators_address = True
+        self.access.has_operators_address = True
         return await self._listen(address, self._shared_server().operators_connection, self._tls)
 
     async def start(self, address: Address) -> Address:

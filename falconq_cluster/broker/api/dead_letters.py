@@ -19,9 +19,10 @@ class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True):
     is_in_queue: bool = False
     """Whether `after` is a position in the SQS dead-letter queue, which is listed after the dead-letter topic."""
     may_read: Callable[[str], bool] | None = None
-    """Tells whether the caller may consume a topic.
+    """Tells whether the caller may consume a topic. It is None if the caller may consume all.
 
-    If it may not consume the SQS dead-letter queue, it sees only the dead letters that came from `topic`.
+    Other topics may share the dead-letter topic or the SQS dead-letter queue. Their dead letters are hidden from a
+    caller that may consume only `topic`.
     """
     wanted: JobFilter = JobFilter()
     consumer: str | None = None
@@ -32,7 +33,7 @@ class DeadLettersRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_filtered(self) -> bool:
-        return (self.wanted, self.consumer, self.origin) != (JobFilter(), None, None)
+        return (self.wanted, self.consumer, self.origin, self.may_read) != (JobFilter(), None, None, None)
 
 
 class RedriveRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -47,6 +47,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     check_topic: Callable[[str], None]
     check_queue: Callable[[str], None]
     """Both checks raise if the caller may not redrive from the given dead-letter topic or SQS dead-letter queue."""
+    check_origin: Callable[[str, str], None] | None = None
+    """Raises if the caller may not redrive from a dead-letter topic the dead letters of a topic that shares it.
+
+    It takes the names of those two topics, and is None if the caller may do everything.
+    """
 
 
 class FailedJob(msgspec.Struct, frozen=True):

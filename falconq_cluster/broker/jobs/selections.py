@@ -19,6 +19,7 @@ from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.consumers import known_consumer
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of
+from falconq_cluster.broker.dead_letters import letter_origins, origin_of
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted, error_of
@@ -37,11 +38,9 @@ from falconq_cluster.machine.commands.edit import (
     RedrivenInOrder,
 )
 from falconq_cluster.machine.commands.topics import Purge, Purged
-from falconq_cluster.machine.format.records import read_headers
-from falconq_cluster.machine.operations.dead_letters.dead_letters import TOPIC
 from falconq_cluster.machine.operations.leases.job_actions import WRONG_STATE
 from falconq_cluster.machine.operations.topics import dead_letter_count
-from falconq_cluster.machine.stored_settings import dead_letter_topic
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
 from falconq_cluster.machine.versions import TAKEN_TURNS_VERSION
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
@@ -166,6 +165,20 @@ class Selections:
         await action.edit({job: edits[job] for job in action.ids if job in edits})
         return action.result(f"topic {selection.topic!r} has no dead letter with this id")
 
+    async def check_origins(self, selection: Selection, may_manage: Callable[[str], bool]) -> None:
+        """Checks that the caller may redrive everything in the dead-letter topic, which other topics may share."""
+        if (check := selection.check_origin) is None:
+            return
+        await self._confirm_read(selection.deadline_ms)
+        if (holder := self._holder(selection.topic)) is None:
+            return
+        for other in await self._sharing(selection.topic, holder):
+            check(holder, other)
+        if holder != selection.topic + DEAD_SUFFIX and not may_manage(holder):
+            # A topic that no longer shares it may have left dead letters there, which would move into this topic.
+            async for origin in letter_origins(self._engine, self._waits, selection.topic, selection.deadline_ms):
+                check(holder, origin)
+
     async def delete(self, selection: Selection) -> ActionResult:
         """Deletes dead letters from the dead-letter topic, except those of other topics that share it."""
         action = await self._begin(selection)
@@ -181,14 +194,10 @@ class Selections:
     async def delete_all(self, topic: str, deadline_ms: int) -> ActionResult:
         """Empties the dead-letter topic, unless other topics use it too."""
         await self._confirm_read(deadline_ms)
-        holder, state = self._holder(topic), self._engine.views().state
-        others = iter(list(state.topics.values()) if holder is not None else ())
-        while step := list(islice(others, STEP_TOPICS)):
-            for other in step:
-                if other.name not in (topic, holder) and dead_letter_topic(other.name, other.config) == holder:
-                    text = f"other topics keep their dead letters in {holder!r} too"
-                    raise FalconQError(WRONG_STATE, f"{text}; delete dead letters by their ids, or purge that topic")
-            await self._waits.rest(0)
+        holder = self._holder(topic)
+        if holder is not None and await self._sharing(topic, holder):
+            text = f"other topics keep their dead letters in {holder!r} too"
+            raise FalconQError(WRONG_STATE, f"{text}; delete dead letters by their ids, or purge that topic")
         state = self._engine.views().state
         queue = dead_letter_queue_of(state, topic)
         if holder is None or holder != self._holder(topic):
@@ -207,6 +216,14 @@ class Selections:
     async def _begin(self, selection: Selection) -> _Action:
         await self._confirm_read(selection.deadline_ms)
         return _Action(self._engine, self._waits, selection)
+
+    async def _sharing(self, topic: str, holder: str) -> list[str]:
+        """Returns the other topics whose dead letters go to `holder`, which is the dead-letter topic of `topic`."""
+        others, names = iter(list(self._engine.views().state.topics.values())), list[str]()
+        while step := list(islice(others, STEP_TOPICS)):
+            names += (each.name for each in step if dead_letter_topic(each.name, each.config) == holder)
+            await self._waits.rest(0)
+        return [name for name in names if name not in (topic, holder)]
 
     def _why_unreachable(self, topic: str, holder: str) -> str | None:
         """Explains why a dead letter in `holder` can't be redriven, if the topic's dead letters now go elsewhere."""
@@ -307,12 +324,8 @@ class _Action:
         """
         own: dict[MessageId, EditOperation] = {}
         found = await self.locate(holder, letters)
-        for number, (letter, at) in enumerate(found.items(), start=1):
-            views = self._engine.views()
-            dead_topic = views.state.topics.get(holder)
-            is_stored = dead_topic is not None and at.offset >= 0 and at.partition < len(dead_topic.partitions)
-            message = views.message_at(holder, at.partition, at.offset) if is_stored else None
-            origin = views.state.topics.get(read_headers(message.headers).get(TOPIC, "")) if message else None
+        async for letter, name in self._origins(holder, found):
+            origin = self._engine.views().state.topics.get(name)
             if (
                 origin
                 and origin.name != self._selection.topic
@@ -320,9 +333,7 @@ class _Action:
             ):
                 self.fail(letter, WRONG_STATE, f"the dead letter is one of topic {origin.name!r}; delete it there")
             else:
-                own[letter] = _cancellation(holder, letters[letter], at)
-            if not number % STEP_JOBS:
-                await self._waits.rest(0)
+                own[letter] = _cancellation(holder, letters[letter], found[letter])
         return own
 
     async def states(self, consumer: str, status: str | None) -> dict[MessageId, JobState]:
@@ -368,10 +379,36 @@ class _Action:
         except FalconQError as error:
             self._errors |= dict.fromkeys(found, detached(error))
             return {}
+        if kind is not RedriveFromQueue:
+            found = await self._permitted(holder, found)
         return {
             job: kind(NO_DEADLINE, topic, letters[job].log_index, letters[job].number, at.partition, at.offset)
             for job, at in found.items()
         }
+
+    async def _permitted(self, holder: str, letters: _Positions) -> _Positions:
+        """Returns the dead letters that the caller may redrive, by the topics that they came from. The others fail."""
+        if (check := self._selection.check_origin) is None:
+            return letters
+        permitted: dict[MessageId, MessagePosition] = {}
+        async for letter, origin in self._origins(holder, letters):
+            try:
+                check(holder, origin)
+                permitted[letter] = letters[letter]
+            except FalconQError as error:
+                self._errors[letter] = detached(error)
+        return permitted
+
+    async def _origins(self, holder: str, letters: _Positions) -> AsyncIterator[tuple[MessageId, str]]:
+        """Yields each dead letter with the topic that it came from."""
+        for number, (letter, at) in enumerate(letters.items(), start=1):
+            views, topic = self._engine.views(), self._selection.topic
+            dead_topic = views.state.topics.get(holder)
+            is_stored = dead_topic is not None and at.offset >= 0 and at.partition < len(dead_topic.partitions)
+            message = views.message_at(holder, at.partition, at.offset) if is_stored else None
+            yield letter, topic if message is None else origin_of(message, topic)
+            if not number % STEP_JOBS:
+                await self._waits.rest(0)
 
     async def act_on_held(self, operation: RetryJobs, held: _Positions) -> None:
         """Proposes copies of the operation with the positions of the `held` jobs, at most `JOBS_MAX` in each."""

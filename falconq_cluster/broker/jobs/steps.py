@@ -133,7 +133,7 @@ class StepLookups:
             tally = await self._tallies.count(start, asked.consumer)
             before = self._shown(request, tally, None)
             if before.status == "acked" and not is_step and not tally.has_replaced_steps:
-                return before
+                return self._with_last(request, tally, before)
             assert start.steps is not None
             named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
             await self._waits.apply(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms)
@@ -146,7 +146,10 @@ class StepLookups:
     async def _progress(self, request: StepsRequest, start: Awaited, first: JobRef, urgency: Urgency) -> FlowProgress:
         cancellation = self._cancellation(first)
         tally = await self._tallies.count(start, request.job.consumer, urgency)
-        shown = self._shown(request, tally, cancellation)
+        return self._with_last(request, tally, self._shown(request, tally, cancellation))
+
+    def _with_last(self, request: StepsRequest, tally: Tally, shown: FlowProgress) -> FlowProgress:
+        """Adds the job that has the flow's result, if the flow has succeeded and ends in one job."""
         if shown.flow_status != "succeeded" or tally.last is None or tally.last_count > 1:
             return shown
         return replace(shown, last=_step_of(self._engine, self._views(request.job.consumer).follow(tally.last)))

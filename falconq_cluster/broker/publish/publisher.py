@@ -19,6 +19,7 @@ from falconq_cluster.broker.publish.planner import Plan
 from falconq_cluster.broker.publish.submission import Done, Wrap
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.room.claims import claim_of_batch
+from falconq_cluster.broker.room.disclosure import for_writer
 from falconq_cluster.broker.room.passes import AwaitedWrites, Passes
 from falconq_cluster.errors import FalconQError, copied, detached
 from falconq_cluster.machine.commands.append import AppendMany
@@ -54,6 +55,8 @@ class Publisher:
         Raises: overloaded, quota_exceeded. Nothing is stored or charged then, and `done` is not called.
         """
         self._outbox.check_wait()
+        if account is not None and account.usage is not None:
+            done = partial(_disclose, account, done)
         if batch.uses_reserve:
             batch.claim, passes = self._claim_of(batch, account)
             done = partial(self._note_result, batch, passes, done)
@@ -142,3 +145,13 @@ class Publisher:
                 views = self._engine.views()
                 usage.check_claim(batch, claim_of_batch(views, batch), views.sizes)
             usage.take(len(batch.records), size)
+
+
+def _disclose(account: Account, done: Done, result: PublishResult | FalconQError) -> None:
+    """Hands the result to `done`, without what its refusals say of topics that the token may not see."""
+    if isinstance(result, FalconQError):
+        result = for_writer(result, account.sees)
+    elif result.errors:
+        shown = {error: for_writer(error, account.sees) for error in set(result.errors.values())}
+        result = replace(result, errors={index: shown[error] for index, error in result.errors.items()})
+    done(result)

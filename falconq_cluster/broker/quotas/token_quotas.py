@@ -183,6 +183,9 @@ class Account(Protocol):
     usage: Usage | None
     token_quota: TokenQuota | None
 
+    def sees(self, topic: str) -> bool:
+        """Whether a refusal may show the figures of this topic."""
+
 
 class Counted(Protocol):
     """A connection, with the token whose request is in progress on it."""

@@ -15,6 +15,7 @@ from falconq_cluster.broker.delivery.results import check_home, known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.broker.quotas.token_quotas import SHARE, Account, Usages
+from falconq_cluster.broker.room.disclosure import for_writer
 from falconq_cluster.broker.schedules.cron import has_later_syntax
 from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, spans_of, stored_message
 from falconq_cluster.broker.schedules.skipping import CONSUMERS_ASKED_MAX, awaited_job, is_skipping
@@ -261,7 +262,12 @@ class Schedules:
             account.usage.check(len(part.records))
             account.usage.take(1, len(part.records))
         operation = RunSchedule(NO_DEADLINE, topic, name, info.row.version, part, routed_by, key or "")
-        return await self._changed(operation, deadline_ms)
+        try:
+            return await self._changed(operation, deadline_ms)
+        except FalconQError as error:
+            if account is None:
+                raise
+            raise for_writer(error, account.sees) from None
 
     async def _confirmed_now_ms(self, deadline_ms: int) -> int:
         """Catches up with the leader and returns the log time, because operations depend on the state and the time."""

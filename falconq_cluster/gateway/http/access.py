@@ -20,13 +20,14 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from falconq_cluster.auth.caller import ANYONE, Caller
-from falconq_cluster.auth.roles import Role
+from falconq_cluster.auth.roles import OPERATORS_ROLES, Role
 from falconq_cluster.broker.api.access import Token
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.broker.quotas.publishes_in_progress import AdmissionControl
 from falconq_cluster.broker.quotas.token_quotas import Usages, whose_of
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.audit import RefusalLog, handle_audited
+from falconq_cluster.gateway.http.connections import Source
 from falconq_cluster.gateway.http.routing import Handler, Request
 from falconq_cluster.gateway.ports import TokenService
 
@@ -81,6 +82,7 @@ class Access:
         self._known: dict[str, Caller] = {}
         """The caller for each `Authorization` value. Only valid tokens are cached."""
         self.refusals = RefusalLog()
+        self.has_operators_address = False
 
     @property
     def is_on(self) -> bool:
@@ -177,7 +179,8 @@ class Access:
         if not request.is_authorized and request.role is not _EVERYBODY:
             caller = request.caller if request.is_signed else self.caller(request.all_headers)
             if caller is not ANYONE and (
-                caller is None or not (caller.may(request.role, request.topic) or _has_limited_role(caller, request))
+                caller is None
+                or not (caller.may(request.role, request.topic) or self._has_limited_role(caller, request))
             ):
                 return False
             self._count(request, caller)
@@ -201,12 +204,20 @@ class Access:
             caller = caller or await self._look_further(headers)
             if caller is None:
                 raise _unauthenticated(headers)
-            if not caller.may(request.role, request.topic) and not _has_limited_role(caller, request):
+            if not caller.may(request.role, request.topic) and not self._has_limited_role(caller, request):
                 raise forbidden(caller, request.role, request.topic)
         except FalconQError as error:
             self.refusals.add(request, error, "" if caller is None else caller.name)
             raise
         return caller
+
+    def _has_limited_role(self, caller: Caller, request: Request) -> bool:
+        """Whether another role than the operation's own admits the caller, at the address where the request arrived."""
+        is_for_clients = self.has_operators_address and request.connection.source is Source.CLIENT
+        return any(
+            caller.may(role, request.topic) and not (is_for_clients and role in OPERATORS_ROLES)
+            for role in request.operation.limited_roles
+        )
 
     def enter_publish(self, request: Request, body_bytes: int) -> bool:
         """Takes a slot of admission control for the publish until its request ends. Returns False if none is free."""
@@ -252,10 +263,6 @@ class Access:
                     return  # The stream just ends. When the client reconnects, it gets the error.
                 yield part
                 del part  # It must not stay in memory while the stream waits.
-
-
-def _has_limited_role(caller: Caller, request: Request) -> bool:
-    return any(caller.may(role, request.topic) for role in request.operation.limited_roles)
 
 
 def _secret_in(value: str) -> str:

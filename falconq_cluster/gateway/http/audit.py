@@ -22,7 +22,7 @@ log = structlog.get_logger(__name__)
 
 NAME_CHARS_MAX = 200
 """Names from a path are cut to this length, because they have not been validated yet."""
-NAMED_IN_PATH = ("consumer", "schedule", "member")
+NAMED_IN_PATH = ("consumer", "schedule", "member", "id")
 """The path variables that are logged. `token` is left out, because somebody may put the secret there by mistake."""
 SECOND_MS = 1000
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.access import forbidden
 
 
@@ -31,6 +32,15 @@ def check_may_return(caller: Caller, dead_letters: str, origin: str) -> None:
     It needs no check of the role `consume`, because the origin's consumers have had these messages before.
     """
     _require(caller, Role.PUBLISH, origin, because_of=dead_letters)
+
+
+def check_may_redrive(caller: Caller, dead_letters: str, origin: str) -> None:
+    """Checks that the caller may redrive the dead letters of `origin` from a topic that several topics may share."""
+    if not caller.may(Role.MANAGE, origin) and not caller.may(Role.MANAGE, dead_letters):
+        refusal = forbidden(caller, Role.MANAGE, dead_letters)
+        text = "which holds the dead letters of other topics too; redrive only those of your own topic, by their ids"
+        raise FalconQError("forbidden", f"{refusal.message}, {text}", details=refusal.details)
+    check_may_return(caller, dead_letters, origin)
 
 
 def _require(caller: Caller, role: Role, topic: str, *, because_of: str | None) -> None:

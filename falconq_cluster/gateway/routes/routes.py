@@ -9,6 +9,7 @@ from falconq_cluster.broker.api.response import Response
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.gateway.dashboard.routes import DashboardRoutes
 from falconq_cluster.gateway.http.access import Access
+from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.ports import TokenService
@@ -91,6 +92,7 @@ def _with_consumer(route: Route, service: Broker) -> Route:
     async def handle_unnamed(request: Request) -> Response:
         name = await service.only_consumer(request.topic, request.deadline_ms)
         request.variables = {**request.variables, "consumer": name}
+        acts_on(consumer=name)
         return await route.handler(request)
 
     def handle(request: Request) -> Awaitable[Response]:

@@ -162,6 +162,8 @@ TOPIC: dict[str, HttpOperation] = {
         summary="Get a topic",
         tag="Topics",
         role=Role.ANY,
+        limited_roles=(Role.METRICS,),
+        text="The role `metrics` is enough too, so that an autoscaler can read `stored.workload` and no job.",
         parameters=(CONSISTENCY,),
         headers=(MIN_INDEX,),
         replies=(HttpReply(text="The topic.", body=TopicAnswer, headers=("ETag",)),),

@@ -29,10 +29,10 @@ async def test_without_a_valid_token_nothing_but_probes_and_the_contract_is_answ
     assert await status(guarded, ("POST", PUBLISH, MESSAGE), {"authorization": f"bearer  {SECRET} "}) == 201
 
 
-LET_IN = {"cancelFlow": ("manage",)} | dict.fromkeys(
+LET_IN = {"cancelFlow": ("manage",), "getTopic": ("metrics",)} | dict.fromkeys(
     ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress"), ("track",)
 )
-"""These roles are enough too, for some jobs."""
+"""These roles are enough too, at least for some jobs."""
 
 
 async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) -> None:
@@ -53,8 +53,7 @@ async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) 
             case role:
                 needs_two = operation.id in ("putSchedule", "resumeSchedule", "runSchedule")  # Also `publish`.
                 wanted = set(headers) if needs_two else headers.keys() - {str(role)}
-                wanted -= set(LET_IN.get(operation.id, ()))
-        assert refused == wanted, f"{method} {route.pattern}"
+        assert refused == wanted - set(LET_IN.get(operation.id, ())), f"{method} {route.pattern}"
 
 
 async def test_the_routes_that_need_no_token_are_those_that_the_security_guide_names(guarded: Rig) -> None:

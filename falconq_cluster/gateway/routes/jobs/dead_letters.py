@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Literal
 
@@ -155,7 +156,8 @@ LIST = HttpOperation(
     tag="Consumers",
     role=Role.CONSUME,
     has_large_responses=True,
-    text="A filtered page examines a bounded number of dead letters, so follow `next` until it is null.",
+    text="A filtered page examines a bounded number of dead letters, so follow `next` until it is null. If other "
+    "topics share the dead-letter topic, a token sees theirs only with the role `consume` for them or for that topic.",
     parameters=(CONSUMER, KEY, ERROR, MAX, AFTER, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=DeadLetterPageAnswer, headers=("Link",)),),
@@ -169,7 +171,8 @@ REDRIVE = HttpOperation(
     role=Role.MANAGE,
     text="Each dead letter moves once, keeps its level, and is delivered to the consumers that `to` names. A new "
     "redrive without `ids` replaces the one in progress. An SQS dead-letter queue is redriven by a move task, and `to` "
-    "has no effect on its messages.",
+    "has no effect on its messages. If other topics share the dead-letter topic, a token moves theirs only with the "
+    "role `manage` for them or for that topic, and without it must give `ids`.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: RedriveBody}, is_required=False, examples={JSON: {"max": 100, "rate": 10}}),
     replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer),),
@@ -260,6 +263,8 @@ class DeadLetterRoutes(Routes):
             return await self._redriven(request, await self._redrive_selection(request, body.ids, body.to))
         await self._wait_min_index(request)
         await self._check_may_redrive(request, topic)
+        everything = selection_of(request, self._queues, ())
+        await self._service.selections.check_origins(everything, partial(request.caller.may, Role.MANAGE))
         asked = RedriveRequest(
             topic=topic,
             count_max=body.count,

@@ -15,7 +15,8 @@ from falconq_cluster.broker.api.message import MessageId
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.errors import FalconQError, bad_field, quoted
 from falconq_cluster.gateway.declarations import MESSAGE_ID_PATTERN, Text, describe
-from falconq_cluster.gateway.http.moves import check_may_return
+from falconq_cluster.gateway.http.audit import acts_on
+from falconq_cluster.gateway.http.moves import check_may_redrive, check_may_return
 from falconq_cluster.gateway.http.routing import Request
 from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.ports import QueueManager
@@ -102,7 +103,7 @@ def read_letters_request(request: Request, after: str | None, limit: int, consum
         after=(int(offset), int(partition)) if offset else (0, -1),
         limit=limit,
         is_in_queue=position is not None and position.endswith("q"),
-        may_read=partial(request.caller.may, Role.CONSUME),
+        may_read=None if "*" in request.caller.topics(Role.CONSUME) else partial(request.caller.may, Role.CONSUME),
         wanted=read_filter(request),
         consumer=consumer,
         end=end,
@@ -118,11 +119,15 @@ def page_token(page: DeadLetterPage, end: int | None) -> str | None:
 
 def selection_of(request: Request, queues: QueueManager, ids: Sequence[str], topic: str = "") -> Selection:
     """Selects jobs of this topic, by default that of the request. Raises: bad_request."""
-    topic = topic or request.topic
+    selected = read_ids(ids)
+    if not topic:
+        topic = request.topic
+        acts_on(ids=ids or None)
     return Selection(
         topic=topic,
-        ids=read_ids(ids),
+        ids=selected,
         deadline_ms=request.deadline_ms,
         check_topic=lambda holder: check_may_return(request.caller, holder, topic),
         check_queue=partial(queues.check_may_redrive, request.caller),
+        check_origin=None if request.caller.may(Role.ADMIN, "") else partial(check_may_redrive, request.caller),
     )

@@ -39,6 +39,7 @@ from falconq_cluster.broker.api.activity import (
     TopicAttention,
 )
 from falconq_cluster.broker.api.response import Response
+from falconq_cluster.broker.room.disclosure import without_key
 from falconq_cluster.broker.room.waits import RoomWait
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpReply, Name, Number, Scope, Text, describe
@@ -469,14 +470,15 @@ def _attention(topic: TopicActivity, caller: Caller) -> Sequence[TopicAttention]
 def _shown_wait(wait: RoomWait | None, caller: Caller) -> RoomWaitAnswer | None:
     """Returns the JSON form of a write that waits because a limit is reached.
 
-    The target topic and the refusal's text are hidden from a caller who may not see them.
+    The target topic and the refusal's text are hidden from a caller who may not see them, and so is a partition key.
     """
     if wait is None:
         return None
     sees_topic = caller.sees(wait.target)
     sees_detail = caller.may(Role.ADMIN, "") if wait.is_of_token else sees_topic
-    topic, detail = wait.target if sees_topic else None, wait.detail if sees_detail else None
-    return RoomWaitAnswer(topic, wait.limit, rfc3339(wait.since_ms), detail)
+    detail = wait.detail if caller.may(Role.CONSUME, wait.target) else without_key(wait.detail)
+    topic = wait.target if sees_topic else None
+    return RoomWaitAnswer(topic, wait.limit, rfc3339(wait.since_ms), detail if sees_detail else None)
 
 
 async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityReport:

@@ -1,0 +1,264 @@
+"""A token reaches only what its roles allow, wherever an action leads: into a shared dead-letter topic or a flow."""
+
+import json
+import os
+import re
+import stat
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import urllib3
+
+from falconq_cluster.client import Client, Completion, NewMessage, ProblemError
+from tests.cluster.support.processes import free_ports
+from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import wait_for
+from tests.fuzz.examples import examples
+
+ADMIN = "the-admin-token-of-these-tests"
+OWN = "own.mails", "own.uploads", "own.alerts"
+QUEUE = {"workQueue": True, "leaseMs": "1h", "keepOutcomeMs": "1h"}
+CARD, SALARY, KEY, QUOTA = "card-4242", "salary-of-anna", "anna@customer.example", 31_337
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    [port] = free_ports(1)
+    settings = {"admin_token": ADMIN, "admin_address": f"127.0.0.1:{port}", "long_poll_ms_max": 1}
+    umask = os.umask(0o022)
+    try:
+        with single_node(tmp_path_factory.mktemp("reach"), token=ADMIN, **settings) as running:
+            yield running
+    finally:
+        os.umask(umask)
+
+
+@pytest.fixture
+def url(node):
+    """The admin address, which serves all routes."""
+    return f"http://{node.settings['admin_address']}"
+
+
+@pytest.fixture
+def admin(url):
+    with Client(url, token=ADMIN) as client:
+        yield client
+        for token in client.tokens():
+            client.revoke_token(token.name)
+        while topics := client.topics(fresh=True):
+            client.delete_topic(topics[-1].name)
+
+
+def token_with(admin, *roles):
+    return admin.create_token(f"app-{len(admin.tokens())}", roles).token
+
+
+def send(url, token, method, path, body=None):
+    response = urllib3.request(method, f"{url}/v1/{path}", json=body, headers={"Authorization": f"Bearer {token}"})
+    return response.status, response.json()
+
+
+@pytest.fixture
+def letters(url, admin):
+    """The topics `own.mails` and `payments` share the dead-letter topic `failures`, and each has a dead job."""
+    for topic, message in (("payments", CARD), ("own.mails", "welcome")):
+        admin.put_topic(topic, QUEUE | {"deadLetterTopic": "failures"})
+        admin.publish(topic, message)
+        [job] = admin.pull(topic, "c")
+        body = {"reject": [{"id": job.lease.id, "reason": f"{message} was refused"}]}
+        send(url, ADMIN, "POST", f"topics/{topic}/consumers/c/ack", body)
+    payment, mail = send(url, ADMIN, "GET", "topics/payments/dead-letters")[1]["deadLetters"]
+    return SimpleNamespace(payment=payment["id"], payment_job=payment["jobId"], mail=mail["id"])
+
+
+@pytest.fixture
+def flow(url, admin):
+    """The results in `payroll` exceed its quota, so `own.uploads` takes no new work. Returns the ids of its steps."""
+    for topic in ("start", "own.uploads", "reports"):
+        admin.put_topic(topic, QUEUE)
+    admin.put_topic("payroll", QUEUE | {"quotas": {"storedBytes": QUOTA}})
+    admin.publish("start", "month")
+    [first] = admin.pull("start", "c")
+    admin.forward("start", "c", [first.lease.id], "own.uploads", range(3), final_job=("reports", "sum"))
+    steps = [admin.pull("own.uploads", "c")[0] for _ in range(2)]
+    for step in steps:
+        admin.forward("own.uploads", "c", [step.lease.id], "payroll", [SALARY])
+        [row] = admin.pull("payroll", "c")
+        admin.settle("payroll", "c", complete=[Completion(row.lease.id, SALARY * 3000)])
+    send(url, ADMIN, "PUT", "topics/own.uploads/schedules/nightly", {"cron": "0 0 29 2 *", "message": 1})
+    return [step.id for step in steps]
+
+
+@pytest.fixture
+def paused_key(url, admin):
+    """Returns a function that repeats a forward which waits for room in `own.alerts`, where its key is paused."""
+    admin.put_topic("events", QUEUE)
+    admin.put_topic("own.alerts", QUEUE | {"fairness": "key"})
+    admin.put_consumer("own.alerts", "c")
+    admin.publish_batch("own.alerts", [NewMessage(number, partition_key=KEY) for number in range(20)])
+    admin.put_topic("own.alerts", {"retention": {"messages": 5, "acked": True}})
+    admin.pause("own.alerts", partition_key=KEY, for_ms="1h")
+    admin.publish("events", "signup")
+    [event] = admin.pull("events", "c")
+    body = {"ack": [event.lease.id], "topic": "own.alerts", "messages": [{"message": 1, "partitionKey": KEY}]}
+
+    def is_shown():
+        assert send(url, ADMIN, "POST", "topics/events/consumers/c/forward", body)[0] == 429
+        return KEY in json.dumps(send(url, ADMIN, "GET", "cluster/topics")[1])
+
+    return lambda: wait_for("an administrator sees the paused key", is_shown)
+
+
+def others(url):
+    """Returns what the topics of other teams hold."""
+    stored = {name: send(url, ADMIN, "GET", f"topics/{name}")[1]["stored"] for name in ("payments", "events")}
+    return stored, CARD in dead_messages(url, ADMIN, "payments")
+
+
+def dead_messages(url, token, topic):
+    status, page = send(url, token, "GET", f"topics/{topic}/dead-letters")
+    assert status == 200, page
+    return [each["message"] for each in page["deadLetters"]]
+
+
+@pytest.mark.parametrize("roles", ["publish", "consume", "track", "manage", "publish consume track manage"])
+def test_no_operation_shows_or_changes_what_belongs_to_other_topics(node, url, admin, letters, flow, paused_key, roles):
+    token = token_with(admin, *(f"{role}:own.*" for role in roles.split()))
+    hidden = [CARD, SALARY, str(QUOTA), *[KEY] * ("consume" not in roles)]
+    ids = letters.payment, letters.payment_job, flow[0]
+    before, statuses = others(url), set()
+    paused_key()
+    # The reads come first, and the requests that destroy the scene last.
+    last = {"purgeTopic": 2, "deleteOutcomes": 2, "deleteConsumer": 3, "deleteTopic": 4}
+    for example in sorted(examples(node.url)[1], key=lambda each: last.get(each.id, each.method != "GET")):
+        if example.id == "listTopicActivity":
+            paused_key()
+        for request in requests_of(example, ids):
+            status, text = request.send(url, token)
+            statuses.add(status)
+            assert not [each for each in hidden if each in without_ids(text)], f"{example.id}: {text[:500]}"
+    assert others(url) == before
+    assert {200, 403} <= statuses
+
+
+def without_ids(text):
+    """Leaves out the long numbers, such as times and leases, in which a short one may occur by chance."""
+    return re.sub(r"[0-9a-f.]{7,}", "", text)
+
+
+def requests_of(example, ids):
+    """Yields the example for each own topic, with each id wherever it takes one, and for each status of a list."""
+    example = example.with_value("path", "consumer", "c")
+    for topic in OWN if "{topic}" in example.pattern else OWN[:1]:
+        own = example.with_value("path", "topic", topic)
+        yield own
+        yield from (own.with_value("path", "id", each) for each in ids if "{id}" in own.pattern)
+        if own.id == "listJobs":
+            yield own.with_value("query", "status", "dead")
+        if own.id == "redriveDeadLetters" or (isinstance(own.body, dict) and "ids" in own.body):
+            yield replace(own, body={"ids": ids})
+        if own.id == "deleteDeadLetters":
+            yield replace(own, body={"all": True})
+
+
+@pytest.mark.usefixtures("letters")
+@pytest.mark.parametrize(
+    ("further_roles", "shown"),
+    [([], ["welcome"]), (["consume:payments"], [CARD, "welcome"]), (["consume:failures"], [CARD, "welcome"])],
+)
+def test_a_shared_dead_letter_topic_lists_the_letters_that_a_token_may_consume(url, admin, further_roles, shown):
+    assert dead_messages(url, token_with(admin, "consume:own.mails", *further_roles), "own.mails") == shown
+
+
+@pytest.mark.parametrize("is_still_shared", [True, False])
+def test_a_token_redrives_its_own_letters_from_a_shared_topic_and_no_others(url, admin, letters, is_still_shared):
+    if not is_still_shared:
+        admin.delete_topic("payments")
+    token, path = token_with(admin, "manage:own.mails"), "topics/own.mails/dead-letters:redrive"
+    status, refusal = send(url, token, "POST", path, {})
+    assert (status, refusal["details"]) == (403, {"role": "manage", "topic": "failures"})
+    status, moved = send(url, token, "POST", path, {"ids": [letters.payment, letters.mail]})
+    assert (moved["count"], [(each["id"], each["code"]) for each in moved["failed"]]) == (
+        1,
+        [(letters.payment, "forbidden")],
+    )
+    assert dead_messages(url, ADMIN, "own.mails") == [CARD]
+
+
+@pytest.mark.usefixtures("letters")
+@pytest.mark.parametrize("further_role", ["manage:payments", "manage:failures"])
+def test_a_token_for_all_that_a_redrive_reaches_redrives_everything(url, admin, further_role):
+    with Client(url, token=token_with(admin, "manage:own.mails", further_role)) as client:
+        assert client.redrive("own.mails").count == 2
+
+
+def test_a_token_redrives_everything_from_a_dead_letter_topic_that_only_its_topic_uses(url, admin, letters):
+    send(url, ADMIN, "DELETE", f"topics/payments/dead-letters/{letters.payment}")
+    admin.delete_topic("payments")
+    with Client(url, token=token_with(admin, "manage:own.mails")) as client:
+        assert client.redrive("own.mails").count == 1
+
+
+@pytest.mark.usefixtures("letters")
+def test_a_token_that_may_publish_to_the_shared_topic_cannot_redrive_into_another_topic(url, admin):
+    roles = "manage:own.mails", "publish:own.mails", "manage:failures", "publish:failures"
+    with Client(url, token=token_with(admin, *roles)) as client, pytest.raises(ProblemError) as refusal:
+        client.redrive("own.mails")
+    assert refusal.value.details == {"role": "publish", "topic": "payments"}
+
+
+@pytest.mark.usefixtures("flow")
+@pytest.mark.parametrize(("further_roles", "quota"), [([], None), (["track:payroll"], QUOTA)])
+def test_a_refusal_has_the_figures_of_a_full_stage_only_for_a_token_that_sees_it(url, admin, further_roles, quota):
+    token = token_with(admin, "publish:own.uploads", *further_roles)
+    status, refusal = send(url, token, "POST", "topics/own.uploads/messages", {"message": 1})
+    assert (status, refusal["code"]) == (429, "quota_exceeded")
+    assert refusal["details"] == {"storedBytes": quota, "laterStage": "payroll"}
+    assert (str(QUOTA) in refusal["detail"]) == (quota is not None)
+
+
+def test_the_role_manage_cancels_a_flow_only_at_the_admin_address_and_the_log_names_the_job(node, url, admin):
+    admin.put_topic("apps", QUEUE)
+    admin.put_consumer("apps", "builders")
+    first, second, third = (admin.publish("apps", number).id for number in range(3))
+    manager, tracker = token_with(admin, "manage:apps"), token_with(admin, "track:apps")
+    assert send(node.url, manager, "POST", f"topics/apps/messages/{first}/steps/cancel")[0] == 403
+    assert admin.job("apps", first).status == "waiting"
+    assert send(url, manager, "POST", f"topics/apps/messages/{first}/steps/cancel")[0] == 200
+    assert send(node.url, tracker, "POST", f"topics/apps/messages/{second}/steps/cancel")[0] == 200
+    assert send(url, manager, "POST", "topics/apps/consumers/-/jobs/cancel", {"ids": [third]})[0] == 200
+
+    def audited():
+        lines = [json.loads(line) for line in node.log.read_text().splitlines() if line.endswith("}")]
+        return [each for each in lines if each["event"] == "administrative_request" and each["topic"] == "apps"]
+
+    wait_for("the log has the last request", lambda: audited()[-1]["request"] == "cancelJobs")
+    *_, by_manager, by_tracker, by_ids = audited()
+    assert (by_manager["id"], by_tracker["id"], by_ids["ids"], by_ids["consumer"]) == (
+        first,
+        second,
+        [third],
+        "builders",
+    )
+
+
+def test_the_role_metrics_reads_the_workload_and_neither_reads_nor_cancels_a_job(node, url, admin):
+    admin.put_topic("apps", QUEUE)
+    job, token = admin.publish("apps", 1).id, token_with(admin, "metrics")
+    assert send(url, token, "GET", "topics/apps")[1]["stored"]["workload"] == 1
+    assert send(url, token, "GET", f"topics/apps/messages/{job}")[0] == 403
+    assert send(url, token, "POST", f"topics/apps/messages/{job}/steps/cancel")[0] == 403
+    assert send(node.url, token, "GET", "topics/apps")[0] == 403
+
+
+def test_cancelling_a_job_that_has_succeeded_returns_its_result(admin):
+    admin.put_topic("apps", QUEUE)
+    job = admin.publish("apps", 1).id
+    admin.settle("apps", "c", complete=[Completion(admin.pull("apps", "c")[0].lease.id, "built")])
+    progress = admin.cancel_flow("apps", job)
+    assert (progress.flow_status, progress.result, progress.result_error) == ("succeeded", "built", None)
+
+
+def test_other_users_of_the_machine_cannot_enter_a_new_data_directory(node):
+    assert [stat.S_IMODE(each.stat().st_mode) for each in (node.data, node.store)] == [0o700, 0o700]
