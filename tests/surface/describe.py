@@ -1,6 +1,6 @@
 """Describes everything that programs can rely on, as one JSON document.
 
-The script imports the package and the tests of whichever tree is on the path, so it also describes an older release.
+The script imports the package and the tests of whichever tree is on the path, so it also describes a release.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import typer
 from prometheus_client import CollectorRegistry
 
 import falconq_cluster
+from falconq_cluster.cli.main import app
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.routes.openapi import document
@@ -26,32 +27,36 @@ from falconq_cluster.telemetry import Metrics
 from tests.unit.gateway.rig import running_gateway
 
 PACKAGE = Path(falconq_cluster.__file__).parent
-PUBLIC_MODULES = ("client", "client.errors", "celery", "tasks.dramatiq", "tasks.taskiq", "errors", "entry")
+PUBLIC_MODULES = (
+    "client",
+    "client.errors",
+    "celery",
+    "celery.schedules",
+    "tasks.dramatiq",
+    "tasks.taskiq",
+    "errors",
+    "entry",
+    "testing",
+    "outbox",
+)
 PLAIN = str | int | float | bool
 
 
 async def describe() -> dict[str, Any]:
     async with running_gateway() as rig:
         openapi = document(rig.gateway.router.routes)
-    later = [name for name in ("testing", "outbox") if (PACKAGE / name).is_dir()]
     surface = {
         "release": falconq_cluster.__version__,
         "openapi": openapi,
-        "commands": commands(typer.main.get_command(_cli().app), "falconq"),
+        "commands": commands(typer.main.get_command(app), "falconq"),
         "settings": settings(),
         "metrics": metrics(),
         "errors": {name: {"status": code.status, "retryable": code.is_retryable} for name, code in ERROR_CODES.items()},
         "log events": log_events(),
-        "python": {name: module(name) for name in (*PUBLIC_MODULES, *later)} | {"results": results()},
+        "python": {name: module(name) for name in PUBLIC_MODULES} | {"results": results()},
     }
-    if (PACKAGE / "tasks/django").is_dir():
-        surface["python"]["tasks.django"] = django_backend(PACKAGE / "tasks/django")
+    surface["python"]["tasks.django"] = django_backend(PACKAGE / "tasks/django")
     return json.loads(json.dumps(surface))
-
-
-def _cli() -> Any:
-    """In 0.1.0, `cli` is a module and not yet a package."""
-    return importlib.import_module("falconq_cluster.cli.main" if (PACKAGE / "cli").is_dir() else "falconq_cluster.cli")
 
 
 def commands(command: Any, name: str) -> dict[str, Any]:
@@ -129,7 +134,7 @@ def metrics() -> dict[str, Any]:
 def log_events() -> list[str]:
     """The documented events that the source still names."""
     sources = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
-    [page] = (PACKAGE.parent / "docs").rglob("log-events.md")  # Its folder depends on the release.
+    page = PACKAGE.parent / "docs/reference/log-events.md"
     documented = re.findall(r"^\| `(\w+)` \|", page.read_text(), re.MULTILINE)
     return sorted(event for event in documented if f'"{event}"' in sources)
 

@@ -1,6 +1,8 @@
 """Records the surface of a release, which all later releases must keep.
 
 python -m tests.surface.record COMMIT
+
+This replaces the previous record, so tests/unit/test_surface.py must have passed on that commit.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Any
 from tests.history import export
 
 HERE = Path(__file__).parent
+RECORD = HERE / "released.json"
 DEPTH = 4
 
 
@@ -31,8 +34,7 @@ def main(commit: str) -> None:
         )
     surface = json.loads(described.stdout)
     surface["python"] = {name: _own(names) for name, names in surface["python"].items()}
-    with (HERE / f"{surface['release']}.json").open("x") as file:
-        file.write(_text(surface) + "\n")
+    RECORD.write_text(_text(surface) + "\n")
 
 
 def _text(value: Any, depth: int = 0) -> str:

@@ -4,26 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from functools import reduce
-from pathlib import Path
 
 import pytest
 
 from tests.surface.compare import breaks
 from tests.surface.describe import describe
+from tests.surface.record import RECORD
+from tests.unit.doc_tables import DOCS, ROOT
 
-RECORDS = sorted((Path(__file__).parents[1] / "surface").glob("*.json"))
-HARMLESS: dict[str, str] = {
-    "route /v1/topics/{topic}/dead-letters get query after: pattern has changed": "It also accepts SQS queues' tokens.",
-}
+HARMLESS: dict[str, str] = {}
 """Maps each reported change that breaks no program, such as a pattern that accepts more, to the reason why."""
-CORRECTED = {
-    f"module client {kind} worker parameter stop_s: default was 30.0 and is None": (
-        "Orchestrators killed the worker at the moment when it was to release the jobs of async handlers."
-    )
-    for kind in ("Client", "AsyncClient")
-}
+CORRECTED: dict[str, str] = {}
 """Maps each change that programs may notice, and that the changelog announces, to what was wrong before."""
+IMPORT = re.compile(r"(?:from|import) falconq_cluster\.([\w.]*\w)|from falconq_cluster import (\w+)")
 GONE = object()
 
 
@@ -32,10 +27,16 @@ def present():
     return asyncio.run(describe())
 
 
-@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_programs_of_an_earlier_release_keep_working(record, present):
-    found = [line for line in breaks(json.loads(record.read_text()), present) if line not in HARMLESS | CORRECTED]
+def test_programs_of_the_last_release_keep_working(present):
+    found = [line for line in breaks(json.loads(RECORD.read_text()), present) if line not in HARMLESS | CORRECTED]
     assert not found, "\n".join(found)
+
+
+def test_every_module_that_the_manual_imports_is_part_of_the_surface(present):
+    pages = [ROOT / "README.md", *DOCS.rglob("*.md"), *(ROOT / "examples").rglob("*.py")]
+    imported = {"".join(names) for page in pages for names in IMPORT.findall(page.read_text())}
+    assert {"client", "celery.schedules", "outbox"} <= imported
+    assert not imported - present["python"].keys(), "add them to PUBLIC_MODULES in tests/surface/describe.py"
 
 
 @pytest.mark.parametrize(
@@ -54,11 +55,12 @@ def test_programs_of_an_earlier_release_keep_working(record, present):
         ("errors|no_leader|status", 500, "error no_leader: status was 503"),
         ("log events", [], "log event node_started is gone"),
         ("python|client|Client|members|purge_topic|parameters", [], "purge_topic parameter name is gone"),
+        ("python|celery.schedules|put_schedule|parameters", [], "put_schedule parameter name is gone"),
         ("python|client.errors|TopicFull|caught_as", [], "TopicFull is no longer a ProblemError"),
     ],
 )
 def test_a_break_is_noticed(path, value, expected):
-    old, new = (json.loads(RECORDS[0].read_text()) for _ in range(2))
+    old, new = (json.loads(RECORD.read_text()) for _ in range(2))
     *above, last = path.split("|")
     holder = reduce(dict.__getitem__, above, new)
     if value is GONE:
