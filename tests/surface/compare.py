@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -181,7 +182,7 @@ def _alternatives(document: Json, schema: Json) -> list[Json]:
     """Flattens unions. The document states the default of a field in its description."""
     schema = _resolved(document, schema)
     if stated := re.search(r"Default: `(.*)`\.$", schema.get("description", "")):
-        schema = schema | {"default": stated[1]}
+        schema = schema | {"default": json.loads(stated[1])}
     rest = {name: value for name, value in schema.items() if name not in ("anyOf", "oneOf", "description")}
     if union := schema.get("anyOf") or schema.get("oneOf"):
         return [rest | each for part in union for each in _alternatives(document, part)]

@@ -45,6 +45,8 @@ ALSO_HEAD = "x-also-head"
 """Marks a GET whose path also accepts HEAD. A separate operation would add a method to every generated client."""
 ROLE = "x-role"
 """Names the role that a token needs for an operation."""
+DEFAULT = "x-default"
+"""Holds the default of a field, with which the dashboard fills its forms."""
 LICENSE = {"name": "Apache License 2.0", "identifier": "Apache-2.0"}
 CONTACT = {"name": "The FalconQ Cluster authors"}
 TOKENS = "An access token. None is needed while access control is off."
@@ -71,8 +73,6 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
     operations = [operation for _, _, operation in each_operation(routes)]
     shapes = list(dict.fromkeys([*structs_of(operations), *MENTIONED]))
     _, schemas = msgspec.json.schema_components(shapes, ref_template="#/components/schemas/{name}")
-    for schema in schemas.values():
-        _describe_defaults(schema)
     for name, counts in PROPERTY_COUNTS.items():
         schemas[name] |= counts
     paths: dict[str, dict[str, object]] = {}
@@ -81,7 +81,7 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
             paths.setdefault(route.pattern, {})[method.lower()] = described = _operation(route, method, operation)
             if UNITS_TEXT in operation.text:
                 _allow_units(described, schemas)
-    return {
+    whole = {
         "openapi": "3.1.0",
         "info": {
             "title": "FalconQ Cluster",
@@ -102,6 +102,7 @@ def document(routes: Sequence[Route]) -> dict[str, object]:
             },
         },
     }
+    return {name: _for_generators(part) for name, part in whole.items()}
 
 
 def _allow_units(operation: dict[str, Any], schemas: dict[str, Any]) -> None:
@@ -111,15 +112,32 @@ def _allow_units(operation: dict[str, Any], schemas: dict[str, Any]) -> None:
         holder[key] = with_units(holder[key], schemas)
 
 
-def _describe_defaults(schema: dict[str, Any]) -> None:
-    """Moves the defaults of the fields into their descriptions.
+def _for_generators(part: Any) -> Any:
+    """Returns a copy of a part of the document, with all its schemas in the form that client generators need.
 
-    openapi-typescript requires each field that has a `default`, so a client would have to send them all.
+    Without a format, an integer has 32 bits in Go and Java, which is too few for 25 days in milliseconds.
     """
-    for field in schema.get("properties", {}).values():
-        default = field.pop("default", None)
-        if default not in (None, []):
-            field["description"] += f" Default: `{msgspec.json.encode(default).decode()}`."
+    if isinstance(part, list):
+        return [_for_generators(each) for each in part]
+    if not isinstance(part, dict):
+        return part
+    copy = {key: each if key == "example" else _for_generators(each) for key, each in part.items()}
+    if copy.get("type") == "integer":
+        copy["format"] = "int64"
+    for field in copy.get("properties", {}).values():
+        _describe_default(field)
+    return copy
+
+
+def _describe_default(field: dict[str, Any]) -> None:
+    """Moves a field's `default` into its description, and to a name that generators ignore.
+
+    Generated clients send each field that has a `default`, so a change of one setting would reset all others.
+    """
+    default = field.pop("default", None)
+    if default not in (None, []):
+        field["description"] += f" Default: `{msgspec.json.encode(default).decode()}`."
+        field[DEFAULT] = default
 
 
 def each_operation(routes: Sequence[Route]) -> Iterator[tuple[Route, str, HttpOperation]]:

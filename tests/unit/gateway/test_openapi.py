@@ -54,11 +54,21 @@ def test_every_route_is_in_the_document_with_each_of_its_methods(rig: Rig, told:
     assert not any("head" in methods for methods in told["paths"].values())
 
 
-def test_no_field_has_a_default_that_generators_take_for_required(told: dict[str, Any]) -> None:
+def objects_in(part: object) -> Iterator[dict[str, Any]]:
+    if isinstance(part, dict):
+        yield part
+    for each in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
+        yield from objects_in(each)
+
+
+def test_every_integer_has_64_bits_in_generated_clients(told: dict[str, Any]) -> None:
+    assert {each.get("format") for each in objects_in(told) if each.get("type") == "integer"} == {"int64"}
+
+
+def test_no_field_has_a_default_that_generated_clients_would_send(told: dict[str, Any]) -> None:
+    fields = [field for each in objects_in(told) for field in each.get("properties", {}).items()]
+    assert not [name for name, field in fields if "default" in field]
     schemas = told["components"]["schemas"]
-    assert not [
-        name for name, schema in schemas.items() for field in schema["properties"].values() if "default" in field
-    ]
     assert schemas["PullBody"]["properties"]["max"]["description"].endswith("Default: `1`.")
 
 

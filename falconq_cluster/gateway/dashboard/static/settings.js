@@ -82,7 +82,7 @@ function rows(name, field, value) {
 export function settingsFields({ properties }, values, { mayEdit = true, isShown = () => true } = {}) {
   const shown = Object.entries(properties).filter(([name]) => isShown(name));
   shown.sort(([, a], [, b]) => Boolean(a.properties) - Boolean(b.properties));
-  return make("fieldset", { class: "plain", disabled: !mayEdit }, shown.map(([name, field]) => rows(name, field, values?.[name] ?? field.default)));
+  return make("fieldset", { class: "plain", disabled: !mayEdit }, shown.map(([name, field]) => rows(name, field, values?.[name] ?? field["x-default"])));
 }
 
 // Makes the form show what the node would store: a work queue removes finished jobs, and drops no others.
