@@ -25,7 +25,7 @@ $(TESTED)/bin/python -m pytest --suite $(SUITE) -n $(JOBS) --maxprocesses 8 $(AR
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-all lint format reference typescript-types site lock clean deploy kube-test kube-chaos
+.PHONY: help run test test-all lint format reference typescript-types site lock dist tags clean deploy kube-test kube-chaos
 .PHONY: chaos partitions controls stress bench bench-compare applications celery-suites
 
 $(BIN)/python:
@@ -38,8 +38,13 @@ $(BIN)/python:
 	@$(PYTHON) -m venv $(VENV) || { rm -f $@; \
 	  echo "$(PYTHON) can't create an environment. On Debian and Ubuntu, install python3-venv and run make again."; exit 1; }
 
+# An environment that uv has created has no pip. ensurepip installs that program only as pip3.
+$(BIN)/pip3: | $(BIN)/python
+	@$(BIN)/python -m ensurepip >/dev/null || { \
+	  echo "$(VENV) has no pip, and can't install it. Delete $(VENV), and run make again." >&2; exit 1; }
+
 # The build group of pyproject.toml. An isolated build would take their newest versions instead.
-$(VENV)/.build: $(LOCK) | $(BIN)/python
+$(VENV)/.build: $(LOCK) | $(BIN)/pip3
 	@$(PIP_INSTALL) --quiet --no-compile --upgrade editables hatchling setuptools
 	@touch $@
 
@@ -104,11 +109,20 @@ site: $(VENV)/.installed ## Build the manual into build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 
 # This does not install the project, because the old lock file may contradict pyproject.toml. PySyncObj has no wheel.
-lock: | $(BIN)/python ## Renew requirements.lock; ARGS="-P NAME" for one package
+lock: COMPILE = $(BIN)/uv pip compile --universal --python-version 3.11 --only-binary :all: --no-binary pysyncobj \
+  --system-certs --quiet --no-annotate --custom-compile-command 'make lock'
+lock: FOR_IMAGE = $(COMPILE) --constraint $(LOCK) --generate-hashes
+lock: | $(BIN)/pip3 ## Renew the lock files; ARGS="-P NAME" for one package
 	@$(PIP_INSTALL) --quiet uv
-	$(BIN)/uv pip compile pyproject.toml --extra dev --group build --universal --python-version 3.11 \
-	  --only-binary :all: --no-binary pysyncobj --system-certs --quiet --no-annotate \
-	  --custom-compile-command 'make lock' --output-file $(LOCK) $(or $(ARGS),--upgrade)
+	$(COMPILE) pyproject.toml --extra dev --group build --output-file $(LOCK) $(or $(ARGS),--upgrade)
+	$(FOR_IMAGE) pyproject.toml --extra jwt --extra otel --output-file deploy/docker/requirements.txt
+	$(FOR_IMAGE) --group build --output-file deploy/docker/requirements-build.txt
+
+dist: ## Build the packages of REV, a release or a commit; needs npm and Helm
+	@$(PYTHON) tools/release.py dist "$${REV:-HEAD}"
+
+tags: ## Create the missing tags of all releases
+	@$(PYTHON) tools/release.py tags
 
 clean: ## Remove all that was made, also the local nodes' data
 	rm -rf $(VENV) .venv-lowest .venv-tools .venv-audit build dist falconq-data .hypothesis .mypy_cache .pytest_cache .ruff_cache

@@ -41,10 +41,10 @@ def lowest_versions() -> dict[str, Version]:
     return {canonicalize_name(each.name): lower_bound(each) for each in needed}
 
 
-def locked_versions() -> dict[str, str]:
-    """Returns the version of each package that the lock file has for this interpreter."""
+def locked_versions(machine: dict[str, str] | None = None) -> dict[str, str]:
+    """Returns the version of each package that the lock file has for this interpreter, or for these markers."""
     pins = [Requirement(line) for line in LOCK.read_text().splitlines() if not line.startswith("#")]
-    needed = [each for each in pins if each.marker is None or each.marker.evaluate()]
+    needed = [each for each in pins if each.marker is None or each.marker.evaluate(machine)]
     return {canonicalize_name(each.name): str(each.specifier).removeprefix("==") for each in needed}
 
 

@@ -1,9 +1,8 @@
-"""The image is made of what pyproject.toml allows, and of nothing unchecked."""
+"""The image is made of the versions that the tests use, and of nothing unchecked."""
 
 from __future__ import annotations
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from packaging.utils import canonicalize_name
 
 from falconq_cluster import __version__
 from tests.deploy.tools import ROOT, only, render, run, tool
+from tests.lowest import PROJECT, locked_versions
 
 DOCKER = ROOT / "deploy/docker"
 IMAGE_PYTHON = "3.11"
@@ -30,23 +30,24 @@ def pins(path: Path, machine: dict[str, str]) -> dict[str, str]:
     return {canonicalize_name(name): version for name, version, _ in needed}
 
 
-def project() -> dict[str, list[str]]:
-    data = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    return {"run": data["project"]["dependencies"], "build": data["build-system"]["requires"]}
-
-
-@pytest.mark.parametrize(("file", "part"), [("requirements.txt", "run"), ("requirements-build.txt", "build")])
+@pytest.mark.parametrize("file", ["requirements.txt", "requirements-build.txt"])
 @pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
-def test_what_is_pinned_fits_pyproject(file: str, part: str, processor: str) -> None:
-    machine = {"python_version": IMAGE_PYTHON, "platform_machine": processor}
-    pinned = pins(DOCKER / file, machine)
-    for text in project()[part]:
-        wanted = Requirement(text)
-        if wanted.marker is not None and not wanted.marker.evaluate(machine):
-            assert canonicalize_name(wanted.name) not in pinned
-            continue
-        version = pinned[canonicalize_name(wanted.name)]
-        assert wanted.specifier.contains(version), f"{file} has {wanted.name} {version}; pyproject wants {text}"
+def test_the_image_has_the_versions_of_the_lock_file(file: str, processor: str) -> None:
+    pinned = pins(DOCKER / file, image_on(processor))
+    assert pinned
+    assert not pinned.items() - locked_versions(image_on(processor)).items(), "run: make lock ARGS=--no-upgrade"
+
+
+@pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
+def test_the_image_has_each_dependency_of_a_node(processor: str) -> None:
+    extras, machine = PROJECT["optional-dependencies"], image_on(processor)
+    wanted = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["jwt"], *extras["otel"])]
+    needed = {canonicalize_name(each.name) for each in wanted if each.marker is None or each.marker.evaluate(machine)}
+    assert not needed - pins(DOCKER / "requirements.txt", machine).keys(), "run: make lock ARGS=--no-upgrade"
+
+
+def image_on(processor: str) -> dict[str, str]:
+    return {"python_version": IMAGE_PYTHON, "python_full_version": f"{IMAGE_PYTHON}.0", "platform_machine": processor}
 
 
 def test_hadolint_finds_nothing() -> None:
