@@ -6,17 +6,17 @@ import subprocess
 from pathlib import Path
 
 from tests.deploy.tools import leave_out, need
+from tools.release import RELEASES
 
 ROOT = Path(__file__).parents[1]
-RELEASE_0_1_0 = "8931a74"
-"""The commit of release 0.1.0. A clone may lack the tags."""
-RELEASE_0_2_0 = "51598d55"
-RELEASE_0_3_0 = "0bbc589f"
-RELEASE_0_4_0 = "cbcabdbc"
-RELEASE_0_5_0 = "f79abf6e"
-RELEASE_0_6_0 = "74a23eb5"
-RELEASE_0_7_0 = "c466950a"
-LAST_RELEASE = RELEASE_0_7_0
+RELEASE_0_1_0 = RELEASES["0.1.0"]
+RELEASE_0_2_0 = RELEASES["0.2.0"]
+RELEASE_0_3_0 = RELEASES["0.3.0"]
+RELEASE_0_4_0 = RELEASES["0.4.0"]
+RELEASE_0_5_0 = RELEASES["0.5.0"]
+RELEASE_0_6_0 = RELEASES["0.6.0"]
+RELEASE_0_7_0 = RELEASES["0.7.0"]
+LAST_RELEASE = list(RELEASES.values())[-1]
 BEFORE_0_1_0 = "4286e8b"
 """A build that people ran before that release. It has no cluster version."""
 

@@ -103,6 +103,15 @@ PROBES = product("node/probe.py node/quorum.py node/readiness.py config/probe.py
 INSTALLATION = ("pyproject.toml", *product("entry.py installation.py"))
 MANUAL = ("docs", "README.md")
 LOCK = "requirements.lock"
+BOUNDS = ("pyproject.toml", "tests/lowest.py")
+"""They decide with which versions of other people's libraries a stage runs."""
+HARNESS = ("tests/conftest.py", *cluster("conftest.py support/harness.py support/processes.py"))
+"""Every test with real nodes uses these, so they start the cheap stages of that kind."""
+SHARED = (
+    *product("__init__.py __main__.py clock.py defaults.py environment.py errors.py exit_codes.py installation.py"),
+    *product("only_consumer.py stalls.py text.py times.py units.py"),
+)
+"""These modules belong to no subject. Nodes, clients and commands use them."""
 
 
 def real(name: str, about: str, tests: tuple[str, ...], paths: tuple[str, ...] = (), slots: int = 1) -> Stage:
@@ -145,7 +154,7 @@ OUTSIDE = (
         name="celery",
         about="The suites that kombu and Celery publish",
         command="make celery-suites && make celery-suites ARGS=--oldest",
-        paths=("tests/upstream", *product("celery tasks")),
+        paths=("tests/upstream", *BOUNDS, *product("celery tasks")),
         packages=(*BASICS, "redis-server"),
     ),
     Stage(
@@ -229,6 +238,30 @@ OUTSIDE = (
         packages=(*BASICS, "awscli"),
     ),
     Stage(
+        name="release",
+        about="`make dist` and `make tags` in a fresh clone, a job with each package, and the workflow",
+        command=f"{PYTEST} tests/release.py",
+        paths=(
+            *(*INSTALLATION, "Makefile", "README.md", "tools/release.py", ".github", "clients/python"),
+            *("clients/typescript/*.json", "deploy/docker/requirements-build.txt"),
+            *within("k8s/chart", "Chart.yaml .helmignore"),
+            *within("tests", "release.py readme_job.py"),
+        ),
+        packages=BASICS,
+        tools=("actionlint", "helm", "node"),
+    ),
+    Stage(
+        name="go-client",
+        about="A Go client that is generated from the OpenAPI document",
+        command=f"{PYTEST} tests/clients/go_client.py",
+        paths=(
+            *product("gateway/routes gateway/parsing gateway/rendering gateway/declarations.py"),
+            *within("tests/clients", "go_client.py generated.go test_generated.py"),
+            "docs/clients/languages.md",
+        ),
+        packages=(*BASICS, "golang-go", "default-jre-headless", "maven"),
+    ),
+    Stage(
         name="monitoring",
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
@@ -260,7 +293,7 @@ OUTSIDE = (
         name="django",
         about="Fresh Django projects, beside django-tasks-db",
         command=f"{PYTEST} tests/django_tasks/projects.py",
-        paths=("tests/django_tasks", "docs/clients/django.md", *product("tasks/django outbox")),
+        paths=("tests/django_tasks", "docs/clients/django.md", *BOUNDS, *product("tasks/django outbox")),
         packages=(*BASICS, "postgresql"),
         after=("interpreters",),  # Both may fetch the same Python.
     ),
@@ -304,6 +337,7 @@ OWN = (
         slots=HALF,
         paths=(
             *product("client supervisor cli/commands/worker.py"),
+            *SHARED,
             "clients/typescript",
             "docs/clients/middleware.md",
         ),
@@ -314,7 +348,7 @@ OWN = (
         "tasks",
         "Workers of Celery, Dramatiq and Taskiq",
         cluster("tasks"),
-        (*product("celery tasks client"), "docs/clients/celery*", *cluster("support/celery_* support/task_*")),
+        (*product("celery tasks client"), "docs/clients/celery*", *cluster("support/celery_* support/task_*"), *BOUNDS),
         HALF,
     ),
     real(
@@ -343,7 +377,13 @@ OWN = (
         about="The unit tests that are slow, or need a program or root",
         tests=("tests/unit",),
         slots=HALF,
-        paths=("falconq_cluster", "bench", "chaos", ".ci/run", *within("tests", "ci suites.py stored surface")),
+        paths=(
+            "falconq_cluster",
+            "bench",
+            "chaos",
+            ".ci/run",
+            *within("tests", "ci conftest.py suites.py stored surface"),
+        ),
         packages=(*BASICS, *COMPILER, "strace"),
     ),
     Stage(
@@ -358,13 +398,13 @@ OWN = (
         "requests",
         "Bad, fuzzed and abandoned requests, and the memory that they take",
         (*cluster("requests"), "tests/fuzz"),
-        product("gateway app.py sockets.py"),
+        (*product("gateway app.py sockets.py"), *SHARED, *HARNESS),
     ),
     real(
         "client",
         "The Python client and the pytest plugin",
         cluster("client"),
-        product("client supervisor testing declarations cli/commands/worker.py"),
+        (*product("client supervisor testing declarations cli/commands/worker.py"), *SHARED, *HARNESS),
     ),
     Stage(
         name="outbox",
@@ -373,6 +413,7 @@ OWN = (
         paths=(
             *product("outbox client/connections supervisor/command.py supervisor/probes.py cli/commands/outbox.py"),
             *cluster("support/postgres.py support/outbox_relay.py"),
+            *BOUNDS,
             *("docs/guides/outbox.md", "docs/operate/production.md", "deploy/production", "examples/shop"),
         ),
         packages=(*BASICS, "postgresql", "pgbouncer"),
@@ -401,7 +442,7 @@ OWN = (
         "messages",
         "Topics, publishing, retention and schedules",
         cluster("messages"),
-        product("machine broker gateway/routes gateway/parsing gateway/rendering"),
+        (*product("machine broker gateway/routes gateway/parsing gateway/rendering"), *HARNESS),
     ),
     real(
         "operations",
@@ -413,7 +454,7 @@ OWN = (
         "commands",
         "The command line, and how the Makefile finds a Python",
         cluster("commands"),
-        (*product("cli dev declarations config entry.py"), "Makefile"),
+        (*product("cli dev declarations config entry.py"), "Makefile", *SHARED, *HARNESS),
     ),
     real("backups", "Backups and recovery", cluster("backups"), product("node raft storage machine/format cli")),
     real(
@@ -431,7 +472,13 @@ HEAVY = (
         about="Airflow, Wagtail, pretalx and the oldest task libraries",
         command="make applications",
         slots=SLOTS - 1,
-        paths=("tests/applications", "docs/clients/applications.md", "clients/python", *product("celery tasks")),
+        paths=(
+            "tests/applications",
+            "docs/clients/applications.md",
+            "clients/python",
+            *BOUNDS,
+            *product("celery tasks"),
+        ),
         packages=(*BASICS, "postgresql"),
         after=("interpreters", "django"),  # They may fetch the same Python.
     ),

@@ -29,7 +29,7 @@ HEADING = re.compile(r"^#+ (.*)$", re.MULTILINE)
 ANCHOR = re.compile(r"\]\((?!https?:)([^)#]*)#([^)]+)\)")
 CODE_PATH = re.compile(r"`([a-z_.][\w./-]*/[\w.-]*)`")
 """A path in ticks: with a slash, of a module or of a folder."""
-OF_THE_CODE = ("CONTRIBUTING.md", "architecture.md")
+OF_THE_CODE = ("CONTRIBUTING.md", "architecture.md", "changing.md")
 """Other pages name folders of their readers, too."""
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 

@@ -125,10 +125,23 @@ def test_a_change_starts_the_stages_that_depend_on_it(path, stages):
     assert triggered_by(f"falconq_cluster/{path}", STAGES.values()) >= set(stages.split())
 
 
-def test_each_package_starts_a_stage_with_real_nodes():
+def test_each_package_and_module_starts_a_stage_with_real_nodes():
     with_nodes = [stage for stage in OWN if any(each.startswith("tests/cl") for each in stage.tests)]
-    packages = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("falconq_cluster/*/__init__.py")]
-    assert [path for path in packages if not triggered_by(path, with_nodes)] == []
+    files = [*ROOT.glob("falconq_cluster/*/__init__.py"), *ROOT.glob("falconq_cluster/*.py")]
+    assert [file for file in files if not triggered_by(file.relative_to(ROOT).as_posix(), with_nodes)] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "stages"),
+    [
+        ("pyproject.toml", "tasks celery django outbox applications"),
+        ("falconq_cluster/errors.py", "client workers commands requests"),
+        ("tests/conftest.py", "unit client commands requests messages"),
+        ("tests/cluster/support/processes.py", "client commands requests messages"),
+    ],
+)
+def test_a_shared_file_starts_the_stages_that_it_can_break(path, stages):
+    assert triggered_by(path, STAGES.values()) >= set(stages.split())
 
 
 def test_only_the_core_always_runs_and_it_comes_first():

@@ -1,0 +1,57 @@
+# No host has run this workflow yet. It has only been checked with actionlint, in the stage `release`.
+# Each job calls a command that also works on your own machine.
+name: Checks
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        machine: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.machine }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make test
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: python3 -m tests.readme_job
+
+  # Contributors write the records in .ci/passed themselves, so this job uses --all, which ignores them.
+  stages:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: debian:12
+      options: --privileged --init # The stages create network namespaces and containers.
+    steps:
+      # Without Git, the checkout would lack the history, from which the tests take earlier releases.
+      - run: apt-get update && apt-get install -y git ca-certificates curl bzip2
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: git config --system --add safe.directory '*'
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --all --keep-going
