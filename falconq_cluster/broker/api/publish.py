@@ -94,6 +94,8 @@ class PublishBatch(msgspec.Struct):
     """The leases that the batch settles, if it is a forward."""
     claim: Claim = NEW_WORK
     """How far the batch may go beyond limits on room. `Publisher` derives it from `uses_reserve` and `source`."""
+    traces: dict[int, tuple[str, str | None]] | None = None
+    """By index, the `traceparent` and `tracestate` of the messages that have their own instead of the batch's."""
 
     def add(
         self,

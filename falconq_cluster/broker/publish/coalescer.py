@@ -161,4 +161,4 @@ def _merged(singles: list[PublishBatch]) -> tuple[PublishBatch, list[bytes]]:
         {index: each.options[0] for index, each in enumerate(singles) if each.options},
         may_create=singles[0].may_create,
     )
-    return batch, [(stored_records(each) if each.traceparent else each.records)[0] for each in singles]
+    return batch, [(stored_records(each) if each.traceparent or each.traces else each.records)[0] for each in singles]

@@ -260,7 +260,7 @@ class Plan:
             # Prefer `AppendKeyed`, which is smaller than `AppendEach`. It works only if the machine can derive the keys
             # and digests itself, and the messages have no delay or expiry.
             is_simple = options.idempotency_key is None and batch.traceparent is None and timing == _UNTIMED
-            is_simple = is_simple and not self.topic.default_priority
+            is_simple = is_simple and batch.traces is None and not self.topic.default_priority
             keyed_as = AppendEachKept if keep_ms else AppendKeyed if is_simple else AppendEach
             count_max = min(count_max, KEYED_COUNT_MAX) if planner.views().version >= keyed_as.since else 1
         if timing != _UNTIMED:

@@ -17,6 +17,7 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.publish.coalescer import Coalescer, PendingPublish
 from falconq_cluster.broker.publish.planner import Plan
 from falconq_cluster.broker.publish.submission import Done, Wrap
+from falconq_cluster.broker.publish.trace_context import stored_records
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.room.claims import claim_of_batch
 from falconq_cluster.broker.room.passes import AwaitedWrites, Passes
@@ -82,7 +83,7 @@ class Publisher:
         Nothing is charged here, because a worker repeats a refused forward, and would so use up its token's quotas.
         """
         topic = self._engine.topic_row(batch.topic)
-        plan = Plan(self._coalescer.planner, batch, batch.records, range(len(batch.records)), topic)
+        plan = Plan(self._coalescer.planner, batch, stored_records(batch), range(len(batch.records)), topic)
         if plan.errors:
             raise copied(plan.errors[0])
         self._engine.limiters.check(batch.topic)

@@ -1,4 +1,4 @@
-"""Stores a request's W3C trace context among the headers of its messages."""
+"""Stores the W3C trace context of a request or a message among the message's headers."""
 
 from __future__ import annotations
 
@@ -12,13 +12,20 @@ _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 
 
 def stored_records(batch: PublishBatch) -> list[bytes]:
-    """Returns the batch's records as they are stored. A message with its own `traceparent` keeps its headers."""
-    if batch.traceparent is None:
+    """Returns the batch's records as they are stored. A message with a `traceparent` among its headers keeps those."""
+    if batch.traceparent is None and batch.traces is None:
         return batch.records
-    parent = b'{"traceparent":"%b"' % batch.traceparent.encode()
-    both = (
-        parent if batch.tracestate is None else b'%b,"tracestate":%b' % (parent, msgspec.json.encode(batch.tracestate))
-    )
+    records = batch.records
+    stored = records.copy() if batch.traceparent is None else _traced(records, batch.traceparent, batch.tracestate)
+    if batch.traces is not None:
+        for index, trace in batch.traces.items():
+            [stored[index]] = _traced([records[index]], *trace)
+    return stored
+
+
+def _traced(records: list[bytes], traceparent: str, tracestate: str | None) -> list[bytes]:
+    parent = b'{"traceparent":"%b"' % traceparent.encode()
+    both = parent if tracestate is None else b'%b,"tracestate":%b' % (parent, msgspec.json.encode(tracestate))
     alone = both + b"}"
     pack, unpack, start = LENGTHS.pack, LENGTHS.unpack_from, LENGTHS.size
 
@@ -35,4 +42,4 @@ def stored_records(batch: PublishBatch) -> list[bytes]:
         headers = b"%b,%b" % (parent if "tracestate" in names else both, own.lstrip()[1:]) if _QUOTE in own else alone
         return pack(message_length, key_length, len(headers)) + record[start:-headers_length] + headers
 
-    return [record and traced(record) for record in batch.records]
+    return [record and traced(record) for record in records]

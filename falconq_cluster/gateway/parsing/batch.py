@@ -7,17 +7,25 @@ by message, over several loop iterations, so that each invalid message gets its 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from itertools import compress, groupby
+from collections.abc import Callable, Collection
+from itertools import chain, compress, groupby
 from operator import attrgetter
 from typing import cast
 
 import msgspec
+from msgspec.structs import replace
 
-from falconq_cluster.broker.api.publish import Options, PublishBatch
+from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, PublishBatch
 from falconq_cluster.errors import FalconQError, bad_field, detached
 from falconq_cluster.gateway.parsing.json_bounds import check_large, depth_exceeds, split_array, split_lines
-from falconq_cluster.gateway.parsing.publish import PublishBody, read_options, stored_headers, with_unique_key
+from falconq_cluster.gateway.parsing.publish import (
+    PublishBody,
+    read_options,
+    read_own_key,
+    read_own_trace,
+    stored_headers,
+    with_unique_key,
+)
 from falconq_cluster.machine.format.records import pack_bare, pack_record
 
 AT_ONCE_BYTES_MAX = 1024 * 1024
@@ -25,8 +33,8 @@ AT_ONCE_BYTES_MAX = 1024 * 1024
 AT_ONCE_CHECKS_MAX, AT_ONCE_HEADERS_BYTES_MAX = 1_000, 131_072
 """Limits for validating a batch in a single step, which takes about 4 ms.
 
-The first limits the distinct `headers` objects plus the runs of consecutive messages with equal options. The second
-limits the bytes of those headers.
+The first limits the distinct `headers` objects, plus the runs of consecutive messages with equal options, plus the
+messages with their own key or trace. The second limits the bytes of those headers.
 """
 MESSAGES_PER_ITERATION, BYTES_PER_ITERATION = 100, 65_536
 """`read_in_steps` yields to the loop after this many messages or bytes (about 1 ms), so that heartbeats go on."""
@@ -40,6 +48,9 @@ _OPTION_FIELDS = (
 )
 _option_fields, _options_and_producer = attrgetter(*_OPTION_FIELDS), attrgetter(*_OPTION_FIELDS, "producer")
 _NO_OPTIONS = _options_and_producer(PublishBody(msgspec.Raw()))
+_own_fields = attrgetter("idempotency_key", "traceparent", "tracestate")
+"""These fields differ from message to message, so they do not end a run of equal options."""
+_NO_OWN_FIELDS = _own_fields(PublishBody(msgspec.Raw()))
 
 
 def read_at_once(batch: PublishBatch, body: bytes, *, is_lines: bool, count_max: int, depth_max: int) -> bool:
@@ -77,9 +88,15 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
         first = bodies[run.start]
         own_count = _string_count(list(_option_fields(first))) + bool(first.producer)
         surplus -= len(run) * (_STRING_QUOTES * own_count + bytes(first.producer).count(b'"'))
-    if surplus or b"null" in distinct or depth_exceeds(texts, depth_max - 1):
+    own = (
+        {index: each for index, each in enumerate(map(_own_fields, bodies)) if each != _NO_OWN_FIELDS}
+        if surplus
+        else {}
+    )
+    surplus -= _STRING_QUOTES * _string_count(list(chain.from_iterable(own.values())))
+    if surplus or len(runs) + len(distinct) + len(own) > AT_ONCE_CHECKS_MAX or b"null" in distinct:
         return False
-    if any(stored_headers(text) is not text for text in distinct):
+    if depth_exceeds(texts, depth_max - 1) or any(stored_headers(text) is not text for text in distinct):
         return False
     all_options: dict[int, Options] = {}
     for run in runs:
@@ -90,11 +107,29 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
             all_options |= dict.fromkeys(run, options)
             for index in run if options.unique else ():
                 headers[index] = with_unique_key(headers[index], bodies[index].unique_key)
+    if own and not _add_own_fields(batch, bodies, own, all_options):
+        return False
     batch.options = all_options
     batch.records = (
         list(map(pack_record, messages, keys, headers)) if key_count or any(headers) else pack_bare(messages)
     )
     batch.priorities, batch.partition_keys = priorities, keys
+    return True
+
+
+def _add_own_fields(
+    batch: PublishBatch, bodies: list[PublishBody], indexes: Collection[int], all_options: dict[int, Options]
+) -> bool:
+    """Adds these messages' keys to their options, and their traces to the batch. Returns False if a key is refused."""
+    for index in indexes:
+        if (key := bodies[index].idempotency_key) is not None:
+            options = all_options.get(index, NO_OPTIONS)
+            if batch.is_atomic or options.producer is not None:
+                return False
+            all_options[index] = replace(options, idempotency_key=read_own_key(key))
+    for index in indexes:
+        if bodies[index].traceparent is not None:
+            read_own_trace(batch, index, bodies[index])
     return True
 
 

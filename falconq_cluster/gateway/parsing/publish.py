@@ -51,6 +51,8 @@ _UNKNOWN_FIELD = re.compile(r"unknown field `(.*)`$", re.DOTALL)
 _MISSING_FIELD = re.compile(r"missing required field `(\w+)`")
 _IS_FLOAT_OR_TEXT = re.compile("got `(float|str)`")
 _KEY = re.compile(IDEMPOTENCY_KEY.pattern, re.ASCII)
+_PLAIN_KEY = re.compile(f"[!#-~][!-~]{{0,{IDEMPOTENCY_KEY_CHARS_MAX - 1}}}")
+"""A valid key that does not begin with a quote."""
 _STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
 _NAME_AND_COLON = re.compile(rb"[ \t\r\n]*(" + _STRING + rb")[ \t\r\n]*:[ \t\r\n]*", re.DOTALL)
 _SCALAR = re.compile(_STRING + rb"|[^ \t\r\n,}]+", re.DOTALL)
@@ -141,6 +143,17 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
         Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
         describe("A job that was first due this long ago is not put off, and another is created; default: one hour."),
     ] = None
+    idempotency_key: Annotated[
+        Annotated[str, msgspec.Meta(extra_json_schema={"pattern": IDEMPOTENCY_KEY.pattern})] | None,
+        describe(
+            "The message's own key, which means the same as the `Idempotency-Key` of a single publish; not allowed in "
+            "an atomic batch or a forward."
+        ),
+    ] = None
+    traceparent: Annotated[
+        str | None, describe("The message's own W3C trace context, instead of the request's; ignored if invalid.")
+    ] = None
+    tracestate: Annotated[str | None, describe("Vendor data of the message's own `traceparent`.")] = None
 
 
 _FIRST_OPTION = PublishBody.__struct_fields__.index("producer")
@@ -165,12 +178,20 @@ def read_idempotency_key(values: Sequence[str]) -> str | None:
     if len(values) > 1:
         raise bad_field("Idempotency-Key", "header 'Idempotency-Key' appears more than once; give it one value")
     key = values[0]
-    if len(key) > 2 and key[0] == key[-1] == '"':  # noqa: PLR2004
-        key = key[1:-1]
+    return key if _PLAIN_KEY.fullmatch(key) else _unquoted_key(key, "header", "Idempotency-Key")
+
+
+def read_own_key(key: str) -> str:
+    """Returns the key in a message's field `idempotencyKey`, which is read like the header. Raises: bad_request."""
+    return key if _PLAIN_KEY.fullmatch(key) else _unquoted_key(key, "field", "idempotencyKey")
+
+
+def _unquoted_key(text: str, kind: str, name: str) -> str:
+    key = text[1:-1] if len(text) > 2 and text[0] == text[-1] == '"' else text  # noqa: PLR2004
     if _KEY.fullmatch(key) is None:
         raise bad_field(
-            "Idempotency-Key",
-            f"header 'Idempotency-Key' is {quoted(values[0])}; a key has 1 to {IDEMPOTENCY_KEY_CHARS_MAX} visible "
+            name,
+            f"{kind} '{name}' is {quoted(text)}; a key has 1 to {IDEMPOTENCY_KEY_CHARS_MAX} visible "
             "ASCII characters and no space, such as a UUID",
         )
     return key
@@ -196,9 +217,14 @@ def read_producer(raw: bytes) -> Producer | None:
 def read_message(
     batch: PublishBatch, data: bytes, depth_max: int, *, key: str | None = None, allows_two_partitions: bool = False
 ) -> None:
-    """Validates one message in JSON and adds it to the batch. `key` is the message's own idempotency key."""
+    """Validates one message in JSON and adds it to the batch. `key` is the header of a single publish."""
     body = read_publish(data, depth_max=depth_max)
     options = None
+    if body.idempotency_key is not None:
+        own = read_own_key(body.idempotency_key)
+        if key not in (None, own):
+            raise bad_field("idempotencyKey", "'idempotencyKey' differs from the 'Idempotency-Key'; give one of them")
+        key = own
     if key or body.partition is not None or astuple(body)[_FIRST_OPTION:] != _NO_OPTIONS:
         options = read_options(body, batch, key=key, allows_two_partitions=allows_two_partitions)
     headers = bytes(body.headers) if body.headers else None
@@ -207,6 +233,16 @@ def read_message(
     if body.unique_key is not None:
         headers = with_unique_key(headers, body.unique_key)
     batch.add(bytes(body.message), body.priority, body.partition_key, headers, options)
+    if body.traceparent is not None:
+        read_own_trace(batch, len(batch.records) - 1, body)
+
+
+def read_own_trace(batch: PublishBatch, index: int, body: PublishBody) -> None:
+    """Gives the message at this index the trace context of its fields, if that is valid."""
+    if (parent := read_traceparent((body.traceparent or "",))) is not None:
+        if batch.traces is None:
+            batch.traces = {}
+        batch.traces[index] = parent, read_tracestate((body.tracestate,)) if body.tracestate else None
 
 
 def with_unique_key(headers: bytes | None, key: str | None) -> bytes | None:
@@ -232,9 +268,10 @@ def read_options(
         due_ms, expires_ms = read_times(*times, ("dueAt", "expiresAt"))
     if body.partition is not None and body.partition_key is not None and not allows_two_partitions:
         raise bad_field("partitionID", "fields 'partitionKey' and 'partitionID' exclude each other; send one of them")
-    if producer is not None and batch.is_atomic:
-        text = "an atomic batch is deduplicated by its 'Idempotency-Key' and a forward by its leases; remove 'producer'"
-        raise bad_field("producer", text)
+    if batch.is_atomic and (producer is not None or key):
+        name = "idempotencyKey" if key else "producer"
+        text = f"an atomic batch is deduplicated by its 'Idempotency-Key' and a forward by its leases; remove '{name}'"
+        raise bad_field(name, text)
     if producer is not None and (key or batch.idempotency_key):
         raise bad_field("producer", "the request has both an 'Idempotency-Key' and a 'producer'; give one of them")
     unique = _read_unique(body, batch) if body.unique_key or body.if_waiting or body.replace_within_ms else None

@@ -3,7 +3,7 @@
 Each message is validated, appended or refused by itself, unless `atomic=true` makes the batch all or nothing. Messages
 of one partition and priority are appended in their order. An `Idempotency-Key` gives each message the key
 `<key> <index>`, so a retried batch appends no message twice; the space keeps these apart from the keys of single
-messages.
+messages. A message with its own `idempotencyKey` has that key instead, as if it were published alone.
 
 Batches queue before they are parsed. One that has queued for `publish_wait_ms_max` is refused with 429, so overload
 neither lengthens the wait of the others nor spends CPU time on batches that are refused. The same time limit applies to
@@ -131,7 +131,8 @@ BATCH = HttpOperation(
     publishes=True,
     creates_topic=True,
     text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a retried "
-    "batch appends no message twice. The key of a batch is never that of a single message.",
+    "batch appends no message twice. The key of a batch is never that of a single message, but a message's own "
+    "`idempotencyKey` is, and takes the place of the batch's.",
     parameters=(ATOMIC, PRIORITY),
     headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, PREFER, USE_RESERVE),
     refused_headers=RAW_HEADERS,

@@ -46,6 +46,15 @@ PARTS = st.sampled_from(
         '{"message": 1, "producer": {"id": "p", "sequence": 1}}',
         '{"message": 1, "producer": null, "producer": {"id": "p", "sequence": 1}}',
         '{"message": 1, "producer": null, "headers": null}',
+        '{"message": 1, "idempotencyKey": "a"}',
+        '{"message": 1, "idempotencyKey": "b", "ttlMs": 5}',
+        '{"message": 1, "idempotencyKey": "a", "idempotencyKey": "b"}',
+        '{"message": 1, "idempotencyKey": "a b"}',
+        '{"message": 1, "idempotencyKey": ""}',
+        r'{"message": 1, "idempotencyKey": "\u0022a\u0022"}',
+        '{"message": 1, "idempotencyKey": "a", "producer": {"id": "p", "sequence": 1}}',
+        '{"message": 1, "traceparent": "00-%s-%s-01", "tracestate": "a=b"}' % ("1" * 32, "2" * 16),  # noqa: UP031
+        '{"message": 1, "traceparent": "invalid"}',
         '{"message": 1, "x": 5}',
         '{"priority": "low"}',
         '{"message": "\\"priority\\""}',
@@ -99,9 +108,10 @@ def test_a_repeated_name_is_refused_also_in_the_shortest_body(fields: list[str])
 def test_usual_batches_are_read_at_once_also_with_options() -> None:
     messages = [{"message": {"order": number}, "priority": "high"} for number in range(500)]
     messages[7] |= {"ttlMs": 5, "dueAt": "2027-01-01T00:00:00Z", "producer": {"id": "p", "sequence": 1}}
+    messages[9] |= {"idempotencyKey": "a", "traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
     batch = at_once(json.dumps(messages).encode(), count_max=500)
     assert batch is not None
-    assert (len(batch.records), list(batch.options)) == (500, [7])
+    assert (len(batch.records), list(batch.options), list(batch.traces)) == (500, [7, 9], [9])
 
 
 @pytest.mark.parametrize("data", [b'{"message": 1}{"message": 2}', b'{"message":\n1}\n{"message": 2}'])

@@ -11,7 +11,7 @@ from jsonschema_rs import Draft202012Validator
 from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.parsing.cloudevents import EXAMPLE, STRUCTURED_SCHEMA, read_structured
-from falconq_cluster.gateway.parsing.publish import PublishBody, read_producer, read_publish
+from falconq_cluster.gateway.parsing.publish import PublishBody, read_own_key, read_producer, read_publish
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, SETTINGS_SCHEMA, read_settings
 
 LONG = "x" * 200
@@ -52,7 +52,10 @@ def test_a_setting_is_described_as_it_is_judged(name: str) -> None:
 @pytest.mark.parametrize("name", PublishBody.__struct_encode_fields__)
 def test_a_field_of_a_publish_is_described_as_it_is_judged(told: dict[str, Any], name: str) -> None:
     def read(data: bytes, *, depth_max: int) -> None:
-        read_producer(bytes(read_publish(data, depth_max=depth_max).producer))
+        body = read_publish(data, depth_max=depth_max)
+        read_producer(bytes(body.producer))
+        if body.idempotency_key is not None:
+            read_own_key(body.idempotency_key)
 
     validator = Draft202012Validator({"$ref": "#/components/schemas/PublishBody", "components": told["components"]})
     bodies = [{"message": 1, name: value} for value in VALUES]
