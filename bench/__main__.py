@@ -59,7 +59,7 @@ def speed(options: argparse.Namespace) -> str:
 
 
 def of_workers(options: argparse.Namespace, fewer: int = 1) -> str:
-    return workers.measure(max(options.rounds // fewer, 2), options.seconds * fewer, options.only)
+    return workers.measure(compare.turn_count(options.rounds, fewer), options.seconds * fewer, options.only)
 
 
 def longest_steps(options: argparse.Namespace) -> str:

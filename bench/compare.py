@@ -28,6 +28,7 @@ from bench.servers import (
     CELERY_WORK,
     FAILOVER,
     PUBLISH,
+    PULL,
     SEQUENTIAL,
     TIMED_BATCHES,
     TRACED_BATCHES,
@@ -45,6 +46,8 @@ FAILED: list[Figures] = [{}]
 
 WARM_UP_S = 1.0
 ROUNDS, TURN_S = 30, 0.3
+TURNS_MIN = 3
+"""No figure rests on fewer turns, unless `--rounds` asks for that. The failover has just so many kills."""
 RESAMPLES = 1000
 FEWER_ROUNDS = dict.fromkeys((CELERY_SEND, CELERY_WORK, CELERY_DEFAULTS), 5) | dict.fromkeys(
     (BATCHES, TIMED_BATCHES, TRACED_BATCHES), 7
@@ -53,6 +56,8 @@ FEWER_ROUNDS = dict.fromkeys((CELERY_SEND, CELERY_WORK, CELERY_DEFAULTS), 5) | d
 In a short turn of batches, a server can leave work for the pause after it, so that rate would not be sustained."""
 WORKERS_FEWER = 5
 """The comparison of workers also starts a program for each turn."""
+LOADS = (PUBLISH, SEQUENTIAL, BATCHES, PULL)
+"""In these works, wrk loads FalconQ and a Python loop loads the peers, so the report says what each of them costs."""
 LATENCIES = ((SEQUENTIAL, "p50"), (PUBLISH, "p50"), (PUBLISH, "p99"), (BATCHES, "p50"), (BATCHES, "p99"))
 
 
@@ -78,7 +83,7 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
         for title in [title for title in next(iter(sides.values()))[1] if re.search(only, title)]:
             print(title, file=sys.stderr, flush=True)
             names, fewer = [name for name, (_, works) in sides.items() if title in works], FEWER_ROUNDS.get(title, 1)
-            for _ in range(max(rounds // fewer, 1)):
+            for _ in range(turn_count(rounds, fewer)):
                 for name in random.sample(names, len(names)):
                     servers, works = sides[name]
                     if results[name].get(title) == FAILED:
@@ -90,11 +95,25 @@ def measure(kinds: Mapping[str, Callable[[Path], Servers]], rounds: int, seconds
                             works[CELERY_SEND](seconds * fewer)
                         figures = servers.measure(works[title], seconds * fewer)
                         results[name][title].append(figures)
-        for name, (servers, _) in sides.items():
+    if re.search(only, FAILOVER):
+        print(FAILOVER, file=sys.stderr, flush=True)
+        for name, make in zip(sides, kinds.values(), strict=True):
             with noting_failure(results, name, FAILOVER):
-                if re.search(only, FAILOVER) and (pause_ms := servers.fail_over()) is not None:
-                    results[name][FAILOVER].append({"pause": pause_ms})
+                pauses_ms = [_fail_over(make) for _ in range(min(rounds, TURNS_MIN))]
+                results[name][FAILOVER] = [{"pause": each} for each in pauses_ms if each is not None]
     return {name: results[name] for name in sides}
+
+
+def turn_count(rounds: int, fewer: int) -> int:
+    """Returns the turns of a work that gets this many times fewer than there are rounds."""
+    return max(rounds // fewer, min(rounds, TURNS_MIN))
+
+
+def _fail_over(make: Callable[[Path], Servers]) -> float | None:
+    """Each kill needs new servers, which first get some load."""
+    with running(make) as servers:
+        next(iter(servers.works().values()))(TURN_S)
+        return servers.fail_over()
 
 
 def in_turns(sides: Mapping[W, Callable[[], Figures]], rounds: int) -> dict[W, list[Figures]]:
@@ -121,7 +140,7 @@ def total(turns: Sequence[Figures], key: str) -> float:
     if key in ("p50", "p99") and "delays_ms" in turns[0]:
         delays_ms = sorted(delay for turn in turns for delay in turn["delays_ms"])
         return delays_ms[math.ceil(len(delays_ms) * int(key[1:]) / 100) - 1]
-    if key == "cost":
+    if key in ("cost", "load_cost"):
         return statistics.fmean([turn[key] for turn in turns], [turn["rate"] or 1 for turn in turns])
     return (statistics.fmean if key == "rate" else statistics.median)([turn[key] for turn in turns])
 
@@ -169,6 +188,7 @@ def report(results: Results) -> str:
     tables = (
         table("messages per second", results, [(work, work, "rate") for work in works]),
         table("CPU of all servers per message, µs", results, [(work, work, "cost") for work in works]),
+        table("CPU of the load per message, µs", results, [(work, work, "load_cost") for work in LOADS]),
         table("milliseconds", results, [*latencies, (FAILOVER, FAILOVER, "pause")]),
     )
     return "\n\n".join(tables)

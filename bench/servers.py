@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import re
+import resource
 import signal
 import string
 import subprocess
@@ -34,6 +35,7 @@ QUIET_S, LOOK_S, QUIET_SHARE = 3.0, 0.04, 0.2
 
 Figures = dict[str, Any]
 """`rate`: messages per second. `p50`, `p99`: ms per request. `cost`: µs of all servers per message. `pause`: ms.
+`load_cost`: µs per message of the programs that make the load.
 A turn with too few requests for percentiles of its own has the list `delays_ms` instead."""
 
 
@@ -46,6 +48,17 @@ class Load:
     seconds: float
     p50_ms: float
     p99_ms: float
+
+
+def own_busy_s() -> float:
+    """Returns the CPU time of this process, and of its children that have ended, such as wrk."""
+    usages = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
+
+
+def process_busy_s(pid: int) -> float:
+    """Returns the time on the CPU clock of a process. The ticks in `/proc` are too coarse for a short turn."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 class Servers(ABC):
@@ -80,12 +93,16 @@ class Servers(ABC):
     def prepare(self, title: str, seconds: float) -> None:  # noqa: B027
         """Does what a turn of this work needs, but should not pay for."""
 
-    def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
+    def measure(
+        self, work: Callable[[float], Load], seconds: float, load_busy_s: Callable[[], float] = own_busy_s
+    ) -> Figures:
         """Runs the work on quiet servers. Its cost includes what they do afterwards, such as compactions."""
-        before_s = self._busy_s_when_quiet()
+        before_s, load_before_s = self._busy_s_when_quiet(), load_busy_s()
         load = work(seconds)
-        cost_us = 1e6 * (self._busy_s_when_quiet() - before_s) / max(load.count, 1)
-        return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, "cost": cost_us}
+        load_s = load_busy_s() - load_before_s
+        servers_s = self._busy_s_when_quiet() - before_s
+        costs = {"cost": 1e6 * servers_s / max(load.count, 1), "load_cost": 1e6 * load_s / max(load.count, 1)}
+        return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, **costs}
 
     def _busy_s_when_quiet(self) -> float:
         deadline, before = time.monotonic() + QUIET_S, -1.0
@@ -129,8 +146,7 @@ class Servers(ABC):
             with suppress(OSError):
                 fields = file.read_text().rpartition(")")[2].split()
                 if self.owns(file.parent.name, fields):
-                    # This is the id of the process's CPU clock. The ticks in the file are too coarse for a short turn.
-                    busy_s += time.clock_gettime(~int(file.parent.name) << 3 | 2)
+                    busy_s += process_busy_s(int(file.parent.name))
                     busy_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
         return busy_s
 

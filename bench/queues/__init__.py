@@ -1,7 +1,7 @@
 """Measures FalconQ beside the job queues that a team would pick instead: `python -m bench queues`.
 
-Every server syncs each write before it answers, and only our three nodes replicate. `--against` adds one node and
-three of another revision, with that revision's Python client.
+Every server syncs each write before it answers, and only our three nodes replicate. `--against` adds the nodes of
+another revision, with that revision's clients.
 
 - FalconQ has work queues. Its clients have their default settings, and the addresses of all nodes.
 - BullMQ runs on Redis with `appendfsync always`, and removes each job that has completed. It needs `redis-server`, and
@@ -11,13 +11,16 @@ three of another revision, with that revision's Python client.
 
 Each side has a publisher and a worker, which are separate processes, and stay up like the servers. A job has 200 bytes,
 and its handler only notes the time. A worker runs ten handlers at a time, except that PGQueuer takes its default
-batches of ten, since it allows no limit that low. The sides take turns in random order, as `compare.py` describes.
+batches of ten, since it allows no limit that low. Ours also leases up to 250 jobs ahead, while BullMQ's holds only
+its ten. The sides take turns in random order, as `compare.py` describes.
 
 - On an idle queue, 20 jobs a second arrive at uneven intervals. A job's delay lasts from the call of its publish to the
   start of its handler, and the percentiles are those of all jobs of all turns. The servers' CPU time includes the
   acknowledgement, and whatever else they do during the turn.
 - A backlog is published in batches beforehand. It is timed from the start of a new worker to its last handler.
-- Publishes are single calls, which each wait for their answer, to a queue without a worker.
+  Each side gets as many jobs as last it for two seconds, or for four turns of another length.
+- Publishes are single calls, which each wait for their answer, to a queue without a worker. Only our Python
+  client on one node has the gathered ones, and those with keys and kept outcomes.
 
 `starts.py` then measures how soon a developer's node is ready.
 """
@@ -32,24 +35,30 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
-from bench.compare import FAILED, Results, noting_failure, table
+from bench.compare import FAILED, TURNS_MIN, Results, noting_failure, table
+from bench.falconq import FalconQ
 from bench.queues import starts
-from bench.queues.sides import BULLMQ, PGQUEUER, TYPESCRIPT, Side, name_of, start_sides
+from bench.queues.sides import BULLMQ, PGQUEUER, Side, name_of, start_sides, typescript_name_of
 from bench.servers import SEQUENTIAL, Figures, Load
 
 ROUNDS, TURN_S = 8, 0.5
 IDLE, BACKLOG, CONCURRENT = "a job on an idle queue", "a backlog", "32 publishes at a time"
+REAL, GATHERED = "32 publishes at a time with keys and kept outcomes", "10,000 gathered publishes"
 IDLE_RATE, IDLE_LONGER = 20, 5
 """The idle queue's turns are this many times longer, so that a default run has 400 jobs for the percentiles."""
-BACKLOG_PER_S = 10_000
-"""A backlog has this many jobs for each second of a turn."""
-WARM_UPS = {SEQUENTIAL: 8, CONCURRENT: 8}
-"""These warm-ups last so many turns, because Node.js needs thousands of requests to compile its `fetch`."""
+BACKLOG_LONGER, BACKLOG_SPARE, BACKLOG_MIN = 4, 1.25, 200
+"""A backlog must last as long as so many turns. It has this many times the jobs that the side's best rate needs."""
+GATHERED_PER_S = 20_000
+"""So many publishes are gathered for each second of a turn."""
+NODE_JS_WARM_UPS = {SEQUENTIAL: 8, CONCURRENT: 4}
+"""These warm-ups last so many turns, because Node.js needs thousands of requests to compile its HTTP client."""
 ROWS = (
     ("from publish to handler on an idle queue, median ms", IDLE, "p50"),
     ("its p99", IDLE, "p99"),
     ("the servers' CPU time for such a job, µs", IDLE, "cost"),
-    *((f"{work}, jobs/s", work, "rate") for work in (SEQUENTIAL, CONCURRENT, BACKLOG)),
+    *((f"{work}, jobs/s", work, "rate") for work in (BACKLOG, SEQUENTIAL, CONCURRENT, REAL)),
+    (f"{GATHERED}, ms", GATHERED, "pause"),
+    *((f"{work}, the client's CPU time for each, µs", work, "load_cost") for work in (BACKLOG, SEQUENTIAL, CONCURRENT)),
 )
 
 
@@ -64,13 +73,13 @@ def idle(side: Side, seconds: float) -> Figures:
     side.worker.call("start", "idle")
     # The worker finds the leader, and both programs run the code of a single job often enough to compile it.
     side.worker.call("handled", side.publisher.call("publish", "idle", 1, seconds / 4)["count"])
-    figures = side.servers.measure(work, seconds)
+    figures = side.measure(work, seconds)
     side.worker.call("stop")
     return figures | {"delays_ms": delays_ms}
 
 
 def backlog(side: Side, seconds: float) -> Figures:
-    count = round(BACKLOG_PER_S * seconds)
+    """A backlog that ends too soon is followed by a larger one, since its rate would not be a sustained one."""
 
     def work(_: float) -> Load:
         side.worker.call("start", "backlog")
@@ -78,17 +87,39 @@ def backlog(side: Side, seconds: float) -> Figures:
         side.worker.call("stop")
         return Load(count, took_s, 0, 0)
 
-    side.publisher.call("fill", "backlog", count)
-    return side.servers.measure(work, seconds)
+    least_s = BACKLOG_LONGER * seconds
+    while True:
+        count = max(round(BACKLOG_SPARE * side.backlog_rate * least_s), BACKLOG_MIN)
+        side.publisher.call("fill", "backlog", count)
+        figures = side.measure(work, seconds)
+        side.backlog_rate = max(side.backlog_rate, figures["rate"])
+        if count / figures["rate"] >= least_s:
+            return figures
 
 
-def publishes(lanes: int) -> Callable[[Side, float], Figures]:
-    return lambda side, seconds: side.servers.measure(
-        lambda _: Load(**side.publisher.call("publish", "unread", lanes, seconds), p50_ms=0, p99_ms=0), seconds
+def publishes(lanes: int, queue: str = "unread") -> Callable[[Side, float], Figures]:
+    return lambda side, seconds: side.measure(
+        lambda _: Load(**side.publisher.call("publish", queue, lanes, seconds), p50_ms=0, p99_ms=0), seconds
     )
 
 
-WORKS = {IDLE: idle, BACKLOG: backlog, SEQUENTIAL: publishes(1), CONCURRENT: publishes(32)}
+def gathered(side: Side, seconds: float) -> Figures:
+    """A turn of another length than the default gathers more or fewer, and its time is scaled to 10,000."""
+    count = round(GATHERED_PER_S * seconds)
+    figures = side.measure(
+        lambda _: Load(**side.publisher.call("gather", "unread", count), p50_ms=0, p99_ms=0), seconds
+    )
+    return figures | {"pause": 1000 * GATHERED_PER_S * TURN_S / figures["rate"]}
+
+
+WORKS = {
+    IDLE: idle,
+    BACKLOG: backlog,
+    SEQUENTIAL: publishes(1),
+    CONCURRENT: publishes(32),
+    REAL: publishes(32, "real"),
+    GATHERED: gathered,
+}
 """The publishes come last, because their jobs stay in the one table that PGQueuer has for all queues."""
 
 
@@ -99,22 +130,33 @@ def measure(trees: Mapping[str, Path], rounds: int, seconds: float, only: str) -
             sides = start_sides(stack, trees)
             results = _take_turns(sides, works, rounds, seconds)
         groups = [[*(name_of(tree, count) for tree in trees), BULLMQ, PGQUEUER] for count in (1, 3)]
-        for names in (*groups, [TYPESCRIPT, BULLMQ]):
+        for names in (*groups, [*map(typescript_name_of, trees), BULLMQ]):
             if names[0] in sides:
                 yield table("job queues", {sides[name].title: results[name] for name in names if name in sides}, ROWS)
     yield from starts.measure(trees, max(rounds // 2, 2), only)
+
+
+def _takes_part(side: Side, title: str) -> bool:
+    if title not in (REAL, GATHERED):
+        return True
+    is_one_node = isinstance(side.servers, FalconQ) and len(side.servers.processes) == 1
+    return is_one_node and not side.is_node_js
 
 
 def _take_turns(sides: Mapping[str, Side], works: list[str], rounds: int, seconds: float) -> Results:
     results: Results = defaultdict(lambda: defaultdict(list))
     for title in works:
         print(title, file=sys.stderr, flush=True)
-        for number in range(1 + rounds):
-            for name in random.sample(list(sides), len(sides)):
+        names = [name for name, side in sides.items() if _takes_part(side, title)]
+        # A client without a bound on its connections takes ten seconds for each turn of gathered publishes.
+        for number in range(1 + (min(rounds, TURNS_MIN) if title == GATHERED else rounds)):
+            for name in random.sample(names, len(names)):
+                side = sides[name]
                 if results[name][title] != FAILED:
                     with noting_failure(results, name, title):
                         if number:
-                            results[name][title].append(WORKS[title](sides[name], seconds))
+                            results[name][title].append(WORKS[title](side, seconds))
                         else:  # This creates the queue and the connections.
-                            WORKS[title](sides[name], seconds * WARM_UPS.get(title, 0.25))
+                            warm_ups = NODE_JS_WARM_UPS if side.is_node_js else {}
+                            WORKS[title](side, seconds * warm_ups.get(title, 0.25))
     return results

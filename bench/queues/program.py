@@ -7,6 +7,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
+import resource
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -17,6 +19,9 @@ import uvloop
 
 KIND, ADDRESS = sys.argv[1:]
 JOB_BYTES, TIME_DIGITS, BATCH = 200, 20, 500
+USUAL_FILES_MAX = 1024
+REAL, KEY_COUNT = "real", 100
+REAL_SETTINGS = {"fairness": "key", "keepOutcomeMs": 3_600_000}
 
 Publish = Callable[[str], Awaitable[object]]
 Handle = Callable[[str | bytes], None]
@@ -36,11 +41,13 @@ class FalconQ:
 
     async def _declare(self, queue: str) -> None:
         if queue not in self._queues:
-            await self._client.put_topic(queue, {"workQueue": True})
+            await self._client.put_topic(queue, {"workQueue": True} | (REAL_SETTINGS if queue == REAL else {}))
             self._queues.add(queue)
 
     async def publisher(self, queue: str, _lane: int) -> Publish:
         await self._declare(queue)
+        if queue == REAL:
+            return lambda text: self._client.publish(queue, text, partition_key=str(random.randrange(KEY_COUNT)))
         return partial(self._client.publish, queue)
 
     async def publish_batch(self, queue: str, jobs: list[str]) -> None:
@@ -118,6 +125,14 @@ class Commands:
         publishers = [await self._library.publisher(queue, number) for number in range(lanes)]
         began = time.monotonic()
         return {"count": sum(await asyncio.gather(*map(lane, publishers))), "seconds": time.monotonic() - began}
+
+    async def gather(self, queue: str, count: int) -> dict[str, float]:
+        publish = await self._library.publisher(queue, 0)
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (USUAL_FILES_MAX, hard_limit))
+        began = time.monotonic()
+        await asyncio.gather(*(publish(job()) for _ in range(count)))
+        return {"count": count, "seconds": time.monotonic() - began}
 
     async def pace(self, queue: str, pauses_s: list[float]) -> None:
         publish, due = await self._library.publisher(queue, 0), time.monotonic()

@@ -6,10 +6,13 @@ reads a command from each line, as a JSON array, answers with a line of JSON, an
 | command | what it does |
 |---|---|
 | `publish QUEUE LANES SECONDS` | Publishes so many single jobs at a time. It answers with `count` and `seconds`. |
+| `gather QUEUE COUNT` | Python only: publishes so many at once, with 1,024 open files, and answers alike. |
 | `pace QUEUE PAUSES` | Publishes one job after each of these pauses, in seconds. |
 | `fill QUEUE COUNT` | Publishes in batches. |
 | `start QUEUE`, `stop` | Starts a worker, or stops it once it has acknowledged its jobs. |
 | `handled COUNT` | Waits for so many further jobs. It answers with their `delaysMs`, and `seconds` since `start`. |
+
+In FalconQ, the queue `real` is fair and keeps outcomes, and its jobs have one of 100 keys.
 
 A job begins with the time of its publish, in nanoseconds of the monotonic clock that all processes share.
 """
@@ -26,23 +29,26 @@ import tempfile
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from bench.compare import running
 from bench.falconq import ROOT, FalconQ
 from bench.outbox import install_pgqueuer
 from bench.peers.postgres import Postgres
 from bench.peers.redis import SyncingRedis
-from bench.servers import Servers
+from bench.servers import Figures, Load, Servers, process_busy_s
 from tests.clients import typescript
 from tests.clients.tools import MODULES
 from tests.cluster.support.postgres import initdb
+from tests.history import export
 
 HERE = Path(__file__).parent
-BULLMQ, PGQUEUER, TYPESCRIPT = "BullMQ", "PGQueuer", "TypeScript, 1 node"
+BULLMQ, PGQUEUER = "BullMQ", "PGQueuer"
+TYPESCRIPT_PATH = "clients/typescript"
 ANSWER_S_MAX = 120
 
 
@@ -58,6 +64,9 @@ class Program:
         stack.callback(self._process.communicate)
         stack.callback(self._process.kill)
 
+    def busy_s(self) -> float:
+        return process_busy_s(self._process.pid)
+
     def call(self, *command: object) -> Any:
         watchdog = threading.Timer(ANSWER_S_MAX, self._process.kill)
         watchdog.start()
@@ -70,17 +79,35 @@ class Program:
             watchdog.cancel()
 
 
-class Side(NamedTuple):
+@dataclass
+class Side:
     """One column of the tables."""
 
     title: str
     servers: Servers
     publisher: Program
     worker: Program
+    is_node_js: bool = False
+    backlog_rate: float = 0
+    """The highest rate at which its worker has handled a backlog."""
+
+    def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
+        return self.servers.measure(work, seconds, lambda: self.publisher.busy_s() + self.worker.busy_s())
 
 
 def name_of(tree: str, node_count: int) -> str:
     return f"{tree}, {node_count} node{'s' * (node_count > 1)}"
+
+
+def typescript_name_of(tree: str) -> str:
+    return f"{name_of(tree, 1)}, TypeScript"
+
+
+def _typescript_project(stack: ExitStack, revision: str, tree: Path) -> Path:
+    """Returns a project that has installed the client of this tree, or else of this revision."""
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    root = ROOT if tree == ROOT else export(revision, directory / "earlier", TYPESCRIPT_PATH)
+    return typescript.install(directory, root / TYPESCRIPT_PATH)
 
 
 def start_sides(stack: ExitStack, trees: Mapping[str, Path]) -> dict[str, Side]:
@@ -92,7 +119,8 @@ def start_sides(stack: ExitStack, trees: Mapping[str, Path]) -> dict[str, Side]:
         return stack.enter_context(running(make))
 
     def add(name: str, servers: Servers, *command: str | Path, tree: Path = ROOT, detail: str = "") -> None:
-        sides[name] = Side(name + detail, servers, Program(stack, command, tree), Program(stack, command, tree))
+        publisher, worker = Program(stack, command, tree), Program(stack, command, tree)
+        sides[name] = Side(name + detail, servers, publisher, worker, is_node_js=command[0] == "node")
 
     def has(name: str, needs: str, *, is_there: object) -> bool:
         if not is_there:
@@ -104,10 +132,15 @@ def start_sides(stack: ExitStack, trees: Mapping[str, Path]) -> dict[str, Side]:
             nodes = start(partial(FalconQ, tree=tree, node_count=count))
             add(name_of(name, count), nodes, *python, "falconq", nodes.urls, tree=tree)
     has_node = shutil.which("node")
-    if has(TYPESCRIPT, "`.ci/install tools node`", is_there=has_node and (MODULES / "typescript").exists()):
-        project = typescript.install(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        node = start(partial(FalconQ, node_count=1))
-        add(TYPESCRIPT, node, "node", shutil.copy(HERE / "program.mjs", project), "falconq", node.urls)
+    if has("TypeScript", "`.ci/install tools node`", is_there=has_node and (MODULES / "typescript").exists()):
+        for name, tree in trees.items():
+            try:
+                program = shutil.copy(HERE / "program.mjs", _typescript_project(stack, name, tree))
+            except subprocess.CalledProcessError:
+                print(f"{typescript_name_of(name)} is left out, because it has no such client.", file=sys.stderr)
+                continue
+            node = start(partial(FalconQ, tree=tree, node_count=1))
+            add(typescript_name_of(name), node, "node", program, "falconq", node.urls)
     package = HERE / "node_modules/bullmq/package.json"
     has_bullmq = has_node and package.exists() and shutil.which(SyncingRedis.program)
     if has(BULLMQ, "redis-server and `npm install --prefix bench/queues`", is_there=has_bullmq):

@@ -23,11 +23,11 @@ def need_tools() -> None:
     need("npm")
 
 
-def _packed() -> Path:
+def _packed(original: Path) -> Path:
     """Returns the client's package. Packing type-checks it, which is slow, so all workers share one for each source."""
     with tempfile.TemporaryDirectory() as directory:
         source = Path(directory, "source")
-        shutil.copytree(SOURCE, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
+        shutil.copytree(original, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
         files = {str(path.relative_to(source)): path.read_bytes() for path in source.rglob("*") if path.is_file()}
         inputs = (sorted(files.items()), (MODULES / "typescript/package.json").read_bytes())
         package = PACKAGES / f"{hashlib.sha256(repr(inputs).encode()).hexdigest()}.tgz"
@@ -41,10 +41,10 @@ def _packed() -> Path:
     return package
 
 
-def install(directory: Path) -> Path:
+def install(directory: Path, source: Path = SOURCE) -> Path:
     """Returns a new project in this directory, whose only package is the client."""
     need_tools()
-    package, project = _packed(), directory / "project"
+    package, project = _packed(source), directory / "project"
     project.mkdir(parents=True)
     (project / "package.json").write_text(json.dumps({"private": True, "type": "module"}))
     run(project, "npm", "install", *OFFLINE, "--cache", str(directory / "cache"), str(package))

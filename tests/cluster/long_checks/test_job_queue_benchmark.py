@@ -18,7 +18,7 @@ def test_each_work_moves_its_jobs_through_a_real_node():
         programs = (Program(stack, [sys.executable, HERE / "program.py", "falconq", node.urls], ROOT) for _ in range(2))
         side = Side("ours", node, *programs)
         figures = {title: work(side, 0.05) for title, work in queues.WORKS.items()}
-    assert all(each["rate"] > 0 and each["cost"] > 0 for each in figures.values())
+    assert all(each["rate"] > 0 and each["cost"] > 0 and each["load_cost"] > 0 for each in figures.values())
     assert len(figures[queues.IDLE]["delays_ms"]) == 5
     assert min(figures[queues.IDLE]["delays_ms"]) > 0
 

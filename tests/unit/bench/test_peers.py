@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -13,7 +15,7 @@ from bench import wires
 from bench.compare import ROUNDS, measure, ratio, report, total
 from bench.peers.nats import NatsWire
 from bench.peers.rabbitmq import PROPERTIES, RabbitWire, frame, method
-from bench.servers import BATCHES, PUBLISH, PULL, TAKEN, Load, Servers
+from bench.servers import BATCHES, FAILOVER, PUBLISH, PULL, TAKEN, Load, Servers
 from bench.wires import Taker, Wired
 
 
@@ -80,7 +82,7 @@ def test_a_redelivery_of_rabbitmq_is_counted_although_its_header_is_longer() -> 
 
 
 def test_a_table_has_the_mean_rates_and_an_empty_cell_for_what_a_server_lacks():
-    turns = [{"rate": rate, "cost": 55.55, "p50": 5, "p99": 12} for rate in (9000, 25000, 24000)]
+    turns = [{"rate": rate, "cost": 55.55, "load_cost": 7, "p50": 5, "p99": 12} for rate in (9000, 25000, 24000)]
     lines = report({"ours": {PUBLISH: turns, PULL: turns[:1]}, "other": {PUBLISH: turns[1:2]}}).splitlines()
     assert lines[2:4] == [f"| {PUBLISH} | 19,333 | 25,000 |  |", f"| {PULL} | 9,000 |  |  |"]
 
@@ -97,7 +99,7 @@ def test_a_work_that_fails_costs_only_its_own_cell():
             return dict.fromkeys((PUBLISH, PULL, BATCHES), lambda seconds: Load(100, 1, 0, 0))
 
         def measure(self, work, seconds):
-            return {"rate": work(seconds).count, "cost": 1, "p50": 1, "p99": 1}
+            return {"rate": work(seconds).count, "cost": 1, "load_cost": 1, "p50": 1, "p99": 1}
 
         def fail_over(self):
             return 5
@@ -113,6 +115,34 @@ def test_a_work_that_fails_costs_only_its_own_cell():
     assert lines[3] == f"| {PULL} | 100 | failed |  |"
     assert lines[4].startswith(f"| {BATCHES} | 100 | 100 |")
     assert lines[-1].endswith("| 5 | failed |  |")
+
+
+def test_long_turns_and_kills_are_repeated_however_few_the_rounds_are():
+    pauses_ms = iter((10, 500, 20))
+
+    class Quick(Servers):
+        start = release = lambda _: "1"
+
+        def works(self):
+            return {BATCHES: lambda seconds: Load(100, 1, 0, 0)}
+
+        def fail_over(self):
+            return next(pauses_ms)
+
+    [found] = measure({"ours": Quick}, 12, 1, "").values()
+    assert (len(found[BATCHES]), total(found[FAILOVER], "pause")) == (3, 20)
+
+
+def test_the_cost_of_a_load_includes_its_child_process(tmp_path):
+    class Idle(Wired):
+        start = connect = lambda *_: None
+
+    def work(seconds):
+        subprocess.run([sys.executable, "-c", "import time\nwhile time.process_time() < 0.1: pass"], check=True)
+        return Load(1000, seconds, 0, 0)
+
+    figures = Idle(tmp_path).measure(work, 1)
+    assert (figures["cost"], figures["load_cost"] >= 100) == (0, True)
 
 
 def test_no_turn_waits_for_more_messages_than_earlier_turns_have_left(monkeypatch, tmp_path):
