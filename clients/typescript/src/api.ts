@@ -1046,6 +1046,12 @@ export interface components {
             ifWaiting?: ("keep" | "replace") | null;
             /** @description A job that was first due this long ago is not put off, and another is created; default: one hour. */
             replaceWithinMs?: number | null;
+            /** @description The message's own key, which means the same as the `Idempotency-Key` of a single publish; not allowed in an atomic batch or a forward. */
+            idempotencyKey?: string | null;
+            /** @description The message's own W3C trace context, instead of the request's; ignored if invalid. */
+            traceparent?: string | null;
+            /** @description Vendor data of the message's own `traceparent`. */
+            tracestate?: string | null;
         };
         /**
          * PullBody

@@ -1,11 +1,21 @@
 /** The calls that programs make. */
 
 import type { components } from "./api.js";
+import { Bound } from "./bound.js";
 import { performance } from "./clock.js";
 import { inMilliseconds, milliseconds, settingsInMilliseconds, type WithUnits } from "./durations.js";
 import { jobId, messageFields, query, segment } from "./encoding.js";
 import { BatchError, errorOfProblem, FalconQError, isTransient, UnknownOutcome } from "./errors.js";
-import { completeOlder, jobName, lookUp, lookUpSteps, type ReadJob, waitFor, withAllPages } from "./jobs.js";
+import {
+  completeOlder,
+  jobName,
+  LONG_POLLS_MAX,
+  lookUp,
+  lookUpSteps,
+  type ReadJob,
+  waitFor,
+  withAllPages,
+} from "./jobs.js";
 import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
 import { DEFAULT_CONSUMER, findConsumer, hasCode, UNNAMED } from "./only-consumer.js";
 import { settleInParts } from "./settling.js";
@@ -68,6 +78,10 @@ const IDS_ADVICE = 'ids must be an array, such as ["52.0"]';
 /** The options that are parameters of a lookup. */
 type Filter<O> = Omit<O, keyof CallOptions>;
 
+/** What becomes of a publish with one of these fields depends on the other publishes, so it shares no request. */
+const UNSHARED_FIELDS = ["uniqueKey", "expectedLastOffset", "producer"];
+/** A worker limits its own requests, and they must not wait behind those of its handlers. */
+const OF_WORKER = { bound: "none" } as const;
 const RESULTS_PER_PAGE = 1000;
 /** The number of ids that one request can name. */
 const IDS_MAX = 400;
@@ -77,6 +91,7 @@ const FRESH = { consistency: "linearizable" };
 /** A client of one cluster. It holds no resources, so it needs no closing, and a whole program can share it. */
 export class Client {
   readonly #transport: Transport;
+  readonly #longPolls = new Bound(LONG_POLLS_MAX);
   readonly #keepsIntegers: boolean;
   #warnsOfRounding: boolean;
 
@@ -101,7 +116,8 @@ export class Client {
     const path = `${topicPath(topic)}/messages`;
     const json = toJson({ ...fields, message });
     const call = { path, json, idempotencyKey, timeoutMs, signal, queueOfJob: queueOfHandler };
-    return (await this.#transport.ask(call)).body as Published;
+    const isAlone = UNSHARED_FIELDS.some((name) => (fields as Record<string, unknown>)[name] !== undefined);
+    return (isAlone ? (await this.#transport.ask(call)).body : await this.#transport.publish(call)) as Published;
   }
 
   /**
@@ -174,7 +190,7 @@ export class Client {
     const settlement = (
       nack || extend ? { ...given, nack: inEach(nack), extend: inEach(extend) } : given
     ) as Settlement;
-    const call = { ...options, path: `${consumerPath(topic, consumer)}/ack` };
+    const call: Call = { ...options, path: `${consumerPath(topic, consumer)}/ack`, bound: "leases" };
     const deadline = performance.now() + milliseconds(options.timeoutMs ?? this.#transport.timeoutMs);
     const timeLeft = () => ({ timeoutMs: Math.max(Math.ceil(deadline - performance.now()), 1) });
     return await settleInParts(settlement, (part, isWhole) =>
@@ -195,8 +211,9 @@ export class Client {
     const places = sources?.map((each) => leaseIds.indexOf(each));
     if (places?.includes(-1)) throw new TypeError("each of the sources must be among the leaseIds");
     const final = finalJob && { to: finalJob.topic, text: messageTexts([finalJob.job]).join() };
+    const call = { ...options, bound: "leases" } as const;
     const forwarded = { to, texts: messageTexts(messages), final };
-    return await this.#forward(consumerPath(topic, consumer), leaseIds, forwarded, options, places);
+    return await this.#forward(consumerPath(topic, consumer), leaseIds, forwarded, call, places);
   }
 
   /**
@@ -262,7 +279,8 @@ export class Client {
       signal,
     } = inMilliseconds(options) as JobOptions;
     const read = this.#jobReader(topic, id, { consumer, partitionKey });
-    return await waitFor((waitMs, call) => lookUp<R>(read, waitMs, call), jobName(topic, id), timeoutMs, signal);
+    const name = jobName(topic, id);
+    return await waitFor((waitMs, call) => lookUp<R>(read, waitMs, call), this.#longPolls, name, timeoutMs, signal);
   }
 
   /**
@@ -341,7 +359,13 @@ export class Client {
       signal,
     } = inMilliseconds(options) as JobOptions;
     const [name, read] = [jobName(topic, id), this.#stepsReader(topic, id, { consumer, partitionKey })];
-    const found = await waitFor((waitMs, call) => lookUpSteps<R>(read, waitMs, call), name, timeoutMs, signal);
+    const found = await waitFor(
+      (waitMs, call) => lookUpSteps<R>(read, waitMs, call),
+      this.#longPolls,
+      name,
+      timeoutMs,
+      signal,
+    );
     return await withAllPages(found, name, (after) =>
       this.steps<R>(topic, id, { consumer, partitionKey, after, signal }),
     );
@@ -537,15 +561,16 @@ export class Client {
   #queue<T>(topic: string, consumer: string, headers: Record<string, string>): Queue<T> {
     const transport = this.#transport;
     const path = consumerPath(topic, consumer);
-    const read = async (path: string, call: CallOptions) => (await transport.ask({ ...call, path })).body as Settings;
+    const read = async (path: string, call: CallOptions) =>
+      (await transport.ask({ ...call, ...OF_WORKER, path })).body as Settings;
     return {
       topic,
       name: `${topic}/${consumer}`,
       urls: transport.urls,
       timeoutMs: transport.timeoutMs,
-      pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, headers }),
-      settle: (settlement, call) => this.#settle(settlement, { ...call, path: `${path}/ack`, headers }),
-      forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, call),
+      pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, ...OF_WORKER, headers }),
+      settle: (settlement, call) => this.#settle(settlement, { ...call, ...OF_WORKER, path: `${path}/ack`, headers }),
+      forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, { ...call, ...OF_WORKER }),
       readSteps: (id, page) => this.steps(topic, id, { ...page, max: RESULTS_PER_PAGE, of: "awaited" }),
       settleTargets: () =>
         transport
@@ -554,8 +579,8 @@ export class Client {
       readTopic: (call, isFresh) => read(topicPath(topic) + (isFresh ? query(FRESH) : ""), call),
       readConsumer: (call, isFresh) => read(path + (isFresh ? query(FRESH) : ""), call),
       readClusterVersion: async (call) =>
-        ((await transport.ask({ ...call, path: "/v1/cluster" })).body as { clusterVersion?: number }).clusterVersion,
-      readJob: (id, call) => this.job(topic, id, { ...call, consumer }),
+        ((await read("/v1/cluster", call)) as { clusterVersion?: number }).clusterVersion,
+      readJob: (id, call) => this.job(topic, id, { ...call, ...OF_WORKER, consumer }),
     };
   }
 
@@ -676,8 +701,9 @@ export class Client {
   ): Promise<Pulled<T>> {
     const { timeoutMs, signal, ...fields } = options;
     const path = `${consumerPath(topic, consumer)}/pull`;
-    const call = {
+    const call: Call = {
       path,
+      bound: "leases",
       json: toJson(fields),
       pullId: newPullId(),
       waitMs: fields.waitMs,

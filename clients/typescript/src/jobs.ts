@@ -3,11 +3,13 @@
  * error, and never `undefined`.
  */
 
+import type { Bound } from "./bound.js";
 import { performance } from "./clock.js";
 import type { WithUnits } from "./durations.js";
 import { FalconQError, isTransient } from "./errors.js";
+import type { Call } from "./transport.js";
 import type { AwaitedStep, CallOptions, JobInfo, JobStatus, JobStep, JobSteps, ListedJob } from "./types.js";
-import { inRange, sleep, timeoutAt } from "./waiting.js";
+import { inRange, onAbort, sleep, timeoutAt } from "./waiting.js";
 
 /** A node that has stopped responding is left only after the wait of its request, so that is kept short. */
 const WAIT_MS_MAX = 10_000;
@@ -15,6 +17,9 @@ const WAIT_MS_MAX = 10_000;
 const LAST_RESPONSE_MS = 1000;
 /** The pause after a request that has ended early without an outcome. */
 const PAUSE_MS = 250;
+/** So many waits of one client have a long poll. The others look once in `CROWDED_PAUSE_MS`. */
+export const LONG_POLLS_MAX = 100;
+const CROWDED_PAUSE_MS = 1000;
 /** An error names this many consumers. */
 const NAMES_MAX = 5;
 const WHY_UNKNOWN =
@@ -197,7 +202,8 @@ async function* pages<R>(read: ReadPage<R>): AsyncGenerator<JobSteps<R>> {
 
 /** Returns what `look` finds once that is acknowledged. It outlasts every failure of the cluster until its timeout. */
 export async function waitFor<S extends Seen>(
-  look: (waitMs: number | undefined, options: WithUnits<CallOptions>) => Promise<S>,
+  look: (waitMs: number | undefined, options: CallOptions & Pick<Call, "bound">) => Promise<S>,
+  longPolls: Bound,
   name: string,
   timeoutMs: number,
   signal?: AbortSignal,
@@ -207,19 +213,21 @@ export async function waitFor<S extends Seen>(
   const ended = new AbortController();
   const end = () => ended.abort();
   const cancel = hasLimit ? timeoutAt(deadline + LAST_RESPONSE_MS, end) : undefined;
-  signal?.addEventListener("abort", end);
+  const forget = onAbort(signal, end);
   let waitMsMax = WAIT_MS_MAX;
   let job: S | null = null;
   let trouble: FalconQError | undefined;
+  let isLookDue = false;
   try {
     do {
       signal?.throwIfAborted();
       const sentAt = performance.now();
       const leftMs = Math.max(Math.ceil(deadline - sentAt), 0);
-      const waitMs = Math.min(leftMs, waitMsMax);
+      const isLongPoll = longPolls.tryTake();
+      const waitMs = isLongPoll ? Math.min(leftMs, waitMsMax) : 0;
       try {
         const call = { timeoutMs: Math.min(leftMs + LAST_RESPONSE_MS, WAIT_MS_MAX), signal: ended.signal };
-        job = await look(waitMs || undefined, call);
+        job = await look(waitMs || undefined, { ...call, bound: "waits" });
         trouble = undefined;
       } catch (error) {
         if (ended.signal.aborted) break;
@@ -232,13 +240,18 @@ export async function waitFor<S extends Seen>(
         const isEarly = error instanceof FalconQError && error.code === "consumer_not_found";
         if (!isEarly && !isTransient(error)) throw explained(error, name, job);
         trouble = error;
+      } finally {
+        if (isLongPoll) longPolls.release();
       }
       if (job?.ended || job?.status === "unknown") return succeeded(name, job);
-      await sleep(Math.min(sentAt + PAUSE_MS, deadline) - performance.now(), ended.signal);
-    } while (performance.now() < deadline);
+      const nextAt = Math.min(sentAt + (isLongPoll ? PAUSE_MS : CROWDED_PAUSE_MS), deadline);
+      await sleep(nextAt - performance.now(), ended.signal);
+      // Without a long poll, the job may have ended unseen during this pause.
+      isLookDue = !isLongPoll && leftMs > 0;
+    } while (performance.now() < deadline || (isLookDue && !ended.signal.aborted));
   } finally {
     cancel?.();
-    signal?.removeEventListener("abort", end);
+    forget();
   }
   signal?.throwIfAborted();
   const seen = job

@@ -9,6 +9,7 @@
  */
 
 import { performance } from "./clock.js";
+import { DIRECT, type Fetch } from "./exchange.js";
 import { Health, type SendProbe } from "./silence.js";
 
 interface Address {
@@ -22,8 +23,6 @@ export interface Node extends Address {
   health: Health;
 }
 
-/** A redirect comes from a proxy, and frameworks such as Next.js would answer from a cache of their own. */
-export const DIRECT = { redirect: "manual", ...noStore() } as const;
 const KNOWN_MS = 30_000;
 /** The most probes before one request. */
 const PROBES_MAX = 4;
@@ -38,7 +37,7 @@ export class Nodes {
   /** The index of the address at which calls begin. */
   #current: number;
 
-  constructor(urls: string | readonly string[], fetch?: (url: string, init: RequestInit) => Promise<Response>) {
+  constructor(urls: string | readonly string[], fetch?: Fetch) {
     const words = (typeof urls === "string" ? urls.split(",") : (urls ?? [])).map((word) => word.trim());
     this.all = words.filter(Boolean).map((word) => {
       const address = parseAddress(word);
@@ -124,14 +123,4 @@ function parseAddress(text: string): Address {
   );
   const authorization = url.username ? `Basic ${btoa(pair)}` : undefined;
   return { url: url.origin + url.pathname.replace(/\/+$/, ""), authorization };
-}
-
-/** Some runtimes, such as older ones of Cloudflare, refuse the field `cache`. */
-function noStore(): { cache?: "no-store" } {
-  try {
-    new Request("http://localhost", { cache: "no-store" });
-    return { cache: "no-store" };
-  } catch {
-    return {};
-  }
 }

@@ -7,6 +7,18 @@
 
 import { builtin, process } from "./worker/runtime.js";
 
+/** undici announces each new request here. Tracers listen, and add the headers of the caller's span. */
+const CREATE = "undici:request:create";
+/** The ids of the probes that listen there too. */
+const listening = new Set<string>();
+let hasTracer = false;
+
+/** Returns whether anything besides a probe listens for new requests. While a probe does, the last answer stands. */
+export function isTraced(): boolean {
+  if (listening.size === 0) hasTracer = builtin("diagnostics_channel")?.hasSubscribers(CREATE) ?? false;
+  return hasTracer;
+}
+
 /** Calls `send` with the headers to add, and `onSent` when its request leaves the pool's queue. */
 export async function sendThroughPool(
   send: (headers: Record<string, string>) => Promise<Response>,
@@ -22,7 +34,7 @@ export async function sendThroughPool(
   const isOwn = ({ request }: { request?: { headers: unknown } }) => String(request?.headers).includes(id);
   let isDispatching = false;
   const listeners = Object.entries({
-    "undici:request:create": (message: object) => {
+    [CREATE]: (message: object) => {
       isDispatching = isOwn(message);
       if (isDispatching) void Promise.resolve().then(() => (isDispatching = false));
     },
@@ -32,7 +44,10 @@ export async function sendThroughPool(
   });
   const unsubscribe = () => {
     for (const [name, listener] of listeners) channels.unsubscribe(name, listener);
+    listening.delete(id);
   };
+  isTraced();
+  listening.add(id);
   for (const [name, listener] of listeners) channels.subscribe(name, listener);
   signal.addEventListener("abort", unsubscribe);
   try {

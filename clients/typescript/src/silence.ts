@@ -20,6 +20,7 @@
  */
 
 import { clearTimeout, performance, setTimeout } from "./clock.js";
+import type { Head } from "./exchange.js";
 import { sendThroughPool } from "./pool.js";
 import { DELAY_MS_MAX, timeoutAt, waitAtMost } from "./waiting.js";
 
@@ -96,7 +97,7 @@ export class Health {
   }
 
   /** Records a response. One that came before the end of its wait only shows what the delay is at most. */
-  heard({ headers }: Response, tookMs: number, waitMs: number, isProbe = false): void {
+  heard({ headers }: Head, tookMs: number, waitMs: number, isProbe = false): void {
     // A relayed response names a node of another shard.
     const id = headers.has("FalconQ-Home") ? null : headers.get("FalconQ-Node");
     const member = `${headers.get("FalconQ-Shard")}/${id}`;

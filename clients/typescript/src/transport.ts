@@ -2,21 +2,37 @@
  * Carries one call from its first request to its result: retries, failover and the deadline.
  *
  * - `verdict.ts` decides whether a request is retried, and `silence.ts` when it gives up on a silent node.
+ * - Each request waits for its place in a `Bound`, and only then chooses its node. The wait counts toward the deadline.
+ * - A publish may have its first try in a shared request, as `sharing.ts` describes.
  * - A call tries each node once, and then pauses for a time that doubles with each round.
  * - The retry of a long poll waits only for the rest of its time.
  * - A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
  */
 
+import { Bound } from "./bound.js";
 import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
 import { describe, FalconQError, UnknownOutcome, Unreachable } from "./errors.js";
-import { DIRECT, headersFor, type Node, Nodes } from "./nodes.js";
+import { dispatcherFor, exchange, type Head } from "./exchange.js";
+import { headersFor, type Node, Nodes } from "./nodes.js";
+import { isTraced } from "./pool.js";
+import { Sharing } from "./sharing.js";
 import { RequestWatch } from "./silence.js";
 import type { CallOptions } from "./types.js";
 import { connectionError, type Judged, judge, type Received, type Reply, retryAfterMs } from "./verdict.js";
-import { inRange, sleep, timeoutAt } from "./waiting.js";
+import { inRange, onAbort, sleep, timeoutAt } from "./waiting.js";
 import { watchSockets, withdraw } from "./withdrawing.js";
+
+/** The time that a call has. */
+interface Times {
+  timeoutMs: number;
+  /** When a long poll ends. */
+  waitUntil: number;
+  /** No retry starts later, and no request waits longer for its place. */
+  lastStart: number;
+  deadline: number;
+}
 
 interface TryLimits {
   deadline: number;
@@ -31,6 +47,16 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** The longest silence of a first try, even if its node responds to probes. The default is 7,000. */
   silenceMs?: number;
+  /**
+   * The most requests that are on their way at once. Further calls wait their turn, within their timeout. The default
+   * is 64. Pulls, settlements and forwards have as many again. Long polls and a worker's own requests never wait.
+   */
+  maxConnections?: number;
+  /**
+   * Whether publishes to one topic that overlap share a request. By default they do in Node.js, unless a tracer or the
+   * program's own `fetch` could add headers for each call. With `true`, a shared request has the headers of one call.
+   */
+  shareRequests?: boolean;
   /** What a message's integers beyond ±(2^53 − 1) become. By default they are numbers, and rounding warns once. */
   largeIntegers?: "bigint" | "number";
   /** Replaces the global `fetch`, for example to add headers or to use another certificate authority. */
@@ -42,6 +68,10 @@ export interface Call extends WithUnits<CallOptions>, Judged {
   /** The default is POST with a body, and GET without one. */
   method?: "POST" | "PUT" | "DELETE";
   json?: string;
+  /** Makes the body just before the request is sent. Such a request is sent only once. */
+  makeJson?: () => string;
+  /** The bound in which its requests wait, if that is not the one of ordinary calls. Long polls have none. */
+  bound?: "leases" | "waits" | "none";
   headers?: Record<string, string>;
   /** If this is false, a 429 or a failure of every node ends the call, and its caller decides when to try again. */
   mayPause?: boolean;
@@ -54,7 +84,7 @@ export interface Call extends WithUnits<CallOptions>, Judged {
   idempotencyKey?: string;
   /** How long the node may wait before it responds. This time is added to the deadline. */
   waitMs?: number;
-  /** Whether the response is requested without compression. By default, `fetch` accepts gzip. */
+  /** Whether the response is requested without compression. By default, gzip is accepted. */
   isUncompressed?: boolean;
   /** Is called after each request that may have taken effect, although no response says so. */
   onUnknown?: () => void;
@@ -68,6 +98,9 @@ export interface Target {
   headers: Record<string, string>;
 }
 
+const CONNECTIONS_MAX = 64;
+/** The connections for the lookups of the waits that have no long poll. */
+const LOOKUPS_OF_WAITS_MAX = 10;
 /** A node waits up to 5 s for a leader. */
 const SILENCE_MS = 7000;
 /** If a live node has needed longer, the next try gets so many times as long. Otherwise no try might ever finish. */
@@ -88,14 +121,27 @@ export class Transport {
   readonly #nodes: Nodes;
   readonly #token: ClientOptions["token"];
   readonly #fetch: ClientOptions["fetch"];
+  readonly #bounds: Record<"calls" | "leases" | "waits", Bound>;
+  readonly #sharing = new Sharing();
+  readonly #shareRequests: boolean | undefined;
   /** The header with the token that the latest call has used. */
   #credentials: Record<string, string> = {};
 
   constructor(urls: string | readonly string[], options: ClientOptions) {
     const { token, timeoutMs = 30_000, silenceMs = SILENCE_MS, fetch } = options;
+    const { maxConnections = CONNECTIONS_MAX, shareRequests } = options;
     this.#nodes = new Nodes(urls, fetch);
     this.timeoutMs = inRange("timeoutMs", timeoutMs, 1);
     this.#silenceMs = inRange("silenceMs", silenceMs, 1);
+    this.#bounds = {
+      calls: new Bound(inRange("maxConnections", maxConnections, 1)),
+      leases: new Bound(maxConnections),
+      waits: new Bound(Math.min(maxConnections, LOOKUPS_OF_WAITS_MAX)),
+    };
+    if (shareRequests !== undefined && typeof shareRequests !== "boolean") {
+      throw new TypeError("shareRequests must be true or false");
+    }
+    this.#shareRequests = shareRequests;
     this.#token = token;
     this.#fetch = fetch;
     watchSockets();
@@ -113,34 +159,91 @@ export class Transport {
 
   /** Sends the call until a node carries it out. */
   async ask(call: Call): Promise<Reply> {
-    const { signal, idempotencyKey, pullId, waitMs = 0 } = call;
+    const times = this.#timesOf(call);
+    const headers = headersOf(call);
+    this.#credentials = await this.#authorize(times, call.signal);
+    return await this.#carry(call, Object.assign(headers, this.#credentials), times);
+  }
+
+  /** Like `ask`, for a publish that may share a request. It returns the result. */
+  async publish(call: Call & { json: string; idempotencyKey: string }): Promise<unknown> {
+    // A shared request has the headers that a tracer or the program's `fetch` gives it for one of its calls.
+    if (!(this.#shareRequests ?? (dispatcherFor(this.#fetch) && !isTraced()))) return (await this.ask(call)).body;
+    const { path, json, idempotencyKey, signal } = call;
+    const times = this.#timesOf(call);
+    const headers = headersOf(call);
+    const credentials = await this.#authorize(times, signal);
+    this.#credentials = credentials;
+    return await this.#sharing.publish({
+      group: `${path} ${times.timeoutMs} ${credentials.Authorization}`,
+      json,
+      idempotencyKey,
+      deadline: times.deadline,
+      signal,
+      sendAlone: async (unknown) => (await this.#carry(call, Object.assign(headers, credentials), times, unknown)).body,
+      sendBatch: async (makeJson, signal) => {
+        const batch = { path: `${path}:batch`, method: "POST", makeJson, signal } as const;
+        return (await this.#carry(batch, { ...credentials, "Accept-Encoding": "identity" }, times)).body;
+      },
+    });
+  }
+
+  #timesOf(call: Call): Times {
     const timeoutMs = milliseconds(call.timeoutMs === undefined ? this.timeoutMs : call.timeoutMs);
-    const waitUntil = performance.now() + inRange("waitMs", waitMs, 0);
+    const waitUntil = performance.now() + inRange("waitMs", call.waitMs === undefined ? 0 : call.waitMs, 0);
     const deadline = waitUntil + inRange("timeoutMs", timeoutMs, 1);
     // A retry that the deadline cuts off would turn a clear refusal into an unknown outcome.
-    const lastStart = deadline - Math.min(timeoutMs / 4, PAUSE_MS.most);
-    const headers: Record<string, string> = { ...call.headers };
-    if (pullId) headers["Pull-Id"] = pullId;
-    if (call.isPullRetry) headers["Pull-Retry"] = "true";
-    if (call.isUncompressed) headers["Accept-Encoding"] = "identity";
-    if (idempotencyKey !== undefined) headers["Idempotency-Key"] = headerValue("idempotencyKey", idempotencyKey);
-    this.#credentials = await this.#authorize(deadline, lastStart, signal);
-    Object.assign(headers, this.#credentials);
+    return { timeoutMs, waitUntil, deadline, lastStart: deadline - Math.min(timeoutMs / 4, PAUSE_MS.most) };
+  }
+
+  /** Sends the call's requests. `unknown` is the error of a shared request that may have carried it out. */
+  async #carry(call: Call, headers: Record<string, string>, times: Times, unknown?: UnknownOutcome): Promise<Reply> {
+    const { signal, idempotencyKey, pullId, makeJson, waitMs = 0, bound: boundName = "calls" } = call;
+    const { timeoutMs, waitUntil, lastStart, deadline } = times;
+    const bound = waitMs > 0 || boundName === "none" ? undefined : this.#bounds[boundName];
     const nodes = this.#nodes;
+    const hasKeys = idempotencyKey !== undefined || makeJson !== undefined;
     const limits = {
       deadline,
       silenceMs: this.#silenceMs,
-      mayOvertake: methodOf(call) === "GET" || idempotencyKey !== undefined,
+      mayOvertake: !unknown && (methodOf(call) === "GET" || hasKeys),
     };
     const tried = new Set<Node>();
-    let node = nodes.trusted() ?? (await nodes.findLive(tried, deadline));
+    let node: Node | undefined;
+    // The only address may be a load balancer, behind which the shared request has met a silent node.
+    let hung = unknown && nodes.all.length === 1 ? nodes.all[0] : undefined;
     let round = 0;
-    let mayBeDone = false;
+    let mayBeDone = unknown !== undefined;
     let refusal: FalconQError | undefined;
+    let lastError: FalconQError | undefined = unknown;
+    const failure = (error: FalconQError, isLate: boolean) => {
+      if (isLate) error.message += ` (gave up; the timeout is ${timeoutMs} ms)`;
+      if (refusal && refusal !== error) error.message += `; an earlier response was: ${refusal.message}`;
+      return mayBeDone ? asUnknown(error, idempotencyKey) : error;
+    };
+    if (unknown && performance.now() >= lastStart) throw failure(unknown, true);
     while (true) {
       signal?.throwIfAborted();
-      const sentAt = performance.now();
-      const outcome = await this.#send(node, call, headers, limits);
+      if (bound && !bound.tryTake() && !(await bound.wait(lastStart, signal))) {
+        signal?.throwIfAborted();
+        throw failure(lastError ?? noConnection(bound), true);
+      }
+      let sentAt: number;
+      let outcome: Received | FalconQError;
+      try {
+        // This follows the pause and the wait, during which a node may fall silent, or another request could take the
+        // probe's connection.
+        if (node?.health.isSilent) node = undefined;
+        if (!lastError) node = nodes.trusted() ?? (await nodes.findLive(tried, deadline));
+        node ??= await nodes.findLive(tried, deadline, hung, 2 * backoffMs(round + 1));
+        signal?.throwIfAborted();
+        if (makeJson) call = { ...call, json: makeJson() };
+        if (waitMs > 0 && lastError) call = waiting(call, waitUntil - performance.now());
+        sentAt = performance.now();
+        outcome = await this.#send(node, call, headers, limits);
+      } finally {
+        bound?.release();
+      }
       const verdict = judge(call, outcome, mayBeDone);
       if (verdict.way === "done") return verdict.reply;
       const response = outcome instanceof FalconQError ? undefined : outcome.response;
@@ -150,7 +253,7 @@ export class Transport {
       if (pullId && mayBeDone) headers["Pull-Retry"] = "true";
       if (response) call.onRefusal?.(error);
       if (response) refusal = error;
-      const hung = response ? undefined : this.#metSilence(node, error, sentAt, call, limits);
+      hung = response ? undefined : this.#metSilence(node, error, sentAt, call, limits);
       if (verdict.isNodeAtFault) nodes.leave(node);
       if (verdict.way === "elsewhere") tried.add(node);
       let pauseMs = 0;
@@ -161,15 +264,11 @@ export class Transport {
         pauseMs = backoffMs(++round);
       }
       const isLate = verdict.way !== "failed" && performance.now() + pauseMs >= lastStart;
-      if (verdict.way === "failed" || isLate || (pauseMs > 0 && call.mayPause === false)) {
-        if (isLate) error.message += ` (gave up; the timeout is ${timeoutMs} ms)`;
-        if (refusal && refusal !== error) error.message += `; an earlier response was: ${refusal.message}`;
-        throw mayBeDone ? asUnknown(error, idempotencyKey) : error;
-      }
+      if (makeJson) throw error;
+      if (verdict.way === "failed" || isLate || (pauseMs > 0 && call.mayPause === false)) throw failure(error, isLate);
+      lastError = error;
+      if (verdict.way === "elsewhere") node = undefined;
       await sleep(pauseMs, signal);
-      // This follows the pause, during which another request could take the probe's connection.
-      if (verdict.way === "elsewhere") node = await nodes.findLive(tried, deadline, hung, 2 * backoffMs(round + 1));
-      if (waitMs > 0) call = waiting(call, waitUntil - performance.now());
     }
   }
 
@@ -186,7 +285,7 @@ export class Transport {
   }
 
   /** Returns the header with the token. A function that fails is retried, as a node that can't be reached is. */
-  async #authorize(deadline: number, lastStart: number, signal?: AbortSignal): Promise<Record<string, string>> {
+  async #authorize({ deadline, lastStart }: Times, signal?: AbortSignal): Promise<Record<string, string>> {
     const token = this.#token;
     if (typeof token !== "function") return bearer(token);
     for (let round = 1; ; round++) {
@@ -217,17 +316,18 @@ export class Transport {
     const [all, uploadMs] = [this.#nodes.healths, (json?.length ?? 0) / UPLOADED_CHARS_PER_MS];
     const sentAt = performance.now();
     const watch = new RequestWatch({ health, all, waitMs, uploadMs, isRepeatable, ...limits }, abort);
-    signal?.addEventListener("abort", abort);
+    const forget = onAbort(signal, abort);
     try {
-      const response = await (this.#fetch ?? fetch)(address.url + call.path, {
+      const request = {
+        url: address.url + call.path,
         method: methodOf(call),
         headers: headersFor(address, headers),
         body: json,
-        ...DIRECT,
         signal: attempt.signal,
-      });
-      health.heard(response, performance.now() - sentAt, waitMs);
-      const text = await readText(response, () => watch.moved());
+        onHead: (head: Head) => health.heard(head, performance.now() - sentAt, waitMs),
+        onProgress: () => watch.moved(),
+      };
+      const { response, text } = await exchange(request, this.#fetch);
       return { address: address.url, response, text };
     } catch (error) {
       signal?.throwIfAborted();
@@ -235,9 +335,29 @@ export class Transport {
       return connectionError(address.url, error);
     } finally {
       watch.end();
-      signal?.removeEventListener("abort", abort);
+      forget();
     }
   }
+}
+
+function headersOf({
+  headers: given,
+  pullId,
+  isPullRetry,
+  isUncompressed,
+  idempotencyKey,
+}: Call): Record<string, string> {
+  const headers = { ...given };
+  if (pullId) headers["Pull-Id"] = pullId;
+  if (isPullRetry) headers["Pull-Retry"] = "true";
+  if (isUncompressed) headers["Accept-Encoding"] = "identity";
+  if (idempotencyKey !== undefined) headers["Idempotency-Key"] = headerValue("idempotencyKey", idempotencyKey);
+  return headers;
+}
+
+function noConnection({ size }: Bound): Unreachable {
+  const remedy = "make fewer calls at once, or raise timeoutMs or maxConnections";
+  return new Unreachable(`the request was not sent, because all ${size} connections stayed busy; ${remedy}`);
 }
 
 /** Adds the header for the reserve, and returns whether that is new, so that the retry need not wait. */
@@ -270,26 +390,12 @@ async function resultBefore<T>(deadline: number, work: () => T | Promise<T>, sig
     giveUp = () => reject(new Error("it did not return in time"));
   });
   const cancel = timeoutAt(deadline, giveUp);
-  signal?.addEventListener("abort", giveUp);
+  const forget = onAbort(signal, giveUp);
   try {
     return await Promise.race([work(), givenUp]);
   } finally {
     cancel();
-    signal?.removeEventListener("abort", giveUp);
-  }
-}
-
-async function readText(response: Response, onProgress: () => void): Promise<string> {
-  // The responses of some replacements of `fetch`, such as node-fetch, have another kind of stream.
-  const reader = response.body?.getReader?.();
-  if (!reader) return await response.text();
-  const decoder = new TextDecoder();
-  let text = "";
-  while (true) {
-    onProgress();
-    const { done, value } = await reader.read();
-    text += decoder.decode(value, { stream: !done });
-    if (done) return text;
+    forget();
   }
 }
 

@@ -14,6 +14,7 @@
 
 import { readRetryAfter } from "./durations.js";
 import { errorOfProblem, FalconQError, isTransient, ProxyError, UnknownOutcome, Unreachable } from "./errors.js";
+import type { Head } from "./exchange.js";
 import type { Problem } from "./types.js";
 
 /** The causes with which `fetch` fails before it has sent anything. After any other, the outcome is unknown. */
@@ -34,7 +35,7 @@ export interface Judged {
 
 export interface Received {
   address: string;
-  response: Response;
+  response: Head;
   text: string;
 }
 
@@ -42,7 +43,7 @@ export interface Reply {
   /** This is undefined for status 204. */
   body: unknown;
   text: string;
-  headers: Headers;
+  headers: Head["headers"];
 }
 
 export type Verdict =
@@ -95,7 +96,7 @@ export function connectionError(address: string, error: unknown): FalconQError {
     : new UnknownOutcome(`${address} did not respond: ${message || code}`, { cause });
 }
 
-export function retryAfterMs(response: Response): number {
+export function retryAfterMs(response: Head): number {
   const ms = readRetryAfter(response.headers.get("Retry-After") ?? "");
   return ms === undefined ? RETRY_AFTER_MS.usual : Math.max(ms, RETRY_AFTER_MS.least);
 }
@@ -113,7 +114,7 @@ function parse(text: string): unknown {
   }
 }
 
-function proxyError(address: string, { status, headers }: Response): FalconQError {
+function proxyError(address: string, { status, headers }: Head): FalconQError {
   const proxy = `a proxy at ${address}`;
   if (status < 400) {
     const location = headers.get("Location");

@@ -8,16 +8,41 @@ const LATE_MS = 20;
 const GRACE_MS = 250;
 const GRACE_COUNT_MAX = 8;
 
+const abortListeners = new WeakMap<AbortSignal, Set<() => void>>();
+
+/**
+ * Calls the listener when the signal is aborted, and returns a function that removes it.
+ *
+ * Thousands of calls may have one signal. Node.js warns from its eleventh listener on, and searches all for each new one.
+ */
+export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
+  if (!signal) return doNothing;
+  const listeners = abortListeners.get(signal) ?? new Set();
+  abortListeners.set(signal, listeners);
+  if (listeners.size === 0) signal.addEventListener("abort", callAbortListeners);
+  listeners.add(listener);
+  return () => {
+    listeners.delete(listener);
+    if (listeners.size === 0) signal.removeEventListener("abort", callAbortListeners);
+  };
+}
+
+function callAbortListeners(this: AbortSignal): void {
+  for (const listener of abortListeners.get(this) ?? []) listener();
+}
+
+function doNothing(): void {}
+
 /** Resolves after this time, or as soon as the signal is aborted. */
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
     const end = () => {
       clearTimeout(timer);
-      signal?.removeEventListener("abort", end);
+      forget();
       resolve();
     };
     const timer = setTimeout(end, ms);
-    signal?.addEventListener("abort", end);
+    const forget = onAbort(signal, end);
     if (signal?.aborted) end();
   });
 }

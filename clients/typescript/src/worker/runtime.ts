@@ -28,11 +28,17 @@ interface Modules {
       disable(): void;
     };
   };
-  diagnostics_channel: Record<"subscribe" | "unsubscribe", (name: string, listener: (message: object) => void) => void>;
+  buffer: { Buffer: { concat(parts: Uint8Array[]): Uint8Array } };
+  diagnostics_channel: {
+    subscribe(name: string, listener: (message: object) => void): void;
+    unsubscribe(name: string, listener: (message: object) => void): void;
+    hasSubscribers(name: string): boolean;
+  };
   util: { inspect(value: unknown, options: object): string };
   os: { constants: { signals: Record<string, number> }; hostname(): string };
   v8: { promiseHooks: { createHook(hooks: object): () => void } };
   worker_threads: { Worker: new (source: string, options: object) => Thread };
+  zlib: { gunzipSync(bytes: Uint8Array): Uint8Array };
 }
 
 export const { process } = globalThis as { process?: Process };
