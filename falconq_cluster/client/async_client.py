@@ -8,13 +8,13 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from falconq_cluster.client import waiting as of_waits
 from falconq_cluster.client.answers import Consumed, Message
-from falconq_cluster.client.base_client import DELIVERY_S, BaseClient, with_shared_methods
+from falconq_cluster.client.base_client import DELIVERY_S, LOCAL, BaseClient, with_shared_methods
 from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import jobs as of_jobs
@@ -24,8 +24,10 @@ from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.jobs import JobPage
 from falconq_cluster.client.calls.only_consumer import only_consumer
 from falconq_cluster.client.connections.async_transport import AsyncTransport
+from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.driving import drive_async
-from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.exchange import TIMEOUT_S, Call
+from falconq_cluster.client.connections.slots import MAX_CONNECTIONS
 from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
@@ -133,6 +135,41 @@ class AsyncClient(BaseClient[AsyncTransport]):
 
     _transport_class = AsyncTransport
 
+    def __init__(
+        self,
+        urls: str | Sequence[str] = LOCAL,
+        *,
+        token: Token | None = None,
+        ca_file: str | None = None,
+        timeout_s: Duration = TIMEOUT_S,
+        direct: bool = True,
+        max_connections: int = MAX_CONNECTIONS,
+        share_requests: bool = True,
+    ) -> None:
+        """It has the options of `Client`. With `share_requests`, publishes that overlap share a request."""
+        super().__init__(
+            urls, token=token, ca_file=ca_file, timeout_s=timeout_s, direct=direct, max_connections=max_connections
+        )
+        # A token function runs in its caller's context, so it may give each caller another token.
+        self._may_share = share_requests and not callable(token)
+
+    @classmethod
+    def from_env(
+        cls,
+        *,
+        timeout_s: Duration = TIMEOUT_S,
+        direct: bool = True,
+        max_connections: int = MAX_CONNECTIONS,
+        share_requests: bool = True,
+    ) -> Self:
+        """Returns a client for `FALCONQ_URL`, with `FALCONQ_TOKEN` or `FALCONQ_TOKEN_FILE`, and `FALCONQ_CA_FILE`.
+
+        Raises: ValueError if `FALCONQ_URL` is not set.
+        """
+        return cls._from_env(
+            timeout_s=timeout_s, direct=direct, max_connections=max_connections, share_requests=share_requests
+        )
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -163,7 +200,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
 
     async def ask(self, call: Call[T]) -> T:
         """Sends any call and returns its result. Raises: ProblemError."""
-        return await self._transport.ask(call, self._timeout_s)
+        return await self._transport.ask_bounded(call, self._timeout_s, may_share=self._may_share)
 
     # `BaseClient` lists the other calls. Type checkers would lose the `result_type` or the `message_type` there.
     job = _asks(of_jobs.job)

@@ -23,6 +23,7 @@ from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials, Token
 from falconq_cluster.client.connections.exchange import TIMEOUT_S, Call
 from falconq_cluster.client.connections.nodes import Nodes
+from falconq_cluster.client.connections.slots import MAX_CONNECTIONS
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.values import Duration, seconds
 from falconq_cluster.client.waiting import Connections
@@ -67,15 +68,22 @@ class BaseClient(Generic[AnyTransport]):
         ca_file: str | None = None,
         timeout_s: Duration = TIMEOUT_S,
         direct: bool = True,
+        max_connections: int = MAX_CONNECTIONS,
     ) -> None:
         """`urls` names some or all nodes, as a list or separated by commas. `timeout_s` bounds a call with its retries.
 
         `token` is an access token, the `Path` of a file that is read for each request, or a function that is called
         in a thread for each request. `ca_file` holds the certificate authority of https addresses.
         With `direct`, messages go straight to their shard if it is reachable.
+        At most `max_connections` calls are on their way at a time, and further ones wait within their timeout.
+        `AsyncClient` also has `share_requests`. Unless that is false, publishes that overlap share a request.
         """
+        if not max_connections >= 1:
+            raise ValueError(f"max_connections must be at least 1, not {max_connections}")
         nodes = Nodes(urls, now=time.monotonic, chance=random.SystemRandom().random)
-        self._transport: AnyTransport = self._transport_class(nodes, Credentials(token, ca_file), direct=direct)
+        self._transport: AnyTransport = self._transport_class(
+            nodes, Credentials(token, ca_file), direct=direct, max_connections=max_connections
+        )
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
         self._wait_connections = Connections()
@@ -83,13 +91,19 @@ class BaseClient(Generic[AnyTransport]):
         """The producers whose messages `close` must flush."""
 
     @classmethod
-    def from_env(cls, *, timeout_s: Duration = TIMEOUT_S, direct: bool = True) -> Self:
+    def from_env(
+        cls, *, timeout_s: Duration = TIMEOUT_S, direct: bool = True, max_connections: int = MAX_CONNECTIONS
+    ) -> Self:
         """Returns a client for `FALCONQ_URL`, with `FALCONQ_TOKEN` or `FALCONQ_TOKEN_FILE`, and `FALCONQ_CA_FILE`.
 
         Raises: ValueError if `FALCONQ_URL` is not set.
         """
+        return cls._from_env(timeout_s=timeout_s, direct=direct, max_connections=max_connections)
+
+    @classmethod
+    def _from_env(cls, **options: Any) -> Self:
         token, ca_file = environment.credentials()
-        return cls(environment.required_urls(), token=token, ca_file=ca_file, timeout_s=timeout_s, direct=direct)
+        return cls(environment.required_urls(), token=token, ca_file=ca_file, **options)
 
     def within(self, timeout_s: Duration) -> Self:
         """Returns a view of this client that has another timeout and shares its connections."""

@@ -6,7 +6,7 @@ Rules:
 
 from __future__ import annotations
 
-import secrets
+import os
 from collections import UserString
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, ValuesView
 from collections.abc import Set as AbstractSet
@@ -110,7 +110,7 @@ def nothing(_: Reply) -> None:
 
 def new_key() -> str:
     """Returns a random idempotency key."""
-    return secrets.token_hex(16)
+    return os.urandom(16).hex()
 
 
 def key_header(idempotency_key: Key | None) -> Mapping[str, str]:

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import Any, Literal, TypedDict, TypeVar
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, force_setattr, replace
 
 from falconq_cluster.client.answers import Consumed, Page, Published
 from falconq_cluster.client.calls.building import (
@@ -163,7 +163,7 @@ def publish(
     With `keep_outcome_ms`, `wait` can tell how the job has ended and what its handler has returned, for that long.
     While a job with the same `unique_key` waits, that one is kept or replaced, and its id is returned.
     """
-    new = new_message(
+    new = NewMessage(
         message,
         priority=priority,
         partition_key=partition_key,
@@ -179,6 +179,8 @@ def publish(
         partition=partition,
         expected_last_offset=expected_last_offset,
     )
+    if isinstance(message, NewMessage):
+        new = new_message(**asdict(new))
     target = path("v1", "topics", topic, "messages")
     return _publish_call(topic, target, _published, encode_message(new), {**JSON, **key_header(idempotency_key)})
 
@@ -262,6 +264,7 @@ def forward_encoded(
         _results,
         body(ack=leases, topic=to, messages=msgspec.Raw(messages), sources=sources, finalJob=named),
         JSON,
+        has_leases=True,
     )
 
 
@@ -378,6 +381,7 @@ def cancel_message(topic: str, message_id: str) -> Call[None]:
 
 _read_consumed = reads_messages(Consumed, "messages")
 _read_page = reads_messages(Page, "messages")
+_read_published = msgspec.json.Decoder(Published).decode
 _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Published)
 
 
@@ -388,8 +392,9 @@ def _publish_call(
 
 
 def _published(reply: Reply) -> Published:
-    published = msgspec.json.decode(reply.body, type=Published)
-    return replace(published, index=reply.headers.get("falconq-index", ""))
+    published = _read_published(reply.body)
+    force_setattr(published, "index", reply.headers.get("falconq-index", ""))
+    return published
 
 
 def _results(reply: Reply) -> list[Published | ProblemError]:

@@ -203,7 +203,7 @@ def pull(
 
     target = path("v1", "topics", topic, "consumers", consumer, "pull")
     data = body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level)
-    return Call("POST", target, read, data, pull_headers(), wait_ms / 1000, retry_headers=_PULL_RETRY)
+    return Call("POST", target, read, data, pull_headers(), wait_ms / 1000, retry_headers=_PULL_RETRY, has_leases=True)
 
 
 def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[str, str]:
@@ -232,7 +232,7 @@ def next_batch(
 
     target = path("v1", "topics", topic, "consumers", consumer, "pull")
     data = body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, maxBytes=bytes_max)
-    return Call("POST", target, read, data, headers, wait_ms / 1000, retry_headers=_PULL_RETRY)
+    return Call("POST", target, read, data, headers, wait_ms / 1000, retry_headers=_PULL_RETRY, has_leases=True)
 
 
 def next_of_topics(
@@ -255,7 +255,9 @@ def next_of_topics(
 
 def _pull_of_topics(read: Callable[[Reply], T], data: bytes, headers: Mapping[str, str], wait_ms: float) -> Call[T]:
     target, wait_s = path("v1", "pull"), wait_ms / 1000
-    return Call("POST", target, read, data, headers, wait_s, is_of_topics=True, retry_headers=_PULL_RETRY)
+    return Call(
+        "POST", target, read, data, headers, wait_s, is_of_topics=True, retry_headers=_PULL_RETRY, has_leases=True
+    )
 
 
 def pull_topics(
@@ -330,6 +332,7 @@ def settle_groups(topic: str, consumer: str, groups: Groups) -> Call[Settled]:
         result_codes=LEASE_LOST,
         older_bodies=partial(_older_bodies, groups),
         divide=divide,
+        has_leases=True,
     )
 
 
@@ -383,6 +386,7 @@ def settle_one(topic: str, consumer: str, action: str, entry: object) -> Call[No
         ambiguous_codes=LEASE_LOST,  # A retry finds the lease gone if the first request has settled it.
         older_bodies=partial(_older_bodies, {action: [entry]}),
         divide=divide,
+        has_leases=True,
     )
 
 
@@ -394,7 +398,7 @@ def keep_one(topic: str, consumer: str, action: str, entry: Extend | Progress) -
         return bool(_settled(reply).cancelled)
 
     target = path("v1", "topics", topic, "consumers", consumer, "ack")
-    return Call("POST", target, read, body(**{action: [entry]}), JSON, result_codes=LEASE_LOST)
+    return Call("POST", target, read, body(**{action: [entry]}), JSON, result_codes=LEASE_LOST, has_leases=True)
 
 
 def _encode_groups(groups: Groups) -> bytes:

@@ -2,6 +2,7 @@
 
 Rules:
 - Each event loop has its own connections, so one client works across calls of `asyncio.run`, threads and forks.
+  It also has its own `Bound` and `Sharing`.
 - A connection is reused only after a complete response. A cancelled request closes its connection.
 - A request does not time out while its bytes move, or because the loop was too busy to read its response.
 - When a connection fails, the idle ones to its address are closed, because they have most likely died with it.
@@ -30,7 +31,9 @@ from falconq_cluster.client.connections.exchange import Actions, Broken, Call, P
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.retries import exchange
+from falconq_cluster.client.connections.sharing import Sharing, is_publish
 from falconq_cluster.client.connections.silence import quiet_s
+from falconq_cluster.client.connections.slots import MAX_CONNECTIONS, Bound
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
     IDLE_S,
@@ -187,7 +190,9 @@ class AsyncConnection(BaseConnection):
 class _Pool:
     """The connections of one event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, bound: Bound, sharing: Sharing) -> None:
+        self.bound = bound
+        self.sharing = sharing
         self.idle: defaultdict[Node, list[AsyncConnection]] = defaultdict(list)
         self.checks: set[asyncio.Task[None]] = set()
         self.is_closed = False
@@ -215,10 +220,13 @@ class _Pool:
 class AsyncTransport:
     """A pool of connections to all nodes."""
 
-    def __init__(self, nodes: Nodes, credentials: Credentials, *, direct: bool) -> None:
+    def __init__(
+        self, nodes: Nodes, credentials: Credentials, *, direct: bool, max_connections: int = MAX_CONNECTIONS
+    ) -> None:
         self.nodes = nodes
         self.homes = Homes(nodes) if direct else None
         self.credentials = credentials
+        self._max_connections = max_connections
         self._pools: dict[asyncio.AbstractEventLoop, _Pool] = {}
         self._connections: WeakSet[AsyncConnection] = WeakSet()
 
@@ -228,8 +236,19 @@ class AsyncTransport:
             connection.disown()
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
-        """Returns the call's result, from whichever node responds. Raises: ProblemError."""
+        """Returns the call's result, from whichever node responds. Raises: ProblemError.
+
+        It takes no slot, so it is for callers that bound their own requests, such as a worker or `wait`.
+        """
         return await drive_async(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
+
+    async def ask_bounded(self, call: Call[T], timeout_s: float, *, may_share: bool) -> T:
+        """Works like `ask`, within `max_connections`. With `may_share`, a publish may share a request with others."""
+        pool = self._open_pool() or await self._new_pool()
+        if may_share and is_publish(call):
+            return await pool.sharing.publish(call, timeout_s)
+        actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=pool.bound)
+        return await drive_async(actions, self._send)
 
     @asynccontextmanager
     async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[AsyncConnection]:
@@ -249,15 +268,18 @@ class AsyncTransport:
         if pool is not None:
             await pool.lifetime.aclose()
 
-    async def _pool(self) -> _Pool:
-        loop = asyncio.get_running_loop()
-        pool = self._pools.get(loop)
-        if pool is None or pool.is_closed:
-            for other in list(self._pools):
-                if other.is_closed():
-                    self._pools.pop(other, None)
-            pool = self._pools[loop] = _Pool()
-            await anext(pool.lifetime)
+    def _open_pool(self) -> _Pool | None:
+        pool = self._pools.get(asyncio.get_running_loop())
+        return None if pool is None or pool.is_closed else pool
+
+    async def _new_pool(self) -> _Pool:
+        for other in list(self._pools):
+            if other.is_closed():
+                self._pools.pop(other, None)
+        bound = Bound(self._max_connections, asyncio.Event)
+        pool = _Pool(bound, Sharing(self.nodes, self.homes, bound, self._send))
+        self._pools[asyncio.get_running_loop()] = pool
+        await anext(pool.lifetime)
         return pool
 
     def _start(self, pool: _Pool, actions: Actions[None]) -> None:
@@ -309,7 +331,7 @@ class AsyncTransport:
         """Sends one request. With `streams`, a successful response stays open and is added to that list."""
         deadline = time.monotonic() + send.left_s
         is_stream = streams is not None and not isinstance(send, Probe)
-        pool = await self._pool()
+        pool = self._open_pool() or await self._new_pool()
         connection = None
         try:
             data = encode_request(send, await self._identity(send))

@@ -7,9 +7,10 @@ the action's result, or raises its `ProblemError`. Any other exception, such as 
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from falconq_cluster.client.connections.exchange import Pause
 from falconq_cluster.client.errors import ProblemError
@@ -20,12 +21,12 @@ T = TypeVar("T")
 
 def drive(actions: Generator[A | Pause, Any, T], perform: Callable[[A], object]) -> T:
     """Returns what the generator returns."""
-    sleep: Callable[[float], object] = time.sleep
+    pause: Callable[[Pause], object] = _pause
     try:
         action = next(actions)
         while True:
             try:
-                outcome = sleep(action.seconds) if isinstance(action, Pause) else perform(action)
+                outcome = pause(action) if isinstance(action, Pause) else perform(action)
             except ProblemError as error:
                 action = actions.throw(error)
             else:
@@ -43,7 +44,7 @@ async def drive_async(actions: Generator[A | Pause, Any, T], perform: Callable[[
         action = next(actions)
         while True:
             try:
-                outcome = await (asyncio.sleep(action.seconds) if isinstance(action, Pause) else perform(action))
+                outcome = await (_pause_async(action) if isinstance(action, Pause) else perform(action))
             except ProblemError as error:
                 action = actions.throw(error)
             else:
@@ -53,3 +54,21 @@ async def drive_async(actions: Generator[A | Pause, Any, T], perform: Callable[[
     except BaseException:
         actions.close()
         raise
+
+
+def _pause(pause: Pause) -> None:
+    if pause.until is None:
+        time.sleep(pause.seconds)
+    else:
+        cast("threading.Event", pause.until).wait(min(pause.seconds, threading.TIMEOUT_MAX))
+
+
+async def _pause_async(pause: Pause) -> None:
+    if pause.until is None:
+        await asyncio.sleep(pause.seconds)
+        return
+    timer = asyncio.get_running_loop().call_later(pause.seconds, pause.until.set)
+    try:
+        await cast("asyncio.Event", pause.until).wait()
+    finally:
+        timer.cancel()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import math
 import re
+import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
@@ -23,9 +25,10 @@ TIMEOUT_S = 30.0
 NO_ROUTE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH})
 NODE, LEADER, SHARD = "falconq-node", "falconq-leader", "falconq-shard"
 SUCCESSES = range(200, 300)
+Event = asyncio.Event | threading.Event
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Reply:
     """An HTTP response. Its header names are in lower case."""
 
@@ -100,6 +103,10 @@ class Call(Generic[T]):
     """Takes the error with which this call was refused, and returns the smaller calls to send in its place."""
     salvage: Callable[[ProblemError], T | None] | None = None
     """Takes the error with which this call has ended, and returns what its earlier responses had achieved, or None."""
+    has_leases: bool = False
+    """Whether it takes, extends or ends leases, and so must not wait behind other calls."""
+    is_shared: bool = False
+    """Whether it is the first try of several publishes. It is never retried, since each of them retries by itself."""
 
     @property
     def name(self) -> str:
@@ -179,6 +186,8 @@ class Pause:
     """Tells the transport to wait."""
 
     seconds: float
+    until: Event | None = None
+    """The pause ends early when this is set. It is of the transport's own kind."""
 
 
 Actions = Generator[Send | Pause, Reply | Broken | None, T]

@@ -5,19 +5,21 @@ Rules:
 - A call goes to its topic's home if that is known and reachable, and otherwise to the configured addresses.
 - It tries each node once, and then pauses for a time that doubles with each round.
 - No call outlives its deadline, and the retry of a long poll waits only for the rest of its time.
+- A call chooses its node only when it has a slot (`slots.py`), so it knows what the calls before it have found.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeVar, cast
 
 from falconq_cluster.client.connections.exchange import LEADER, NODE, Actions, Broken, Call, Pause, Reply, Send
 from falconq_cluster.client.connections.homes import HOME, Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.probes import READY_S, find_leader, find_live, find_release
+from falconq_cluster.client.connections.slots import Bound, Slots
 from falconq_cluster.client.connections.verdict import Done, Failed, Retry, judge, unknown_after
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreachable
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.values import retry_after_s
 
@@ -28,15 +30,38 @@ TRY_S = 7.0
 TRY_GROWTH = 3
 """If a request times out at a live node, its retry's timeout grows by this factor. Otherwise none might ever finish."""
 PAUSE_S, PAUSE_S_MAX = 0.05, 1.0
+LAST_SHARE, LAST_S_MAX = 0.1, 1.0
+"""A call stops waiting for a slot when only this share of its timeout is left, or this time if that is less.
+
+In a lasting overload, every call would otherwise be sent just before its deadline, and end with an unknown outcome.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class SharedTry:
+    """The past of a publish that has waited for a shared request (`sharing.py`), which has not stored it."""
+
+    began_at: float
+    error: ProblemError | None = None
+    """This is None if the message was not sent."""
+    hung: Node | None = None
+    """The load balancer at which the request hung."""
 
 
 def exchange(
-    call: Call[T], configured: Nodes, homes: Homes | None = None, *, timeout_s: float, seeks_leader: bool = True
+    call: Call[T],
+    configured: Nodes,
+    homes: Homes | None = None,
+    *,
+    timeout_s: float,
+    seeks_leader: bool = True,
+    bound: Bound | None = None,
+    shared: SharedTry | None = None,
 ) -> Actions[T]:
     """Yields actions for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
-    deadline = configured.now() + timeout_s
+    tries = Tries(configured, homes, timeout_s, None if bound is None else bound.slots_for(call), shared)
     try:
-        result = yield from _Tries(configured, homes, timeout_s).run(call, seeks_leader=seeks_leader)
+        result = yield from tries.run(call, seeks_leader=seeks_leader)
     except ProblemError as refusal:
         if call.salvage is not None and (achieved := call.salvage(refusal)) is not None:
             return achieved
@@ -46,13 +71,11 @@ def exchange(
         if type(result) is not Call:
             return result
         following = cast("Call[T]", result)
-        return (yield from exchange(following, configured, homes, timeout_s=max(deadline - configured.now(), 0)))
+        return (yield from exchange(following, configured, homes, timeout_s=tries.left_s(), bound=bound))
     results: list[T] = []
     for part in division.calls:
         try:
-            results.append(
-                (yield from exchange(part, configured, homes, timeout_s=max(deadline - configured.now(), 0)))
-            )
+            results.append((yield from exchange(part, configured, homes, timeout_s=tries.left_s(), bound=bound)))
         except ProblemError as error:
             if not results:
                 raise
@@ -60,7 +83,7 @@ def exchange(
     return division.join(results)
 
 
-class _Tries:
+class Tries:
     """The requests of one call, and what the earlier ones have shown."""
 
     _may_be_done = False
@@ -69,47 +92,93 @@ class _Tries:
     _refusal: ProblemError | None = None
     """The last error that came in a response."""
     _pause_s = PAUSE_S
+    hung: Node | None = None
+    """The load balancer at which the last request hung."""
 
-    def __init__(self, configured: Nodes, homes: Homes | None, timeout_s: float) -> None:
+    def __init__(
+        self, configured: Nodes, homes: Homes | None, timeout_s: float, slots: Slots | None, shared: SharedTry | None
+    ) -> None:
         self._nodes = self._configured = configured
         self._homes, self._timeout_s, self._try_s = homes, timeout_s, TRY_S
         self._tried: set[Node] = set()
         """The nodes that have failed in this round."""
+        self._slots = slots
+        self._shared = shared
+        self._began_at = configured.now() if shared is None else shared.began_at
 
-    def run(self, call: Call[T], *, seeks_leader: bool) -> Actions[T]:
+    def left_s(self) -> float:
+        """Returns how much of the timeout is left."""
+        return max(self._began_at + self._timeout_s - self._configured.now(), 0)
+
+    def run(self, call: Call[T], *, seeks_leader: bool = True) -> Actions[T]:
         if call.is_traced and (trace := trace_headers()):
             call = replace(call, headers={**trace, **call.headers})
-        configured, now = self._configured, self._configured.now
-        wait_until = now() + call.wait_s
+        configured, now, slots = self._configured, self._configured.now, self._slots
+        wait_until = self._began_at + call.wait_s
         deadline = wait_until + self._timeout_s
-        home = self._homes.of(call.target) if self._homes else None
-        if seeks_leader and self._timeout_s > 2 * READY_S:
-            yield from find_leader(configured, home)
-        self._nodes = (home and home.usable()) or configured
-        if (node := self._nodes.choose()).health.is_silent or node.health.is_unheard(now()):
-            node = yield from find_live(self._nodes, (), deadline)
-        while True:
-            if call.is_of_topics and node.release_known_until < now():
-                yield from find_release(node, now(), deadline)
-            sent_at = now()
-            left_s = max(deadline - sent_at, 0.001)
-            silence_s = min(left_s, self._try_s + call.wait_s) if call.is_repeatable else left_s
-            addresses = configured.all if self._nodes is configured else self._nodes.all + configured.all
-            reply = yield Send(node, call, silence_s, left_s, addresses, not self._has_met_silence)
-            assert reply is not None
-            verdict = judge(call, reply, node.name, may_be_done=self._may_be_done)
-            if isinstance(verdict, Done):
-                self._worked(node, call, cast("Reply", reply))
-                return verdict.result
-            if isinstance(verdict, Failed):
-                raise verdict.error
-            is_silence = isinstance(reply, Broken) and reply.is_silence
-            hung = self._met_silence(node, sent_at, silence_s) if is_silence else None
-            if pause_s := self._pause_before(verdict, node, reply, deadline):
-                yield Pause(pause_s)
-            # This follows the pause, during which another request could take the probe's connection.
-            node = yield from find_live(self._nodes, self._tried, deadline, hung=hung, least_s=2 * self._pause_s)
-            call = verdict.call.waiting(wait_until - now()) if call.wait_s else verdict.call
+        try:
+            if self._shared is not None:
+                yield from self._resume(self._shared)
+            elif slots is not None and not slots.take(self):
+                yield from self.wait_for_slot(None)
+            home = self._homes.of(call.target) if self._homes else None
+            if seeks_leader and self._timeout_s > 2 * READY_S:
+                yield from find_leader(configured, home)
+            self._nodes = (home and home.usable()) or configured
+            if (node := self._nodes.choose()).health.is_silent or node.health.is_unheard(now()) or self.hung:
+                node = yield from find_live(self._nodes, (), deadline, hung=self.hung)
+            while True:
+                if call.is_of_topics and node.release_known_until < now():
+                    yield from find_release(node, now(), deadline)
+                sent_at = now()
+                left_s = max(deadline - sent_at, 0.001)
+                silence_s = min(left_s, self._try_s + call.wait_s) if call.is_repeatable else left_s
+                addresses = configured.all if self._nodes is configured else self._nodes.all + configured.all
+                reply = yield Send(node, call, silence_s, left_s, addresses, not self._has_met_silence)
+                assert reply is not None
+                verdict = judge(call, reply, node.name, may_be_done=self._may_be_done)
+                if isinstance(verdict, Done):
+                    self._worked(node, call, cast("Reply", reply))
+                    return verdict.result
+                if isinstance(verdict, Failed):
+                    raise verdict.error
+                is_silence = isinstance(reply, Broken) and reply.is_silence
+                self.hung = self._met_silence(node, sent_at, silence_s) if is_silence else None
+                if pause_s := self._pause_before(verdict, node, reply, deadline):
+                    yield from self._pause(pause_s, verdict.error)
+                # This follows the pause, during which another request could take the probe's connection.
+                node = yield from find_live(
+                    self._nodes, self._tried, deadline, hung=self.hung, least_s=2 * self._pause_s
+                )
+                call = verdict.call.waiting(wait_until - now()) if call.wait_s else verdict.call
+        finally:
+            if slots is not None:
+                slots.release(self)
+
+    def wait_for_slot(self, error: ProblemError | None) -> Actions[None]:
+        """Raises: ProblemError if no slot becomes free in time. That is the last request's `error`, if it has one."""
+        if self._slots is not None and not (yield from self._slots.wait(self, self._patience_s())):
+            text = f"the call was not sent, as all {self._slots.count} connections (max_connections) stayed busy"
+            raise self._given_up(error or Unreachable(text)) from self._refusal
+
+    def _patience_s(self) -> float:
+        return self.left_s() - min(LAST_SHARE * self._timeout_s, LAST_S_MAX)
+
+    def _pause(self, pause_s: float, error: ProblemError) -> Actions[None]:
+        if self._slots is not None:
+            self._slots.release(self)
+        yield Pause(pause_s)
+        yield from self.wait_for_slot(error)
+
+    def _resume(self, shared: SharedTry) -> Actions[None]:
+        """Takes over what a shared request has shown, and waits for a slot."""
+        error, self.hung = shared.error, shared.hung
+        self._may_be_done = isinstance(error, UnknownOutcome)
+        if error is not None and not (self._may_be_done or error.code.is_retryable):
+            error = None  # It may concern only the batch. The call's own request will tell.
+        if error is not None and self._patience_s() <= 0:
+            raise self._given_up(error)
+        yield from self.wait_for_slot(error)
 
     def _worked(self, node: Node, call: Call[T], reply: Reply) -> None:
         if HOME not in reply.headers:
@@ -143,6 +212,8 @@ class _Tries:
                 pause_s = PAUSE_S_MAX if asked_s is None else max(asked_s, PAUSE_S)
         if retry.is_node_at_fault:
             nodes.failed(node)
+        if retry.call.is_shared:
+            raise error
         if retry.way == "elsewhere":
             self._tried.add(node)
             if nodes.are_exhausted(self._tried):

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
@@ -29,6 +30,7 @@ from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.client.connections.silence import quiet_s
+from falconq_cluster.client.connections.slots import MAX_CONNECTIONS, Bound
 from falconq_cluster.client.connections.wire import (
     CONNECT_S,
     IDLE_S,
@@ -142,15 +144,20 @@ class Connection(BaseConnection):
 class Transport:
     """A pool of connections to all nodes."""
 
-    def __init__(self, nodes: Nodes, credentials: Credentials, *, direct: bool) -> None:
+    def __init__(
+        self, nodes: Nodes, credentials: Credentials, *, direct: bool, max_connections: int = MAX_CONNECTIONS
+    ) -> None:
         self.nodes = nodes
         self.homes = Homes(nodes) if direct else None
         self.credentials = credentials
         self._idle: defaultdict[Node, deque[Connection]] = defaultdict(deque)
+        self._bounds: defaultdict[int, Bound] = defaultdict(partial(Bound, max_connections, threading.Event))
+        """Each process id has its own, because the threads that hold slots at a fork do not run in the child."""
 
     def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
-        return drive(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
+        bound = self._bounds[os.getpid()]
+        return drive(exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=bound), self._send)
 
     @contextmanager
     def open(self, call: Call[None], timeout_s: float) -> Iterator[Connection]:

@@ -13,6 +13,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 import httptools
@@ -127,6 +128,11 @@ class BaseConnection(ABC):
         return self.response.keeps_alive and (bool(send.addresses) or wanted_member(send) in (None, self.last_member))
 
 
+@lru_cache(maxsize=256)
+def _header_name(name: bytes) -> str:
+    return name.decode("latin-1").lower()
+
+
 class ResponseParser:
     """Parses the responses of one connection. The methods that begin with `on_` are called by httptools."""
 
@@ -179,7 +185,7 @@ class ResponseParser:
             raise ConnectionError("a response arrived without a request")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+        self._headers[_header_name(name)] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
         status = self._parser.get_status_code()

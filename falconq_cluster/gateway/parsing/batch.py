@@ -145,7 +145,8 @@ def _runs_of_options(bodies: list[PublishBody]) -> list[range]:
 
 def _string_count(values: list[str | int | None]) -> int:
     """Counts the JSON strings of fields with these values: each name, and each value that is text."""
-    return len(values) - values.count(None) + list(map(type, values)).count(str)
+    name_count = len(values) - values.count(None)
+    return name_count + list(map(type, values)).count(str) if name_count else 0
 
 
 async def read_in_steps(

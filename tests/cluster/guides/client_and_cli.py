@@ -36,11 +36,12 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
 
 
 async def follow_client(cluster: Cluster, _: Path) -> None:
-    publish, typed, work, produce, fail = (
+    publish, typed, work, gather, produce, fail = (
         text for _, text in fenced("clients/python.md", cluster) if "http://" in text
     )
     for program, printed in (
         (publish, "published "),
+        (gather, "1000 are stored\n"),
         (produce, "all are stored\n"),
         (fail, "refused: priority 'no such level'"),
     ):

@@ -17,7 +17,7 @@ from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddlewa
 from taskiq.exceptions import SendTaskError
 
 from falconq_cluster.client import ProblemError
-from falconq_cluster.client.connections import async_transport, transport
+from falconq_cluster.client.connections import async_transport, sharing, transport
 from falconq_cluster.client.errors import TopicFull
 from falconq_cluster.tasks.accepted import AcceptedTask, complete, processing, running_task
 from falconq_cluster.tasks.dramatiq import BrokerConnectionError, DramatiqBroker
@@ -62,7 +62,7 @@ class Fault:
             "disk": lambda: self.node.set_free(FULL),
             "quota": lambda: leave_no_room(self.node.client, self.queue),
         }[self.kind]()
-        for module in transport, async_transport:
+        for module in transport, async_transport, sharing:
             self.monkeypatch.setattr(module, "exchange", self._impatient(module.exchange))
         self.has_begun.set()
 

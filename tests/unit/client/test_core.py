@@ -41,6 +41,7 @@ def methods_of(client: type) -> dict[str, inspect.Signature]:
 
 def test_both_clients_have_the_same_methods_with_the_same_parameters() -> None:
     asynchronous, plain = methods_of(AsyncClient), methods_of(Client)
+    del asynchronous["from_env"]  # `Client` inherits it, without the option `share_requests`.
     # Only where others run meanwhile can a publisher be ahead of what is delivered.
     producer = asynchronous["producer"]
     parameters = [each for each in producer.parameters.values() if each.name != "memory_bytes_max"]
