@@ -6,33 +6,53 @@ application's side. It opens no connection, and so needs no driver.
 
 from __future__ import annotations
 
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, encode_message, in_trace, new_message
 from falconq_cluster.client.tracing import trace_headers
 
-__all__ = ("CREATE_TABLE", "INSERT", "row")
+if TYPE_CHECKING:
+    from sqlalchemy import Insert
+
+__all__ = ("CREATE_SCHEMA", "CREATE_TABLE", "INSERT", "insert", "row")
+
+SCHEMA = "falconq"
+TABLE = "falconq_outbox"
 
 # Applications have created this table in their own migrations, so every later relay must work with it as it is.
-CREATE_TABLE = """\
-CREATE TABLE IF NOT EXISTS falconq_outbox (
+_COLUMNS = """(
     id bigint GENERATED ALWAYS AS IDENTITY,
     key uuid PRIMARY KEY DEFAULT gen_random_uuid(),
     topic text NOT NULL,
     body text NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     error text
-);
-CREATE INDEX IF NOT EXISTS falconq_outbox_waiting ON falconq_outbox (topic, id) WHERE error IS NULL;
-"""
-"""The SQL that creates the table, for the application's migration."""
+)"""
+_INDEX = f"falconq_outbox_waiting ON {TABLE} (topic, id) WHERE error IS NULL"
+
+CREATE_SCHEMA = f"CREATE SCHEMA {SCHEMA}\nCREATE TABLE {TABLE} {_COLUMNS}\nCREATE INDEX {_INDEX};\n"
+"""The SQL that creates the schema `falconq` with the table. It is one statement, so that every driver can run it."""
+
+CREATE_TABLE = f"CREATE TABLE IF NOT EXISTS {TABLE} {_COLUMNS};\nCREATE INDEX IF NOT EXISTS {_INDEX};\n"
+"""The SQL that creates the table among the application's own, where `INSERT` and `insert(schema=None)` find it."""
 
 INSERT = "INSERT INTO falconq_outbox (topic, body) VALUES (%s, %s)"
-"""The statement that adds a message. `row` returns its parameters."""
+"""The statement that adds a message to the table of `CREATE_TABLE`. `row` returns its parameters."""
+
+
+def insert(topic: str, message: Any, *, schema: str | None = SCHEMA, **options: Unpack[Beside]) -> Insert:
+    """Returns the SQLAlchemy statement that adds a message, with the options of `Client.publish`.
+
+    A session that executes it flushes its pending changes first, even if its `autoflush` is off. `schema` is that of
+    the table, and None stands for the `search_path`. Raises: TypeError or ValueError if JSON can't hold the message.
+    """
+    from falconq_cluster.outbox.statement import insert_row  # noqa: PLC0415 (SQLAlchemy is optional)
+
+    return insert_row(schema, *row(topic, message, **options))
 
 
 def row(topic: str, message: Any, **options: Unpack[Beside]) -> tuple[str, str]:
-    """Returns the parameters of `INSERT` for a message, with the options of `Client.publish`.
+    """Returns the columns `topic` and `body` for a message, with the options of `Client.publish`.
 
     The message continues the current trace. Raises: TypeError or ValueError if JSON can't hold the message.
     """

@@ -10,15 +10,18 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
+from typing import Any, TypeVar
 
 from falconq_cluster import environment, exit_codes
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.workers.signals import StopSignals, handling
 from falconq_cluster.supervisor.command import LEVELS, UsageError, check_log_level, probes_at
 from falconq_cluster.supervisor.console import log_to_console
+
+T = TypeVar("T")
 
 DATABASE_URL = "DATABASE_URL"
 POLL_MS, CONCURRENCY, TIMEOUT_S = 100, 64, 2.0
@@ -53,7 +56,7 @@ def run(
 ) -> None:
     """Relays rows until a signal. Raises: UsageError."""
     try:
-        from falconq_cluster.outbox import relay, table  # noqa: PLC0415 (psycopg is an extra)
+        from falconq_cluster.outbox import address, relay, table  # noqa: PLC0415 (psycopg is an extra)
     except ImportError as error:
         raise UsageError("the relay needs psycopg; install it with \"pip install 'psycopg[binary]'\"") from error
 
@@ -64,19 +67,20 @@ def run(
     if not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise UsageError(f"--timeout-s must be above 0 and at most {TIMEOUT_S_MAX}, not {timeout_s:g}")
     try:
-        database = table.connection_string(environment.variable(DATABASE_URL))
-        client = AsyncClient.from_env()
+        database = address.connection_string(environment.variable(DATABASE_URL))
+        client = AsyncClient.from_env(timeout_s=timeout_s)
     except ValueError as error:
         raise UsageError(str(error)) from error
-    running = relay.Relay(database, client, poll_s=poll_ms / 1000, concurrency=concurrency, timeout_s=timeout_s)
+    running = relay.Relay(database, client.ask, poll_s=poll_ms / 1000, concurrency=concurrency, timeout_s=timeout_s)
     counting = threading.Lock()
 
     def metrics() -> str | None:
         try:
             with counting:  # However many scrapes there are, they take one connection of the database.
-                return METRICS.format(table.read_backlog(database))
+                backlog = run_loop(table.read_backlog(database))
         except table.DatabaseError:
             return None
+        return None if backlog is None else METRICS.format(backlog)
 
     with ExitStack() as stack:
         stack.enter_context(probes_at(health_address, running.is_live, running.is_ready, metrics))
@@ -84,9 +88,13 @@ def run(
         # A second signal ends the process at once, which is as safe as any crash.
         signals = StopSignals(running.stop, partial(os._exit, exit_codes.FAILED))
         stack.enter_context(handling((signal.SIGINT, signal.SIGTERM), signals))
-        # psycopg can't use the loop that Windows has by default.
-        runner = stack.enter_context(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop))
-        runner.run(running.run())
+        run_loop(running.run())
+
+
+def run_loop(work: Coroutine[Any, Any, T]) -> T:
+    """Works like `asyncio.run`, whose default loop on Windows psycopg can't use."""
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        return runner.run(work)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -5,9 +5,10 @@ cluster has stored. If the relay dies before the commit, the next round publishe
 idempotency keys, so nothing is lost or stored twice.
 
 Rules:
-- Each row is a publish of its own, because the idempotency keys of a batch depend on the positions in it.
+- Each row is a publish of its own, with its own idempotency key. The client lets overlapping publishes share a request.
 - The rows of a topic that share a key form a *chain*. A row is sent only when the one before it is stored or refused.
-- If the cluster refuses the message itself, the row gets an error, and its chain goes on without it.
+- If the cluster refuses the message itself, the row gets an error, and its chain goes on without it. A row that has
+  merely expired is deleted instead.
 - After any other failure, the row stays, and its topic is paused while the other topics go on.
 """
 
@@ -15,18 +16,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import msgspec
 
-from falconq_cluster.client import AsyncClient, ProblemError, errors
-from falconq_cluster.client.calls.building import JSON, key_header, nothing, path
+from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.outbox.table import WAIT_S, DatabaseError, Row, Table
+from falconq_cluster.outbox.publishes import BAD_MESSAGE, has_merely_expired, is_of_one_row, is_of_one_topic, publish
+from falconq_cluster.outbox.table import ADVICE, WAIT_S, DatabaseError, Row, Table
 
 log = logging.getLogger("falconq.outbox")
 
@@ -37,18 +39,10 @@ GATHER_S = 0.05
 PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 10.0
 """A topic's pause doubles with each round in which none of its rows is stored."""
 RECONNECT_S = 1.0
-BAD_MESSAGE = (
-    errors.BadRequest,
-    errors.BodyTooLarge,
-    errors.KeyReused,
-    errors.OffsetConflict,
-    errors.SequenceGap,
-    errors.UnknownField,
-    errors.UnknownPartition,
-    errors.UnknownPriority,
-)
-NO_CLUSTER = (errors.Unreachable, errors.Unauthenticated, errors.UnknownHost, errors.ProxyError)
-"""These errors mean that the relay can publish to no topic at all."""
+CHECK_S = 1.0
+"""The relay checks this often whether it sees all rows."""
+YIELDED_POLLS = 3
+"""A relay that is cut off from the cluster leaves the lock free for so many polls, so that another one gets it."""
 
 
 class _Keys(msgspec.Struct, rename="camel"):
@@ -62,10 +56,10 @@ class _Keys(msgspec.Struct, rename="camel"):
 def _keys(row: Row) -> list[Hashable]:
     """Returns what the row may have in common with others, or else its own key."""
     try:
-        values = msgspec.structs.astuple(msgspec.json.decode(row.body, type=_Keys))
-    except (ValueError, RecursionError):  # The node will say what is wrong with it.
-        values = ()
-    return [(row.topic, kind, str(value)) for kind, value in enumerate(values) if value is not None] or [row.key]
+        values = msgspec.structs.astuple(msgspec.json.decode(row.body or "", type=_Keys))
+        return [(row.topic, kind, str(value)) for kind, value in enumerate(values) if value is not None] or [row.key]
+    except (ValueError, RecursionError):  # Its publish will say what is wrong with it.
+        return [row.key]
 
 
 def chains(rows: Sequence[Row]) -> list[list[Row]]:
@@ -89,35 +83,55 @@ def chains(rows: Sequence[Row]) -> list[list[Row]]:
 
 
 @dataclass(slots=True)
-class _Round:
+class Round:
     """What has become of a round's rows."""
 
-    deadline: float
-    """No publish starts after this monotonic time."""
+    has_lock: bool
+    has_rows: bool = False
     published: list[Row] = field(default_factory=list)
+    expired: list[Row] = field(default_factory=list)
     refused: dict[str, str] = field(default_factory=dict)
     """The error of each bad row, by its key."""
     failures: dict[str, ProblemError] = field(default_factory=dict)
     """Why each topic must be paused."""
+    stopped: set[str] = field(default_factory=set)
+    """The topics for which this round starts no further publish."""
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether nothing was stored, for a reason that another relay might not have."""
+        return not (self.published or all(map(is_of_one_topic, self.failures.values())))
 
 
 class _Pause(NamedTuple):
     until: float
     length_s: float
-    is_of_cluster: bool
+    is_of_one_topic: bool
 
 
 class Relay:
-    """Publishes the table's rows until `stop`. Its other methods may be called from any thread."""
+    """Publishes the table's rows until `stop`. `stop`, `is_live` and `is_ready` may be called from any thread."""
 
     def __init__(
-        self, database: str, client: AsyncClient, *, poll_s: float, concurrency: int, timeout_s: float
+        self,
+        database: str,
+        ask: Callable[[Call[None]], Awaitable[None]],
+        *,
+        poll_s: float,
+        concurrency: int,
+        timeout_s: float,
     ) -> None:
-        self._database, self._client = database, client.within(timeout_s)
+        """`ask` is that of a client whose timeout is `timeout_s`."""
+        self.unseen: str | None = None
+        """Why some rows are out of the relay's sight. It goes on with those that it sees."""
+        self._database, self._ask = database, ask
         self._poll_s, self._concurrency, self._lock_s = poll_s, concurrency, timeout_s + WAIT_S
         self._pauses: dict[str, _Pause] = {}
-        self._is_connected = self._is_stopping = False
+        self._is_stopping = False
+        self._can_use_table = False
+        """Whether the latest round has committed, and each of its statements has had its effect."""
         self._active_at = time.monotonic()
+        self._checked_at = -math.inf
 
     def stop(self) -> None:
         """Lets the publishes in progress end, and commits their round."""
@@ -128,29 +142,35 @@ class Relay:
         return time.monotonic() < self._active_at + 5 * self._lock_s
 
     def is_ready(self) -> bool:
-        """Whether the table can be used, and no recent publish has found the whole cluster out of reach."""
-        is_cut_off = any(pause.is_of_cluster for pause in self._pauses.values())
-        return self._is_connected and not (is_cut_off or self._is_stopping)
+        """Whether the whole table can be used, and rows wait only for reasons that a node has given for their topic."""
+        has_cluster = all(pause.is_of_one_topic for pause in self._pauses.values())
+        return self._can_use_table and has_cluster and not (self.unseen or self._is_stopping)
 
     async def run(self) -> None:
         """Runs rounds, and waits for the database whenever it fails."""
-        logged = None
+        logged: str | None = ""  # The failure that was logged last, or None while rounds succeed.
         while not self._is_stopping:
             try:
                 async with Table.open(self._database, self._lock_s) as table:
-                    log.info("Relaying the rows of falconq_outbox.")
-                    self._is_connected, logged = True, None
                     while not self._is_stopping:
                         began = time.monotonic()
-                        has_rows = await self._run_round(table)
-                        await self._sleep_until(began + (min(GATHER_S, self._poll_s) if has_rows else self._poll_s))
+                        done = await self.run_round(table)
+                        if logged is not None:
+                            log.info("Relaying the rows of %s.", table.name)
+                            logged = None
+                        await self._sleep_until(self._next_round_at(done, began))
             except DatabaseError as error:
-                self._is_connected = False
+                self._can_use_table = False
                 if (reason := str(error).partition("\n")[0]) != logged:  # Further lines may quote a row.
                     log.error(
                         "The table falconq_outbox can't be used, and the relay keeps trying: %s", logged := reason
                     )
                 await self._sleep_until(time.monotonic() + RECONNECT_S)
+
+    def _next_round_at(self, done: Round, began: float) -> float:
+        if done.is_cut_off:
+            return time.monotonic() + YIELDED_POLLS * self._poll_s
+        return began + (min(GATHER_S, self._poll_s) if done.has_rows else self._poll_s)
 
     async def _sleep_until(self, moment: float) -> None:
         self._active_at = time.monotonic()
@@ -158,53 +178,79 @@ class Relay:
             await asyncio.sleep(min(moment - self._active_at, GATHER_S))
             self._active_at = time.monotonic()
 
-    async def _run_round(self, table: Table) -> bool:
-        """Returns whether there were rows to publish."""
+    async def run_round(self, table: Table) -> Round:
+        """Publishes and settles the next rows, unless another relay has the lock. Raises: DatabaseError."""
         began = time.monotonic()
-        # A pause is remembered beyond its end, so that the next one can be longer.
-        self._pauses = {topic: pause for topic, pause in self._pauses.items() if began < pause.until + PAUSE_S_MAX}
         async with table.transaction() as has_lock:
+            await self._check_sight(table, began)
             paused = [topic for topic, pause in self._pauses.items() if began < pause.until]
-            if not (has_lock and (rows := await table.read(paused))):
-                return False
+            rows = await table.read(paused) if has_lock else []
+            this = Round(has_lock, bool(rows))
             # A relay that was frozen until it lost the lock must not publish what another has long since deleted.
-            this = _Round(min(time.monotonic() + ROUND_S, began + self._lock_s))
+            deadline = min(time.monotonic() + ROUND_S, began + self._lock_s)
             waiting = iter(chains(rows))
             async with asyncio.TaskGroup() as lanes:
                 for _ in range(min(self._concurrency, len(rows))):
-                    lanes.create_task(self._publish_chains(waiting, this))
-            await table.settle([row.key for row in this.published], this.refused)
-        self._update_pauses(this)
-        return True
+                    lanes.create_task(self._publish_chains(waiting, this, deadline))
+            await table.delete([row.key for row in (*this.published, *this.expired)])
+            # If this has no effect, the round still commits. Otherwise one bad row would keep all others in the table.
+            are_marked = await table.refuse(this.refused)
+        if this.expired:
+            log.warning("%d rows had expired before they could be published, and were deleted.", len(this.expired))
+        if not are_marked:
+            log.error("A policy or a trigger keeps refused rows from getting their error; %s.", ADVICE)
+        self._update_pauses(this, began)
+        self._can_use_table = are_marked
+        return this
 
-    async def _publish_chains(self, waiting: Iterator[list[Row]], this: _Round) -> None:
+    async def _check_sight(self, table: Table, now: float) -> None:
+        if now >= self._checked_at + CHECK_S:
+            unseen = await table.why_rows_are_unseen()
+            if unseen and unseen != self.unseen:
+                log.error("Rows of the table falconq_outbox can't be published: %s.", unseen)
+            self.unseen = unseen
+            self._checked_at = now
+
+    async def _publish_chains(self, waiting: Iterator[list[Row]], this: Round, deadline: float) -> None:
+        """Publishes one chain after the other. No publish starts after the monotonic time `deadline`."""
         for chain in waiting:
             for row in chain:
-                if row.topic in this.failures or self._is_stopping or time.monotonic() > this.deadline:
+                if row.topic in this.stopped or self._is_stopping or time.monotonic() > deadline:
                     break
-                try:
-                    await self._client.ask(_publish(row))
-                except BAD_MESSAGE as error:
-                    this.refused[row.key] = f"{error.code.code}: {error.message}"
-                    text = "Row %d for topic %.100r was refused with %s. It stays in the table with its error."
-                    log.error(text, row.id, row.topic, error.code.code)
-                except ProblemError as error:
-                    this.failures[row.topic] = error
-                else:
-                    this.published.append(row)
+                if not await self._publish(row, this):
+                    break
 
-    def _update_pauses(self, this: _Round) -> None:
+    async def _publish(self, row: Row, this: Round) -> bool:
+        """Records what becomes of the row. Returns False if it still waits, and so the rest of its chain must too."""
+        try:
+            await self._ask(publish(row))
+        except BAD_MESSAGE as error:
+            if has_merely_expired(row, error):
+                this.expired.append(row)
+            else:
+                this.refused[row.key] = f"{error.code.code}: {error.message}"
+                text = "Row %d for topic %.100r was refused with %s. It stays in the table with its error."
+                log.error(text, row.id, row.topic, error.code.code)
+        except ProblemError as error:
+            this.failures[row.topic] = error
+            if not is_of_one_row(error):
+                this.stopped.add(row.topic)
+            return False
+        else:
+            this.published.append(row)
+        return True
+
+    def _update_pauses(self, this: Round, began: float) -> None:
         moving = {row.topic for row in this.published}
-        pauses = {topic: pause for topic, pause in self._pauses.items() if topic not in moving}
+        # A pause is remembered beyond its end, so that the next one can be longer.
+        pauses = {
+            topic: pause
+            for topic, pause in self._pauses.items()
+            if topic not in moving and began < pause.until + PAUSE_S_MAX
+        }
         for topic, error in this.failures.items():
             length_s = min(2 * pauses[topic].length_s, PAUSE_S_MAX) if topic in pauses else PAUSE_S_MIN
-            pauses[topic] = _Pause(time.monotonic() + length_s, length_s, isinstance(error, NO_CLUSTER))
+            pauses[topic] = _Pause(time.monotonic() + length_s, length_s, is_of_one_topic(error))
             if topic not in self._pauses or length_s == PAUSE_S_MAX:
                 log.warning("The rows for topic %.100r wait because of %s: %s", topic, error.code.code, error.message)
         self._pauses = pauses  # It is replaced as a whole, because the probes read it in other threads.
-
-
-def _publish(row: Row) -> Call[None]:
-    """Returns the row's publish. It does not wait for room, since that would hold up the whole round."""
-    target = path("v1", "topics", row.topic, "messages")
-    return Call("POST", target, nothing, row.body.encode(), {**JSON, **key_header(row.key)}, may_pause=False)

@@ -4,62 +4,81 @@ Rules:
 - The relay keeps no cursor, because a row with a low id may commit after one with a higher id. It deletes rows instead.
 - Nothing outlives a transaction, so the relay also works through PgBouncer. It uses no `LISTEN`, no prepared statement,
   and no lock or setting of a session.
+- A statement is judged by its effect, because row-level security and triggers skip rows without an error.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import socket
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from falconq_cluster.outbox import SCHEMA, TABLE
 
 DatabaseError = psycopg.Error
 
 ROWS_MAX, BYTES_MAX = 1_000, 8 << 20
 """One read returns at most this many rows, and ends with the row at which their bodies reach this size."""
+BODY_BYTES_MAX = 3 << 20
+"""The highest value that a node's `body_bytes_max` can have. A larger body is never fetched."""
+ERROR_CHARS_MAX = 1_000
 WAIT_S = 10
-"""The timeout for connecting, and for one statement."""
+"""The timeout for one statement."""
 
-# Only the TCP timeout ends a session that is blocked in sending rows to a frozen relay.
+# Unlike `to_regclass`, the catalogue also shows a table whose schema this user may not use.
+_IN_OWN_SCHEMA = f"""(
+    SELECT pg_class.oid FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE nspname = '{SCHEMA}' AND relname = '{TABLE}'
+)"""  # noqa: S608 (both are constants)
+_FIND = f"SELECT to_regclass('{TABLE}') IS NULL AND {_IN_OWN_SCHEMA} IS NOT NULL"
+_CHECK = f"SELECT row_security_active('{{table}}'), to_regclass('{TABLE}')::oid <> {_IN_OWN_SCHEMA}"
+# No query can count the rows that a policy hides, but its plan tells how many were filtered out.
+_EXPLAIN = "EXPLAIN (ANALYZE, TIMING OFF, FORMAT JSON) SELECT FROM {table} LIMIT %(rows)s"
 _LOCK = """
-SELECT pg_try_advisory_xact_lock('falconq_outbox'::regclass::oid::int, hashtext('falconq outbox')),
-    set_config('idle_in_transaction_session_timeout', %(lock)s, true), set_config('tcp_user_timeout', %(lock)s, true),
+SELECT pg_try_advisory_xact_lock('{table}'::regclass::oid::int, hashtext('falconq outbox')),
+    set_config('idle_in_transaction_session_timeout', %(lock)s, true),
     set_config('statement_timeout', %(wait)s, true), set_config('jit', 'off', true)
 """
 # The recursion jumps through the index from one topic to the next, so the backlog of a paused topic is never read.
+# With `min`, it would scan the whole index while the statistics say that the table is empty.
 # The topics then take turns, each with its oldest rows.
+# Only the TCP timeout ends a session that is blocked in sending rows to a frozen relay. A server that lacks the option
+# logs each attempt to set it, so it is set only on Linux, and only if there is a row to send.
 _READ = """
 WITH RECURSIVE topics (name) AS (
-    SELECT min(topic) FROM falconq_outbox WHERE error IS NULL
+    (SELECT topic FROM {table} WHERE error IS NULL ORDER BY topic LIMIT 1)
     UNION ALL
-    SELECT (SELECT min(topic) FROM falconq_outbox WHERE error IS NULL AND topic > name)
+    SELECT (SELECT topic FROM {table} WHERE error IS NULL AND topic > name ORDER BY topic LIMIT 1)
     FROM topics WHERE name IS NOT NULL
 ), oldest AS (
     SELECT own.* FROM topics, LATERAL (
-        SELECT id, key, topic, body, row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS turn
-        FROM falconq_outbox WHERE error IS NULL AND topic = name ORDER BY id LIMIT %(rows)s
+        SELECT id, key, topic, CASE WHEN octet_length(body) <= %(body)s THEN body END AS body, created_at,
+            row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS turn
+        FROM {table} WHERE error IS NULL AND topic = name ORDER BY id LIMIT %(rows)s
     ) own
     WHERE name <> ALL (%(paused)s::text[]) ORDER BY turn, id LIMIT %(rows)s
 )
-SELECT id, key::text, topic, body
+SELECT id, key::text, topic, body, extract(epoch FROM created_at)::float8,
+    (SELECT set_config('tcp_user_timeout', %(lock)s, true) WHERE strpos(version(), 'linux') > 0)
 FROM (SELECT *, sum(octet_length(body)) OVER (ORDER BY turn, id) - octet_length(body) AS bytes FROM oldest) sized
-WHERE bytes < %(bytes)s ORDER BY turn, id
+WHERE bytes < %(bytes)s OR body IS NULL ORDER BY turn, id
 """
-_DELETE = "DELETE FROM falconq_outbox WHERE key = ANY (%s::uuid[])"
+_DELETE = "DELETE FROM {table} WHERE key = ANY (%(keys)s::uuid[])"
 _REFUSE = """
-UPDATE falconq_outbox SET error = refused.error
-FROM unnest(%s::uuid[], %s::text[]) refused (key, error) WHERE falconq_outbox.key = refused.key
+UPDATE {table} AS outbox SET error = refused.error
+FROM unnest(%(keys)s::uuid[], %(errors)s::text[]) refused (key, error) WHERE outbox.key = refused.key
 """
+_STILL_WAITING = "SELECT FROM {table} WHERE key = ANY (%(keys)s::uuid[]) AND error IS NULL LIMIT 1"
 _BACKLOG = """
 SELECT count(*) - count(error), count(error),
     coalesce(extract(epoch FROM clock_timestamp() - min(created_at) FILTER (WHERE error IS NULL)), 0)::float8
-FROM falconq_outbox
+FROM {table}
 """
+ADVICE = "give the relay's database user a policy for all rows and commands, or BYPASSRLS"
 
 
 class Row(NamedTuple):
@@ -67,8 +86,10 @@ class Row(NamedTuple):
     key: str
     """The idempotency key of the row's publish."""
     topic: str
-    body: str
-    """The JSON of an HTTP publish, unless the application has made a mistake."""
+    body: str | None
+    """The JSON of an HTTP publish, unless the application has made a mistake. None if it exceeds `BODY_BYTES_MAX`."""
+    created_s: float = 0.0
+    """When it was inserted, in seconds since 1970."""
 
 
 class Backlog(NamedTuple):
@@ -78,60 +99,62 @@ class Backlog(NamedTuple):
     """The age of the oldest waiting row, or 0 if there is none."""
 
 
-def connection_string(url: str | None) -> str:
-    """Returns libpq's settings for `DATABASE_URL`, which may name a driver as in SQLAlchemy. Raises: ValueError."""
-    given, url = None, re.sub(r"^(postgres(?:ql)?)\+\w+://", r"\1://", url or "")
-    # libpq ends a password at its first @ or /, and its errors would quote the rest as a host, a port or a database.
-    if not re.match(r"\w+://[^@/]*[@/][^?]*@", url):
-        with suppress(psycopg.Error):  # Its text may quote the password.
-            given = conninfo_to_dict(url)
-    if not given:
-        raise ValueError(
-            "DATABASE_URL must be set to an address such as postgresql://user:password@host/database, in which the "
-            "user and the password are percent-encoded, and which has only parameters that psql accepts"
-        )
-    given.setdefault("connect_timeout", WAIT_S)
-    given.setdefault("application_name", "falconq outbox")
-    return make_conninfo("", **given | {"client_encoding": "UTF8"})
-
-
-def read_backlog(database: str) -> Backlog:
-    """Counts the rows, on a connection of its own. Raises: DatabaseError."""
-    with psycopg.connect(database, prepare_threshold=None) as connection:
-        connection.execute("SELECT set_config('statement_timeout', %s, true)", [f"{WAIT_S}s"])
-        [figures] = connection.execute(_BACKLOG)
-        return Backlog(*figures)
+async def read_backlog(database: str) -> Backlog | None:
+    """Counts the rows, on a connection of its own. Returns None if it can't see all of them. Raises: DatabaseError."""
+    async with Table.connect(database, WAIT_S) as table:
+        return await table.backlog()
 
 
 class Table:
     """One connection to the table. Each method raises DatabaseError."""
 
     def __init__(self, connection: psycopg.AsyncConnection, lock_s: float) -> None:
-        self._connection, self._lock_s = connection, lock_s
+        self.name = TABLE
+        self._connection = connection
+        self._lock_s = lock_s
+        self._has_deleted = False
+        """Whether a `DELETE` on this connection has had its effect."""
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, database: str, lock_s: float) -> AsyncIterator[Table]:
-        """Connects. PostgreSQL takes the lock away from a relay that holds it for `lock_s` without a statement."""
+    async def connect(cls, database: str, lock_s: float) -> AsyncIterator[Table]:
+        """Connects to the table that is in the `search_path`, or else to the one in the outbox's own schema."""
         async with await psycopg.AsyncConnection.connect(database, autocommit=True, prepare_threshold=None) as opened:
             # At a stricter level, a read could see rows that the previous holder of the lock has deleted.
             await opened.set_isolation_level(psycopg.IsolationLevel.READ_COMMITTED)
             table = cls(opened, lock_s)
-            async with table.transaction():
-                # A relay that may read but not write would publish the same rows for ever, so it must fail here.
-                await opened.execute(_DELETE, [[]])
-                await opened.execute(_REFUSE, [[], []])
+            async with table._watched_transaction():
+                [(is_in_own_schema,)] = await table._fetch(_FIND)
+            table.name = f"{SCHEMA}.{TABLE}" if is_in_own_schema else TABLE
             yield table
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, database: str, lock_s: float) -> AsyncIterator[Table]:
+        """Connects a relay. PostgreSQL takes the lock away from one that holds it for `lock_s` without a statement."""
+        async with cls.connect(database, lock_s) as table:
+            await table.check_privileges()
+            yield table
+
+    async def check_privileges(self) -> None:
+        """Raises if the table can't be changed, even while it has no row."""
+        async with self.transaction():
+            await self._execute(_DELETE, keys=[])
+            await self._execute(_REFUSE, keys=[], errors=[])
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[bool]:
         """Begins a transaction, and yields whether it has the lock, which only one relay holds at a time."""
+        async with self._watched_transaction():
+            [(has_lock, *_)] = await self._fetch(_LOCK, lock=f"{self._lock_s}s", wait=f"{WAIT_S}s")
+            yield has_lock
+
+    @asynccontextmanager
+    async def _watched_transaction(self) -> AsyncIterator[None]:
         watchdog = asyncio.get_running_loop().call_later(self._lock_s + WAIT_S, self._disconnect)
         try:
             async with self._connection.transaction():
-                cursor = await self._connection.execute(_LOCK, {"lock": f"{self._lock_s}s", "wait": f"{WAIT_S}s"})
-                [(has_lock, *_)] = await cursor.fetchall()
-                yield has_lock
+                yield
         finally:
             watchdog.cancel()
 
@@ -140,16 +163,63 @@ class Table:
         with suppress(OSError, psycopg.Error), socket.socket(fileno=socket.dup(self._connection.fileno())) as own:
             own.shutdown(socket.SHUT_RDWR)
 
+    async def why_rows_are_unseen(self) -> str | None:
+        """Returns why committed rows may never reach this connection, or None if it sees them all."""
+        [(has_policies, has_twin)] = await self._fetch(_CHECK)
+        if has_twin:
+            return f"the schema {SCHEMA} and the search_path each have a table {TABLE}; keep only one of them"
+        if has_policies:
+            [([explained],)] = await self._fetch(_EXPLAIN, rows=ROWS_MAX)
+            if _hides_rows(explained["Plan"]):
+                return f"row-level security hides rows; {ADVICE}"
+        return None
+
+    async def backlog(self) -> Backlog | None:
+        """Counts the rows in a transaction of its own. Returns None if some are unseen, as any count would be wrong."""
+        async with self._watched_transaction():
+            await self._execute("SELECT set_config('statement_timeout', %(wait)s, true)", wait=f"{WAIT_S}s")
+            return None if await self.why_rows_are_unseen() else Backlog(*(await self._fetch(_BACKLOG))[0])
+
     async def read(self, paused: Sequence[str]) -> list[Row]:
         """Returns the next rows of all topics except the paused ones. Those of one topic are in the order of `id`."""
-        cursor = await self._connection.execute(_READ, {"paused": list(paused), "rows": ROWS_MAX, "bytes": BYTES_MAX})
-        return list(map(Row._make, await cursor.fetchall()))
+        limits = {"rows": ROWS_MAX, "bytes": BYTES_MAX, "body": BODY_BYTES_MAX, "lock": f"{self._lock_s}s"}
+        rows = [Row._make(each[:-1]) for each in await self._fetch(_READ, paused=list(paused), **limits)]
+        if rows and not self._has_deleted:
+            # A relay that can read rows but not delete them would publish them for ever, so it must fail before that.
+            async with self._connection.transaction(force_rollback=True):
+                await self.delete([rows[0].key])
+            self._has_deleted = True
+        return rows
 
-    async def settle(self, published: Sequence[str], refused: Mapping[str, str]) -> None:
-        """Deletes the published rows, and gives each refused one its error. Both are named by their keys."""
-        if published:
-            await self._connection.execute(_DELETE, [list(published)])
-        if refused:
-            # An error may quote characters that the database's encoding lacks.
-            errors = [text.encode("ascii", "backslashreplace").decode() for text in refused.values()]
-            await self._connection.execute(_REFUSE, [list(refused), errors])
+    async def delete(self, keys: Collection[str]) -> None:
+        """Deletes the rows with these keys, and raises if one of them stays."""
+        if keys and not await self._settle(_DELETE, keys):
+            raise psycopg.DatabaseError(f"a policy or a trigger keeps rows from being deleted; {ADVICE}")
+
+    async def refuse(self, errors: Mapping[str, str]) -> bool:
+        """Gives each row, which is named by its key, its error. Returns False if one of them still has none."""
+        return not errors or await self._settle(_REFUSE, errors, errors=list(map(_storable, errors.values())))
+
+    async def _settle(self, statement: str, keys: Collection[str], **more: object) -> bool:
+        """Returns whether none of the rows waits any longer. Somebody else may have deleted some meanwhile."""
+        changed = await self._execute(statement, keys=list(keys), **more)
+        return changed.rowcount == len(keys) or not await self._fetch(_STILL_WAITING, keys=list(keys))
+
+    async def _execute(self, statement: str, **parameters: object) -> psycopg.AsyncCursor[Any]:
+        return await self._connection.execute(statement.format(table=self.name), parameters)
+
+    async def _fetch(self, statement: str, **parameters: object) -> list[Any]:
+        return await (await self._execute(statement, **parameters)).fetchall()
+
+
+def _hides_rows(plan: Mapping[str, Any]) -> bool:
+    """Whether the plan has filtered out a row, or was bound to return none. A policy's own subqueries don't count."""
+    if plan.get("Rows Removed by Filter") or plan.get("One-Time Filter") == "false":
+        return True
+    parts = (each for each in plan.get("Plans", ()) if each["Parent Relationship"] not in ("InitPlan", "SubPlan"))
+    return any(map(_hides_rows, parts))
+
+
+def _storable(error: str) -> str:
+    """An error may quote a NUL, which no database stores, or characters that this database's encoding lacks."""
+    return error[:ERROR_CHARS_MAX].encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")

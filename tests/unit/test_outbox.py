@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import nullcontext
+from unittest.mock import AsyncMock
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
 from falconq_cluster import outbox
+from falconq_cluster.client import errors
+from falconq_cluster.config.settings import Settings
 from falconq_cluster.outbox import command
-from falconq_cluster.outbox.relay import chains
-from falconq_cluster.outbox.table import Row, connection_string
+from falconq_cluster.outbox.address import connection_string
+from falconq_cluster.outbox.relay import Relay, chains
+from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
 
 
 def test_a_row_is_the_body_of_a_publish_in_the_current_trace():
@@ -37,8 +42,49 @@ def test_a_row_with_two_keys_waits_for_the_rows_of_both():
 
 
 @pytest.mark.parametrize(
+    "failure", [errors.TopicFull("full"), errors.UnknownOutcome("lost"), errors.ProxyError("", details={"status": 413})]
+)
+async def test_a_row_does_not_overtake_the_failed_row_of_its_key(failure):
+    rows = [Row(number, f"key{number}", *outbox.row("jobs", number, partition_key="a")) for number in range(3)]
+    table = AsyncMock(transaction=lambda: nullcontext(enter_result=True))
+    table.read.return_value, table.why_rows_are_unseen.return_value = rows, None
+    ask = AsyncMock(side_effect=[None, failure, None])
+    await Relay("", ask, poll_s=1, concurrency=8, timeout_s=60).run_round(table)
+    assert [json.loads(each.args[0].body)["message"] for each in ask.call_args_list] == [0, 1]
+    table.delete.assert_awaited_once_with(["key0"])
+
+
+def test_the_relay_fetches_every_body_that_a_node_may_accept():
+    assert Settings.model_json_schema()["properties"]["body_bytes_max"]["maximum"] == BODY_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    ("url", "named"),
+    [
+        ("postgresql://app:hidden@db/shop?schema=public", "without 'schema'$"),
+        (
+            "postgres://app:hidden@db/shop?sslmode=require&pgbouncer=true&pool_timeout=",
+            "t 'pgbouncer', 'pool_timeout'$",
+        ),
+        ("postgresql+asyncpg://app:hidden@db/shop?ssl=require", "without 'ssl'$"),
+        ("postgis://app:hidden@db/shop", "not with postgis://$"),
+    ],
+)
+def test_a_refused_address_names_what_is_wrong(url, named):
+    with pytest.raises(ValueError, match=named) as refusal:
+        connection_string(url)
+    assert "hidden" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
     "url",
-    ["postgresql://app:a@hidden@db/shop", "postgres://app:hidden/b@db/shop", "postgresql://app@db:hidden@db/shop"],
+    [
+        "postgresql://app:a/b?hidden=c@db/shop",
+        "postgresql://db/shop?password=a&hidden=b",
+        "postgresql://app:a@hidden@db/shop",
+        "postgres://app:hidden/b@db/shop",
+        "postgresql://app@db:hidden@db/shop",
+    ],
 )
 def test_an_address_is_refused_if_errors_would_quote_a_part_of_its_password(url):
     with pytest.raises(ValueError, match="percent-encoded") as refusal:
@@ -77,7 +123,7 @@ def test_the_command_names_a_mistake_before_it_connects(arguments, variables, co
 
 def test_the_command_says_how_to_get_psycopg(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "psycopg", None)
-    for name in ("relay", "table"):
+    for name in ("address", "relay", "table"):
         monkeypatch.delitem(sys.modules, f"falconq_cluster.outbox.{name}")
         monkeypatch.delattr(outbox, name)
     with pytest.raises(SystemExit, match="2"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from falconq_cluster import outbox
 from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.outbox import table
+from tests.cluster.outbox.rows import insert, messages, wait_until_relayed, waiting_count
 from tests.cluster.support.postgres import database_url
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -23,31 +25,15 @@ BAD_ROWS = (
     ("jobs", '{"message": 1, "partitionKey": {"a": []}}', "bad_request"),
     ("jobs", '{"message": 1, "partitionKey": "a", "\\u0000": 1}', "unknown_field"),
     ("jobs", '{"message": 1, "partitionKey": "a", "priority": "\\u0000"}', "unknown_priority"),
+    ("jobs", '{"message": 1, "producer": {"\\u0000": 1}}', "unknown_field"),
+    ("jobs", '{"message": 1}, {"message": 2}', "bad_request"),
+    ("jobs", '{"message": 1, "dueAt": "2001-01-02T00:00:00Z", "expiresAt": "2001-01-01T00:00:00Z"}', "bad_request"),
+    ("jobs", '{"message": 1, "delayMs": 1000, "expiresAt": "2001-01-01T00:00:00Z"}', "bad_request"),
     ("jobs", '{"message": 1, "partitionID": 7}', "unknown_partition"),
     ("jobs", f'{{"message": "{"x" * 2_000_000}", "partitionKey": "a"}}', "body_too_large"),
     ("jobs", f'{{"message": "{"x" * 40_000_000}", "partitionKey": "a"}}', "body_too_large"),
     *((name, '{"message": 1}', "bad_request") for name in ("", "..", "a/b", "a b?\n", "ü", "x" * 20_000)),
 )
-
-
-def insert(database, rows):
-    with database.transaction(), database.cursor() as cursor:
-        cursor.executemany(outbox.INSERT, rows)
-
-
-def waiting_count(database):
-    return database.execute("SELECT count(*) FROM falconq_outbox WHERE error IS NULL").fetchone()[0]
-
-
-def wait_until_relayed(database):
-    wait_for("no row waits", lambda: waiting_count(database) == 0)
-
-
-def messages(client, topic):
-    found = []
-    while page := client.replay(topic, start=f"offset:{len(found)}", count=1000).messages:
-        found += [each.message for each in page]
-    return found
 
 
 def test_bad_rows_get_errors_and_hold_up_nothing(database, start_relay, falconq_url, falconq_client):
@@ -89,6 +75,61 @@ async def test_a_read_is_bounded_in_bytes_and_skips_the_rows_of_a_paused_topic(d
         assert [row.topic for row in await opened.read(["paused"])] == ["large"] * 8
         touched = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
         assert (await (await opened._connection.execute(touched)).fetchone())[0] < 100
+
+
+async def test_a_body_that_no_node_accepts_is_not_fetched(database, url):
+    insert(database, [("jobs", "x" * (table.BODY_BYTES_MAX + extra)) for extra in (1, 0, 20 << 20, 0)])
+    async with table.Table.open(url, 60) as opened, opened.transaction():
+        assert [row.body and len(row.body) for row in await opened.read([])] == [None, table.BODY_BYTES_MAX] * 2
+
+
+async def test_any_text_can_be_a_row_s_error(database, url):
+    insert(database, [outbox.row("jobs", 1)])
+    async with table.Table.open(url, 60) as opened, opened.transaction():
+        [row] = await opened.read([])
+        assert await opened.refuse({row.key: "\0\ud800" + "x" * 1_000_000})
+    assert database.execute("SELECT error FROM falconq_outbox").fetchone() == (r"\x00\ud800" + "x" * 998,)
+
+
+async def test_a_read_does_not_scan_the_backlog_while_the_statistics_say_that_the_table_is_empty(database, url):
+    database.execute("ALTER TABLE falconq_outbox SET (autovacuum_enabled = off)")
+    fill = "INSERT INTO falconq_outbox (topic, body) SELECT n %% 10, '' FROM generate_series(1, %s) n"
+    database.execute(fill, [1000])
+    database.execute("DELETE FROM falconq_outbox")
+    database.execute("VACUUM (ANALYZE, TRUNCATE off) falconq_outbox")
+    database.execute(fill, [20_000])
+    async with table.Table.open(url, 60) as opened, opened.transaction():
+        in_index = "pg_stat_get_xact_tuples_returned('falconq_outbox_waiting'::regclass)"
+        touched = f"SELECT {in_index} + seq_tup_read FROM pg_stat_xact_user_tables"
+        [(before,)] = await opened._fetch(touched)
+        assert await opened.read(list("0123456789")) == []
+        assert (await opened._fetch(touched))[0][0] < before + 100
+
+
+@pytest.mark.parametrize(("system", "expected"), [("x86_64-pc-linux-gnu", "60000"), ("aarch64-apple-darwin23", "0")])
+async def test_the_tcp_timeout_is_set_only_on_linux_and_never_while_idle(database, url, system, expected):
+    """A server that lacks the option logs each attempt to set it."""
+    database.execute(f"CREATE FUNCTION public.version() RETURNS text AS $$ SELECT 'on {system}' $$ LANGUAGE sql")
+    async with table.Table.open(f"{url}?options=-csearch_path%3Dpublic,pg_catalog", 60) as opened:
+        for timeout in ("0", expected):
+            async with opened.transaction():
+                await opened.read([])
+                assert await opened._fetch("SHOW tcp_user_timeout") == [(timeout,)]
+            insert(database, [outbox.row("jobs", 1)])
+
+
+def test_a_row_that_has_merely_expired_is_deleted(database, start_relay, falconq_url, falconq_client):
+    now = datetime.now(UTC)
+    timings = ({}, {"due_at": now - timedelta(hours=2)}, {"delay_ms": "1h"})
+    insert(
+        database, [outbox.row("jobs", 1, partition_key="a", expires_at=now - timedelta(hours=1), **t) for t in timings]
+    )
+    database.execute("UPDATE falconq_outbox SET created_at = created_at - interval '3 hours'")
+    insert(database, [outbox.row("jobs", 2, partition_key="a", expires_at=now + timedelta(hours=1))])
+    relay = start_relay(falconq_url)
+    wait_until_relayed(database)
+    assert (messages(falconq_client, "jobs"), relay.metrics()["refused_rows"]) == ([2], 0)
+    wait_for("the log tells of them", lambda: "rows had expired" in relay.log)
 
 
 def test_the_last_row_of_a_unique_key_is_the_one_that_stays(database, start_relay, falconq_url, falconq_client):
@@ -177,12 +218,14 @@ async def test_a_silent_database_ends_the_round(database, url, monkeypatch):
             os.kill(server, signal.SIGCONT)
 
 
-async def test_a_relay_that_freezes_during_a_large_read_loses_the_lock(database, url):
+async def test_a_relay_that_freezes_during_a_large_read_loses_the_lock(database, url, monkeypatch):
+    monkeypatch.setattr(table, "BYTES_MAX", 64 << 20)
+    insert(database, [("jobs", "x" * (2 << 20))] * 32)
     locks = "SELECT FROM pg_locks WHERE locktype = 'advisory'"
     async with table.Table.open(url, 2) as opened, opened.transaction() as has_lock:
         assert has_lock
         # The result does not fit into the sockets' buffers, and nothing reads it while `wait_for` blocks the loop.
-        reading = asyncio.create_task(opened._connection.execute("SELECT repeat('x', 64 << 20)"))
+        reading = asyncio.create_task(opened.read([]))
         await asyncio.sleep(0)
         wait_for("the lock is free", lambda: not database.execute(locks).rowcount)
         with pytest.raises(psycopg.OperationalError):

@@ -1,0 +1,94 @@
+"""A row's publish, and what its errors mean for the row, for its topic and for the relay."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from http import HTTPStatus
+
+import msgspec
+
+from falconq_cluster.client import ProblemError, errors
+from falconq_cluster.client.calls.building import JSON, key_header, path
+from falconq_cluster.client.connections.exchange import NODE, Call, Reply
+from falconq_cluster.config.addresses import NAME_PATTERN, NAME_RULE
+from falconq_cluster.errors import quoted
+from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
+
+BAD_MESSAGE = (
+    errors.BadRequest,
+    errors.BodyTooLarge,
+    errors.KeyReused,
+    errors.OffsetConflict,
+    errors.SequenceGap,
+    errors.UnknownField,
+    errors.UnknownPartition,
+    errors.UnknownPriority,
+)
+"""With these errors, the cluster refuses the message itself."""
+OF_ONE_TOPIC = (
+    errors.DedupeFull,
+    errors.DelayedFull,
+    errors.FamilyMoving,
+    errors.Forbidden,
+    errors.PartitionsChanged,
+    errors.QuotaExceeded,
+    errors.ShardUnavailable,
+    errors.TopicFull,
+    errors.TopicNotFound,
+    errors.WrongShard,
+)
+"""With these errors, a working cluster refuses one topic's messages for the present."""
+_ONLY_FROM_NODES = frozenset(each.kind for each in (*BAD_MESSAGE, *OF_ONE_TOPIC))
+_EXPIRED = re.compile(r"the message expires at (\d+), before it can be delivered")
+
+
+class _Due(msgspec.Struct, rename="camel"):
+    due_at: str | None = None
+    delay_ms: int | None = None
+
+
+def publish(row: Row) -> Call[None]:
+    """Returns the row's publish. It does not wait for room, since that would hold up the whole round.
+
+    Raises: one of `BAD_MESSAGE` if no node could accept the row. A proxy might not let a node say so.
+    """
+    if NAME_PATTERN.fullmatch(row.topic) is None:
+        raise errors.BadRequest(f"{quoted(row.topic)} is not a valid name; {NAME_RULE}")
+    if row.body is None:
+        raise errors.BodyTooLarge(f"the body has more than {BODY_BYTES_MAX} bytes, which no node accepts")
+    target, headers = path("v1", "topics", row.topic, "messages"), {**JSON, **key_header(row.key)}
+    return Call("POST", target, _read, row.body.encode(), headers, may_pause=False, result_codes=_ONLY_FROM_NODES)
+
+
+def _read(reply: Reply) -> None:
+    """Raises a node's refusal. A proxy's error may have the same code, but says nothing about the row or its topic."""
+    if reply.is_success:
+        return
+    if NODE in reply.headers:
+        raise errors.problem_of(msgspec.json.decode(reply.body), status=reply.status)
+    advice = "; raise its limit for bodies" if reply.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE else ""
+    text = f"a proxy refused a publish with status {reply.status}{advice}"
+    raise errors.ProxyError(text, details={"status": reply.status})
+
+
+def is_of_one_topic(error: ProblemError) -> bool:
+    """Whether the error leaves the relay ready. After any other one, it may be unable to publish anything."""
+    return isinstance(error, OF_ONE_TOPIC) or "shard" in error.details
+
+
+def is_of_one_row(error: ProblemError) -> bool:
+    """Whether the topic's other rows may pass, although this one must wait."""
+    return isinstance(error, errors.ProxyError) and error.details.get("status") == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+
+
+def has_merely_expired(row: Row, refusal: ProblemError) -> bool:
+    """Whether the cluster's clock has passed the message's expiry. To expire before one is due is a mistake instead."""
+    if (expired := _EXPIRED.search(refusal.message)) is None:
+        return False
+    try:
+        due = msgspec.json.decode(row.body or "", type=_Due, strict=False)
+        due_ms = datetime.fromisoformat(due.due_at.upper()).timestamp() * 1000 if due.due_at else 0
+    except ValueError:
+        return False
+    return round(row.created_s * 1000 + due.delay_ms if due.delay_ms else due_ms) < int(expired[1])
