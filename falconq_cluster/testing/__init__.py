@@ -17,11 +17,13 @@ from falconq_cluster.testing.fixtures import (
 )
 from falconq_cluster.testing.jobs import as_result, drain_flow, make_job
 from falconq_cluster.testing.node import NodeAddresses
+from falconq_cluster.testing.outbox import drain_outbox
 
 __all__ = (
     "NodeAddresses",
     "as_result",
     "drain_flow",
+    "drain_outbox",
     "falconq_async_client",
     "falconq_client",
     "falconq_client_with",

@@ -372,6 +372,8 @@ OWN = (
         tests=cluster("outbox"),
         paths=(
             *product("outbox client/connections supervisor/command.py supervisor/probes.py cli/commands/outbox.py"),
+            *product("testing/outbox.py"),
+            "clients/typescript/src/outbox.ts",
             *cluster("support/postgres.py support/outbox_relay.py"),
             *("docs/guides/outbox.md", "docs/operate/production.md", "deploy/production", "examples/shop"),
         ),

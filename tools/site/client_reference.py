@@ -138,6 +138,7 @@ def page() -> str:
     parts += ["## Testing\n", "Import these from [`falconq_cluster.testing`](../guides/testing.md).\n"]
     parts += _function("make_job", testing.make_job)
     parts += _function("as_result", testing.as_result)
+    parts += _function("drain_outbox", testing.drain_outbox)
     return "\n".join(parts)
 
 
