@@ -68,7 +68,7 @@ def run(
         raise UsageError(f"--timeout-s must be above 0 and at most {TIMEOUT_S_MAX}, not {timeout_s:g}")
     try:
         database = address.connection_string(environment.variable(DATABASE_URL))
-        client = AsyncClient.from_env(timeout_s=timeout_s)
+        client = AsyncClient.from_env(timeout_s=timeout_s, max_connections=concurrency)
     except ValueError as error:
         raise UsageError(str(error)) from error
     running = relay.Relay(database, client.ask, poll_s=poll_ms / 1000, concurrency=concurrency, timeout_s=timeout_s)

@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from datetime import UTC, datetime, timedelta
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -16,6 +17,8 @@ from falconq_cluster.outbox import table
 from tests.cluster.outbox.rows import insert, messages, wait_until_relayed, waiting_count
 from tests.cluster.support.postgres import database_url
 from tests.cluster.support.processes import free_ports
+from tests.cluster.support.relay import relay as proxy_to
+from tests.cluster.support.relay import respond
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 BAD_ROWS = (
@@ -96,7 +99,7 @@ async def test_a_read_does_not_scan_the_backlog_while_the_statistics_say_that_th
     fill = "INSERT INTO falconq_outbox (topic, body) SELECT n %% 10, '' FROM generate_series(1, %s) n"
     database.execute(fill, [1000])
     database.execute("DELETE FROM falconq_outbox")
-    database.execute("VACUUM (ANALYZE, TRUNCATE off) falconq_outbox")
+    database.execute("ANALYZE falconq_outbox")
     database.execute(fill, [20_000])
     async with table.Table.open(url, 60) as opened, opened.transaction():
         in_index = "pg_stat_get_xact_tuples_returned('falconq_outbox_waiting'::regclass)"
@@ -130,6 +133,22 @@ def test_a_row_that_has_merely_expired_is_deleted(database, start_relay, falconq
     wait_until_relayed(database)
     assert (messages(falconq_client, "jobs"), relay.metrics()["refused_rows"]) == ([2], 0)
     wait_for("the log tells of them", lambda: "rows had expired" in relay.log)
+
+
+def test_rows_share_requests_and_keep_their_keys_order_when_responses_are_lost(
+    database, start_relay, falconq_url, falconq_client
+):
+    rows = [outbox.row("jobs", number, partition_key=number % 50) for number in range(1000)]
+    insert(database, [*rows[:500], ("jobs", '{"message": "a"}, {"message": "b"}'), *rows[500:]])
+    with proxy_to(urlsplit(falconq_url).port) as proxy:
+        passes = [lambda forward: forward()] * 5
+        proxy.actions = [*passes, respond(502, after_forwarding=True), *passes, respond(502)]
+        start_relay(proxy.url)
+        wait_until_relayed(database)
+    assert not proxy.actions
+    assert any(b"/messages:batch" in head for head in proxy.heads)
+    assert len(proxy.heads) < len(rows)
+    assert sorted(messages(falconq_client, "jobs"), key=lambda n: n % 50) == sorted(range(1000), key=lambda n: n % 50)
 
 
 def test_the_last_row_of_a_unique_key_is_the_one_that_stays(database, start_relay, falconq_url, falconq_client):
