@@ -62,24 +62,19 @@ def publish(row: Row) -> Call[None]:
 
 
 def _read(reply: Reply) -> None:
-    """Raises a node's refusal. A proxy's error may have the same code, but says nothing about the row or its topic."""
+    """Raises a node's refusal. A proxy's error may have the same code, but only its 413 is about the row itself."""
     if reply.is_success:
         return
     if NODE in reply.headers:
         raise errors.problem_of(msgspec.json.decode(reply.body), status=reply.status)
-    advice = "; raise its limit for bodies" if reply.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE else ""
-    text = f"a proxy refused a publish with status {reply.status}{advice}"
-    raise errors.ProxyError(text, details={"status": reply.status})
+    if reply.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        raise errors.BodyTooLarge("a proxy refused the publish with status 413; raise its limit for bodies")
+    raise errors.ProxyError(f"a proxy refused a publish with status {reply.status}", details={"status": reply.status})
 
 
 def is_of_one_topic(error: ProblemError) -> bool:
     """Whether the error leaves the relay ready. After any other one, it may be unable to publish anything."""
     return isinstance(error, OF_ONE_TOPIC) or "shard" in error.details
-
-
-def is_of_one_row(error: ProblemError) -> bool:
-    """Whether the topic's other rows may pass, although this one must wait."""
-    return isinstance(error, errors.ProxyError) and error.details.get("status") == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
 
 
 def has_merely_expired(row: Row, refusal: ProblemError) -> bool:

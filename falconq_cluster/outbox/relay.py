@@ -27,7 +27,7 @@ import msgspec
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.outbox.publishes import BAD_MESSAGE, has_merely_expired, is_of_one_row, is_of_one_topic, publish
+from falconq_cluster.outbox.publishes import BAD_MESSAGE, has_merely_expired, is_of_one_topic, publish
 from falconq_cluster.outbox.table import ADVICE, WAIT_S, DatabaseError, Row, Table
 
 log = logging.getLogger("falconq.outbox")
@@ -93,9 +93,7 @@ class Round:
     refused: dict[str, str] = field(default_factory=dict)
     """The error of each bad row, by its key."""
     failures: dict[str, ProblemError] = field(default_factory=dict)
-    """Why each topic must be paused."""
-    stopped: set[str] = field(default_factory=set)
-    """The topics for which this round starts no further publish."""
+    """Why each topic must be paused. The round starts no further publish for these topics."""
 
     @property
     def is_cut_off(self) -> bool:
@@ -215,13 +213,12 @@ class Relay:
         """Publishes one chain after the other. No publish starts after the monotonic time `deadline`."""
         for chain in waiting:
             for row in chain:
-                if row.topic in this.stopped or self._is_stopping or time.monotonic() > deadline:
+                if row.topic in this.failures or self._is_stopping or time.monotonic() > deadline:
                     break
-                if not await self._publish(row, this):
-                    break
+                await self._publish(row, this)
 
-    async def _publish(self, row: Row, this: Round) -> bool:
-        """Records what becomes of the row. Returns False if it still waits, and so the rest of its chain must too."""
+    async def _publish(self, row: Row, this: Round) -> None:
+        """Publishes the row, and records what becomes of it."""
         try:
             await self._ask(publish(row))
         except BAD_MESSAGE as error:
@@ -233,12 +230,8 @@ class Relay:
                 log.error(text, row.id, row.topic, error.code.code)
         except ProblemError as error:
             this.failures[row.topic] = error
-            if not is_of_one_row(error):
-                this.stopped.add(row.topic)
-            return False
         else:
             this.published.append(row)
-        return True
 
     def _update_pauses(self, this: Round, began: float) -> None:
         moving = {row.topic for row in this.published}

@@ -42,7 +42,7 @@ def test_a_row_with_two_keys_waits_for_the_rows_of_both():
 
 
 @pytest.mark.parametrize(
-    "failure", [errors.TopicFull("full"), errors.UnknownOutcome("lost"), errors.ProxyError("", details={"status": 413})]
+    "failure", [errors.TopicFull("full"), errors.UnknownOutcome("lost"), errors.ProxyError("", details={"status": 404})]
 )
 async def test_a_row_does_not_overtake_the_failed_row_of_its_key(failure):
     rows = [Row(number, f"key{number}", *outbox.row("jobs", number, partition_key="a")) for number in range(3)]

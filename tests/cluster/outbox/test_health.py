@@ -109,7 +109,6 @@ def test_a_relay_is_not_ready_while_there_are_two_tables(empty_database, start_r
     [
         (502, b""),
         (404, b""),
-        (413, b""),
         (429, b""),
         (400, b'{"code": "bad_request"}'),
         (403, b'{"code": "forbidden"}'),
@@ -129,16 +128,18 @@ def test_a_proxy_s_response_refuses_no_row_and_makes_the_relay_unready(
     assert (messages(falconq_client, "jobs"), waiting_count(database)) == ([1], 0)
 
 
-async def test_a_row_that_is_too_large_for_a_proxy_holds_up_only_its_own_key(database, url):
-    async def ask(call):
-        if b"large" in call.body:
-            raise errors.ProxyError("too large", details={"status": 413})
-
-    keys = {"large": "a", "behind it": "a", "other": "b"}
-    insert(database, [outbox.row("jobs", text, partition_key=key) for text, key in keys.items()])
-    async with Table.open(url, 60) as table:
-        await relaying.Relay(url, ask, poll_s=1, concurrency=1, timeout_s=60).run_round(table)
-    assert database.execute("SELECT id FROM falconq_outbox ORDER BY id").fetchall() == [(1,), (2,)]
+def test_a_row_that_is_too_large_for_a_proxy_is_refused_and_delays_no_other(
+    database, start_relay, falconq_url, falconq_client
+):
+    insert(database, [outbox.row("jobs", text, partition_key="a") for text in ("large", "behind it")])
+    with proxy_to(urlsplit(falconq_url).port) as proxy:
+        proxy.actions = [respond(413)]
+        relay = start_relay(proxy.url)
+        wait_until_relayed(database)
+        relay.wait_ready()
+    assert messages(falconq_client, "jobs") == ["behind it"]
+    [(error,)] = database.execute("SELECT error FROM falconq_outbox")
+    assert error.startswith("body_too_large: a proxy")
 
 
 async def test_a_relay_that_is_cut_off_leaves_the_lock_to_another_before_it_tries_further_topics(
