@@ -10,18 +10,18 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from packaging.utils import canonicalize_name
 
+from tests import readme_job
 from tests.cluster.guides.reader import STRICT_CURL, with_local_aws
-from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, STOP_SECONDS, curl, ports_in_a_row
+from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, curl, ports_in_a_row
 from tests.cluster.support.pages import FENCED
 from tests.cluster.support.processes import LIKE_MACOS
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -84,15 +84,8 @@ def output_of(home: Path, *words: str) -> str:
 
 @contextmanager
 def until_ctrl_c(home: Path, output: Path, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    with output.open("wb") as file:
-        command = as_newcomer(home, *words)
-        process = subprocess.Popen(command, stdout=file, stderr=file, env=FRESH, start_new_session=True)
-    try:
+    with output.open("wb") as file, readme_job.until_ctrl_c(as_newcomer(home, *words), home, file, FRESH) as process:
         yield process
-    finally:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGINT)
-        process.wait(STOP_SECONDS)
 
 
 def wait_for_text(process: subprocess.Popen[bytes], output: Path, text: str, timeout: float = DEADLINE_SECONDS) -> None:

@@ -25,8 +25,8 @@ WAIT_SECONDS = 120
 
 
 @contextmanager
-def until_ctrl_c(command: list, folder: Path, output=None) -> Iterator[subprocess.Popen]:
-    process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output, start_new_session=True)
+def until_ctrl_c(command: list, folder: Path, output=None, env=None) -> Iterator[subprocess.Popen]:
+    process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output, env=env, start_new_session=True)
     try:
         yield process
     finally:

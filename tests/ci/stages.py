@@ -233,6 +233,7 @@ OUTSIDE = (
         command=f"{PYTEST} -s tests/first_run.py",
         paths=(
             *(*INSTALLATION, LOCK, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
+            "tests/readme_job.py",
             *product("dev cli/main.py cli/help.py config/platform.py"),
         ),
         packages=(*BASICS, "awscli"),
