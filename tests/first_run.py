@@ -164,7 +164,7 @@ def install_versions_of_the_image(home: Path, scratch: Path) -> None:
     install = (tool("uv"), "pip", "install", "--quiet", "--no-deps", "--link-mode=copy", "--python", home / ".venv")
     run(*install, "--require-hashes", "--requirement", PINS, timeout=INSTALL_SECONDS)
     run(*install, wheel)
-    for stamp in (".build", ".runtime"):
+    for stamp in ("bin/pip3", ".build", ".runtime"):
         (home / ".venv" / stamp).touch()
     hand_over(home)
 
