@@ -95,3 +95,33 @@ async def test_imports_are_listed_with_their_own_status_and_one_button_retries_t
             await settle(ROWS, ack=leases[start : start + BATCH_SIZE])
         await expect(title).to_have_text(["Succeeded"])
         assert await client.pull(ROWS, "worker") == []
+
+
+async def test_a_flow_finds_its_dead_step_on_a_later_page_and_says_why_it_has_no_result(browser, tmp_path):
+    async with visited(browser, tmp_path, False) as visit, Http() as http:
+        page, client = visit.page, visit.client
+
+        async def call(topic, path, /, **body):
+            response = await http.call("POST", f"{visit.url}/v1/topics/{topic}/{path}", json=body)
+            assert response.status < 300, response.body
+            return response.body
+
+        async def take(topic, count=1):
+            return [job.lease.id for job in await client.pull(topic, "worker", count=count, lease_ms=600_000)]
+
+        job = await call(IMPORTS, "messages", message="file", keepOutcomeMs=600_000)
+        rows = [{"message": 1}] * 300
+        await call(IMPORTS, "consumers/worker/forward", ack=await take(IMPORTS), topic=ROWS, messages=rows)
+        await call(ROWS, "consumers/worker/forward", ack=await take(ROWS), topic=REPORTS, messages=rows)
+        *others, last = await take(ROWS, 299)
+        await call(ROWS, "consumers/worker/ack", ack=others, reject=[{"id": last, "reason": "no such customer"}])
+        await call(REPORTS, "consumers/worker/ack", ack=await take(REPORTS, 300))
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}/messages/{job['id']}")
+        steps = page.get_by_role("region", name="Steps")
+        await steps.get_by_label("Status").select_option("dead")
+        await expect(steps.locator("tbody tr")).to_contain_text(["no such customer"])
+        await page.get_by_role("button", name="Retry dead steps").click()
+        await confirm(page, "Retried 1 step.")
+        await call(ROWS, "consumers/worker/ack", ack=await take(ROWS))
+        await expect(page.get_by_role("region", name="Flow")).to_contain_text("No resultthe flow ends in several jobs")

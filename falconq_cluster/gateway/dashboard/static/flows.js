@@ -9,9 +9,9 @@ import { statusBadge } from "./job_status.js";
 import { TRIES, WORKER, jobRows, when } from "./jobs.js";
 import { Listing } from "./listing.js";
 import { FLOW_STATUSES, flowBadges, stepsBar } from "./progress.js";
-import { jobHref } from "./route.js";
+import { jobHref, tabHref } from "./route.js";
 import { listingView } from "./selection.js";
-import { card, cursorOf, filters, muted, refreshButton, searchBox, select } from "./widgets.js";
+import { card, cursorOf, filters, link, muted, refreshButton, searchBox, select } from "./widgets.js";
 
 const jobsPath = ({ topic, consumer }) => topicPath(topic, "consumers", consumer, "jobs");
 const PARAMETERS = { status: "acked", flows: true };
@@ -71,6 +71,8 @@ export const succeededTab = {
     ];
     const none = query.key || query.flow ? "Nothing matches. A key must match exactly, and the other tabs keep it." : "No job with a kept outcome has succeeded.";
     const rows = jobRows(showsFlows ? flowColumns(owner.topic) : JOB_COLUMNS, (job) => jobHref(owner, job.jobId, job.id));
-    return card(showsFlows ? "Flows" : "Succeeded jobs", controls, listingView(listing, { actions: [], target: owner, none, rows }));
+    const deadJobs = link(tabHref(owner, "dead", { key: query.key }), "dead jobs");
+    const note = showsFlows && subject.info.deadLetters > 0 && make("p", { class: "bar" }, muted("A flow whose first job has died is among the ", deadJobs, "."));
+    return card(showsFlows ? "Flows" : "Succeeded jobs", controls, note, listingView(listing, { actions: [], target: owner, none, rows }));
   },
 };

@@ -107,7 +107,7 @@ export const jobPage = {
     ];
     return [
       pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => action && actionButton(action, { topic, id: job.id, sole: settings.consumers?.length === 1 })) }),
-      flow && [flowCard(flow, job), stepsCard(flow.listed, query)],
+      flow && [flowCard(flow, job), stepsCard(flow, query)],
       job.consumers.length ? job.consumers.map((each) => stateCard(each, job, consumerOf(each.consumer), isShared ? [] : possibleIn(info, actionsFor(each)))) : stateCard(job, job, null, []),
       !job.consumers.length && settings.consumers?.length === 0 && make("p", { class: "notice" }, "No worker has asked for this topic's jobs yet."),
       cursorPager(job.next),

@@ -9,7 +9,7 @@ import { actionsFor, shownStatus, statusBadge, statusName } from "./job_status.j
 import { PROGRESS, TRIES, failure, keyText } from "./jobs.js";
 import { stageRow } from "./progress.js";
 import { hrefWith, jobHref } from "./route.js";
-import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table } from "./widgets.js";
+import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, userText } from "./widgets.js";
 
 const RAW = { raw: { 3: ["result", "progress"] } };
 const RESULT_CHARS = 200;
@@ -18,16 +18,20 @@ const STEPS_PER_READ = 500;
 const PAUSE_MS_PER_STEP = 10;
 const RESULT_CHARS_PER_PAUSE_MS = 100;
 
-// Returns the counts of all steps, and those steps that follow `query.from`.
-export async function readFlow({ topic, id }, { consumer, from }, previous) {
+// Returns the counts of all steps, and a page of those that follow `query.from`. Pages without `query.status` are skipped.
+export async function readFlow({ topic, id }, { consumer, from, status }, previous) {
   const path = topicPath(topic, "messages", id, "steps");
   const readSteps = async () => {
-    const found = await get(path, { consumer, max: STEPS_PER_READ, after: from }, RAW);
-    const pauseMs = (found.steps ?? []).reduce((sum, { result = "" }) => sum + PAUSE_MS_PER_STEP + result.length / RESULT_CHARS_PER_PAUSE_MS, 0);
-    return { ...found, from, staleAt: Date.now() + pauseMs };
+    let found = { next: from };
+    let pauseMs = 0;
+    do {
+      found = { after: found.next, ...(await get(path, { consumer, max: STEPS_PER_READ, after: found.next }, RAW)) };
+      pauseMs += (found.steps ?? []).reduce((sum, { result = "" }) => sum + PAUSE_MS_PER_STEP + result.length / RESULT_CHARS_PER_PAUSE_MS, 0);
+    } while (status && found.next && !found.steps.some((step) => shownStatus(step) === status));
+    return { ...found, from, wanted: status, staleAt: Date.now() + pauseMs };
   };
   const progress = await get(`${path}/progress`, { consumer }, { raw: { 1: ["result"] } });
-  const isCurrent = previous?.listed.staleAt > Date.now() && previous.listed.from === from && previous.listed.status === progress.status;
+  const isCurrent = previous?.listed.staleAt > Date.now() && previous.listed.from === from && previous.listed.wanted === status && previous.listed.status === progress.status;
   return { progress, listed: isCurrent ? previous.listed : await readSteps() };
 }
 
@@ -53,15 +57,18 @@ export function flowCard({ progress, listed }, job) {
     [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton(progress, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
     make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
     "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), make("code", { class: "clamped text" }, progress.result.slice(0, RESULT_CHARS))),
+    progress.resultError && make("p", { class: "bar" }, make("b", {}, "No result"), muted(userText(progress.resultError))),
     hasFailure && make("p", { class: "bar" }, statusBadge(cause), stepLink(cause), buttons(cause)),
   );
 }
 
-export function stepsCard({ steps, next, error }, query) {
+export function stepsCard({ progress, listed: { steps, after, next, error } }, query) {
   if (error) return card("Steps", null, empty(error));
-  const counts = new Map(query.status ? [[query.status, 0]] : []);
+  const isPart = Boolean(after || next);
+  const counts = new Map([query.status, progress.dead > 0 && "dead"].filter(Boolean).map((status) => [status, 0]));
   for (const status of steps.map(shownStatus)) counts.set(status, (counts.get(status) ?? 0) + 1);
-  const choices = [["", `${next || query.from ? "These" : "All"} ${exact(steps.length)} steps`], ...[...counts].map(([status, total]) => [status, `${statusName(status)}: ${exact(total)}`])];
+  const choice = ([status, total]) => [status, isPart ? statusName(status) : `${statusName(status)}: ${exact(total)}`];
+  const choices = [["", isPart ? "Any status" : `All ${exact(steps.length)} steps`], ...[...counts].map(choice)];
   const matching = steps.filter((step) => !query.status || shownStatus(step) === query.status);
   const offset = Number(query.offset ?? 0);
   const shown = matching.slice(offset, offset + PAGE_SIZE);
