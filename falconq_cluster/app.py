@@ -76,6 +76,7 @@ from falconq_cluster.node.quorum import reasons_to_stay
 from falconq_cluster.node.readiness import ReadinessLog
 from falconq_cluster.node.sockets import close_network_sockets
 from falconq_cluster.node.status import NodeReport
+from falconq_cluster.node.timings import Timings
 from falconq_cluster.node.topic_metrics import TopicMetrics
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.disk_worker import ThreadDiskWorker
@@ -181,8 +182,16 @@ class _Process:
             self._node,
             Workers(self._service.take_pulling, self._service.workers, self._service.room_waits, self._clock),
         )
+        timings = Timings(lambda: node.machine, node.raft, self._metrics, settings.metrics_consumers_max)
+        node.engine.measure_entry = timings.applied
         self._sampler = Sampler(
-            lambda: node.machine, node.raft, workers, self._clock, settings.history_series_max, settings.long_job_ms
+            lambda: node.machine,
+            node.raft,
+            workers,
+            timings,
+            self._clock,
+            settings.history_series_max,
+            settings.long_job_ms,
         )
         node.engine.listen(self._sampler.applied, SAMPLED_EVENTS)
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}

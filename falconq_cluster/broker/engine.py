@@ -94,6 +94,8 @@ class BrokerEngine:
         """The free space below which this node's disk is low."""
         self.on_entry: Callable[[Applied], None] | None = None
         """A callback for every applied entry. A move of topics to another shard sets it to see all changes."""
+        self.measure_entry: Callable[[Applied], None] | None = None
+        """Another callback for every applied entry, with which the node measures how long jobs wait and run."""
         self.metrics = BrokerMetrics() if metrics is None else metrics
         self.outbox = Outbox(
             raft=raft,
@@ -398,6 +400,8 @@ class BrokerEngine:
             self._report(header.sequence, applied)
             if self.outbox.waiting_count and not self._gathering.pause.is_set:
                 self._turn_soon()
+        if self.measure_entry is not None:
+            self.measure_entry(applied)
         self.index_waits.applied(applied.index)
         heard = {type(event) for event in applied.events}
         for listener, kinds in list(self._listeners.items()):

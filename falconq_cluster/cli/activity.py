@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from falconq_cluster.cli.job_texts import age_text
 from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.answers import Answer
 from falconq_cluster.client.calls.building import path, reads
@@ -45,6 +46,32 @@ class ConsumerActivity(Answer, frozen=True):
             return f"waiting for room ({wait.limit}{f' at {wait.topic}' if wait.topic else ''})"
         is_told = not self.attention or "failing" in self.attention or "behind" in self.attention
         return (self.status if is_told else f"{self.status} ({', '.join(self.attention)})").replace("_", " ")
+
+
+class Durations(Answer, frozen=True):
+    """The percentiles of the last five minutes, which are None without a sample."""
+
+    median_ms: int | None
+    p95_ms: int | None
+
+    @property
+    def text(self) -> str:
+        if self.median_ms is None or self.p95_ms is None:
+            return "no job was measured in the last 5 minutes"
+        median, p95 = _duration_text(self.median_ms), _duration_text(self.p95_ms)
+        return f"median {median}, 95th percentile {p95}, over the last 5 minutes"
+
+
+class Timings(Answer, frozen=True):
+    """How long a consumer's jobs wait for their first delivery, and how long they run."""
+
+    wait: Durations
+    run: Durations
+
+
+class ActivityReport(Answer, frozen=True):
+    timings: Timings | None = None
+    """Releases before 0.8.0 do not report it."""
 
 
 class TopicTotals(Answer, frozen=True):
@@ -96,6 +123,16 @@ def activity_of(client: Client, topic: str, consumer: str | None = None) -> Sequ
         if error.code.code != "not_found":  # Release 0.1.0 has neither route.
             raise
         return found
+
+
+def timings_of(client: Client, topic: str, consumer: str) -> Timings | None:
+    """Returns how long the jobs wait and run, for a consumer that `activity_of` has found."""
+    target = path("v1", "cluster", "activity", shard=client.home(topic).shard, topic=topic, consumer=consumer)
+    return client.ask(Call("GET", target, reads(ActivityReport))).timings
+
+
+def _duration_text(duration_ms: int) -> str | None:
+    return f"{duration_ms / 1000:.1f}s" if 1000 <= duration_ms < 60_000 else age_text(duration_ms)  # noqa: PLR2004
 
 
 def rate_text(rate: float | None) -> str:

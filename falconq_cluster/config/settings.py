@@ -444,7 +444,10 @@ class Settings(FromAllSources):
         500, ge=0, le=100_000, description="Topics with metrics of their own; the others are added up."
     )
     metrics_consumers_max: int = Field(
-        500, ge=0, le=100_000, description="Consumers with metrics of their own; the others are added up."
+        500,
+        ge=0,
+        le=100_000,
+        description="Consumers with metrics of their own; the others are added up. A fifth as many have histograms.",
     )
     history_series_max: int = Field(
         1000, ge=0, le=100_000, description="Busy topics and consumers that have their own 15 minutes of rates."

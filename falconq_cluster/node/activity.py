@@ -58,6 +58,7 @@ from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.node.long_jobs import LongestJob
 from falconq_cluster.node.losses import Losses, Recent, with_recent
+from falconq_cluster.node.timings import Timings
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.ports import RaftView
 
@@ -178,12 +179,14 @@ class Sampler:
         machine: Callable[[], Machine],
         raft: RaftView,
         workers: Workers,
+        timings: Timings,
         clock: Clock,
         series_max: int,
         long_job_ms: int,
     ) -> None:
         self._machine, self._raft, self._workers, self._clock = machine, raft, workers, clock
         self._series_max, self._long_job_ms = series_max, long_job_ms
+        self._timings = timings
         self._latest = Activity(clock.wall_ms())
         self.failing: Collection[SeriesName] = ()
         self.with_pauses: Collection[SeriesName] = ()
@@ -297,6 +300,7 @@ class Sampler:
     def _sample(self) -> Iterator[int]:
         """Reads all topics, and yields the work done after each topic and consumer. Entries are applied in between."""
         now_ms, self._wall_ms = self._clock.monotonic_ms(), self._clock.wall_ms()
+        elapsed_ms = self._raft.elapsed_ms()
         self._times.append(now_ms)
         while self._times[1] <= now_ms - RATE_WINDOW_MS:
             self._times.popleft()
@@ -336,11 +340,12 @@ class Sampler:
         for topic in gone.values():
             self._total += self._record(topic.shown, Counts(backlog=-topic.shown.backlog))
             yield SERIES_WORK
+        yield from self._timings.tidy()
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
         self.with_pauses, self.unattended = with_pauses, unattended
         self.long_jobs, self.skipping, self.lost = long_jobs, skipping, lost
         self._has_caught_up |= is_caught_up
-        self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms))
+        self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms), elapsed_ms)
         self._forget_deleted()
 
     def _intervals(self, now_ms: int) -> list[Interval]:
@@ -403,7 +408,7 @@ class Sampler:
             yield from topic.losses.update(state, self._times[-1], self._purged, has_caught_up=self._has_caught_up)
         self._read_room(topic, state)
         counts = NO_COUNTS
-        if state.consumers or topic.consumers:
+        if state.consumers or topic.consumers or shown.backlog or "no_workers" in shown.attention:
             counts = yield from self._read_consumers(topic, state, published)
         if published or counts != NO_COUNTS:
             counts = Counts(published, counts.delivered, counts.acked, counts.backlog)
@@ -415,7 +420,8 @@ class Sampler:
         shown.is_work_queue, shown.room_wait = bool(state.later.is_work_queue), self.room_waits.get(shown.name)
         shown.fill, shown.lost_dead_letters = fill_of(whole, state), lost_dead_letter_count(whole, state)
         shown.new_lost_messages = topic.losses.recent_count(self._times[-1])
-        if not (2 * (shown.fill or 0) >= 1 or shown.room_wait or shown.new_lost_messages):
+        is_unread = shown.is_work_queue and shown.stored > 0 and not state.consumers
+        if not (2 * (shown.fill or 0) >= 1 or shown.room_wait or shown.new_lost_messages or is_unread):
             shown.attention = ()  # Fast path: the topic uses less than half of its limit, and has no waits or losses.
             return
         has_no_room = is_full(whole, state)
@@ -423,6 +429,7 @@ class Sampler:
             "lost_messages": shown.new_lost_messages > 0,
             "waiting_for_room": self._has_waited_long(shown),
             "full": has_no_room,
+            "no_workers": is_unread,
             "nearly_full": not has_no_room and (shown.fill or 0) >= NEARLY_FULL,
         }
         shown.attention = tuple(reason for reason, applies in reasons.items() if applies)
@@ -441,7 +448,8 @@ class Sampler:
     def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Counts]:
         """Samples each consumer of the topic, and returns their combined message counts since the previous sample."""
         known, topic.consumers = topic.consumers, {}
-        now_ms, total, backlog, in_flight, attention_count = self._times[-1], NO_COUNTS, 0, 0, 0
+        now_ms, total, in_flight, attention_count = self._times[-1], NO_COUNTS, 0, 0
+        backlog = topic.shown.stored if "no_workers" in topic.shown.attention else 0
         consumers: list[ConsumerActivity] = []
         for name in list(state.consumers.sorted_names):
             if (current := state.consumers.get(name)) is None:
@@ -504,6 +512,7 @@ class Sampler:
         due_count, shown.deliverable = self._due_counts(topic, state, lag) if backlog else (0, 0)
         if due_count <= shown.rates.acked * GRACE_MS / 1000:
             consumer.cleared_ms = self._times[-1]
+        shown.timings = self._timings.of(shown.name)
         shown.room_wait = self.room_waits.get(shown.name)
         if shown.room_wait is not None:
             consumer.longest.waited_ms = self._raft.elapsed_ms()
@@ -643,7 +652,7 @@ def _unattended(shown: TopicActivity, topic: TopicState) -> Iterator[tuple[Serie
 
     A consumer that expires within minutes is left out, because that is how a temporary subscription ends.
     """
-    if shown.is_work_queue and not topic.consumers:
+    if "no_workers" in shown.attention:
         yield shown.name, shown.stored
     for each in shown.consumers:
         if each.deliverable and not each.in_flight and each.status in ("no_workers", "stalled"):

@@ -117,6 +117,10 @@ class Durations:
         self.counts[bisect_left(self._bounds_ns, took_ns)] += 1
         self.sum_ns += took_ns
 
+    def add_many(self, took_ns: int, count: int) -> None:
+        self.counts[bisect_left(self._bounds_ns, took_ns)] += count
+        self.sum_ns += took_ns * count
+
     def observe(self, seconds: float) -> None:
         self.add(round(seconds * 1e9))
 
@@ -136,6 +140,9 @@ class Histograms(PartedMetric):
 
     def labels(self, *labels: str) -> Durations:
         return self._rows[labels]
+
+    def remove(self, *labels: str) -> None:
+        self._rows.pop(labels, None)
 
     def parts(self) -> Iterator[Metric]:
         yield self._empty()

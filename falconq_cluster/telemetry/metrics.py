@@ -42,6 +42,8 @@ LATENCY_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0,
 """Seconds: a local sync is about 1 ms, a client gives up after 10 s, a long poll ends after 20 s."""
 SYNC_BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 """Seconds: from a fast SSD to the point where a leader steps down (sync_stall_ms)."""
+JOB_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
+"""Seconds: from a job that a waiting worker takes at once to one that waits or runs for an hour."""
 
 
 Parted = TypeVar("Parted", bound=PartedMetric)
@@ -54,7 +56,7 @@ class Metrics:
         self._registry = CollectorRegistry()
         """Metrics of few rows, each of which is written at once."""
         self._parted: list[PartedMetric] = []
-        self._shard = shard
+        self.shard = shard
         # All counters begin with the process; a row that says so for each only costs time and storage.
         disable_created_metrics()  # type: ignore[no-untyped-call]
         self._before_scrape: list[Callable[[], Iterable[None] | None]] = []
@@ -383,6 +385,18 @@ class Metrics:
             "On the leader: the age of the consumer's oldest running job, only while that is unusually long.",
             ("topic", "consumer"),
         )
+        self.job_wait = self._histograms(
+            "falconq_consumer_job_wait_seconds",
+            "On the leader: time from when a job was due until its first delivery, estimated from a sample.",
+            *("shard", "topic", "consumer"),
+            bounds_s=JOB_BUCKETS,
+        )
+        self.job_run = self._histograms(
+            "falconq_consumer_job_run_seconds",
+            "On the leader: time from a delivery until its worker settled it, estimated from a sample.",
+            *("shard", "topic", "consumer"),
+            bounds_s=JOB_BUCKETS,
+        )
         self.schedule_skipped = self._rows(
             GaugeMetricFamily,
             "falconq_schedule_runs_skipped_in_a_row",
@@ -423,7 +437,7 @@ class Metrics:
         self.journal_syncs = self._counter("falconq_journal_syncs_total", "Journal groups synced (fdatasync).")
         self.journal_sync_latency = self._histograms(
             "falconq_journal_sync_seconds", "Time to write and sync a group.", "shard"
-        ).labels(self._shard)
+        ).labels(self.shard)
         self.journal_bytes = self._gauge("falconq_journal_size_bytes", "Journal files on disk.")
         self.store_bytes = self._gauge("falconq_store_size_bytes", "Store files on disk.")
         self.intake_pauses = self._counter(
@@ -467,10 +481,10 @@ class Metrics:
     def _by(self, label: str, name: str, meaning: str) -> Callable[[str], Counter]:
         """The counter of each value of the label."""
         counter = Counter(name, meaning, ["shard", label], registry=self._registry)
-        return lambda value: counter.labels(self._shard, value)
+        return lambda value: counter.labels(self.shard, value)
 
     def _rows(self, kind: RowsKind, name: str, meaning: str, labels: tuple[str, ...]) -> Rows:
-        return self._in_parts(Rows(kind, name, meaning, labels, self._shard))
+        return self._in_parts(Rows(kind, name, meaning, labels, self.shard))
 
     def _histograms(
         self, name: str, meaning: str, *labels: str, bounds_s: tuple[float, ...] = SYNC_BUCKETS
@@ -482,10 +496,10 @@ class Metrics:
         return metric
 
     def _counter(self, name: str, meaning: str) -> Counter:
-        return Counter(name, meaning, ["shard"], registry=self._registry).labels(self._shard)
+        return Counter(name, meaning, ["shard"], registry=self._registry).labels(self.shard)
 
     def _gauge(self, name: str, meaning: str) -> Gauge:
-        return Gauge(name, meaning, ["shard"], registry=self._registry).labels(self._shard)
+        return Gauge(name, meaning, ["shard"], registry=self._registry).labels(self.shard)
 
     def before_scrape(self, update: Callable[[], Iterable[None] | None]) -> None:
         """Runs `update` before each scrape, for values that are cheaper to read than to maintain.

@@ -33,6 +33,8 @@ def exported() -> set[str]:
     metrics.consumer_unattended.add("t", "c", value=1)
     metrics.consumer_in_flight.add("t", "c", "low", value=1)
     metrics.consumer_long_job.add("t", "c", value=1)
+    metrics.job_wait.labels("s", "t", "c").observe(1)
+    metrics.job_run.labels("s", "t", "c").observe(1)
     metrics.schedule_skipped.add("t", "s", value=1)
     metrics.moves.add("failed", value=1)
     metrics.schedule_runs("refused").inc()

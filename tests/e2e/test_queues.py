@@ -142,3 +142,26 @@ async def test_a_second_consumer_of_a_work_queue_is_shown_with_a_warning_and_pag
         await expect(page.get_by_role("heading", level=1)).to_have_text("mails")
         await expect(page.get_by_role("link", name=re.compile("^Waiting ?2$"))).to_be_visible()
         await expect(page.get_by_text("runs every job")).to_have_count(0)
+
+
+async def test_a_queue_needs_attention_until_a_worker_comes_and_then_shows_how_long_jobs_take(browser, tmp_path):
+    async with visited(browser, tmp_path, True, "mails") as visit:
+        page, client = visit.page, visit.client
+        await client.put_topic("mails", {"workQueue": True})
+        await client.publish("mails", 1)
+        await page.set_viewport_size({"width": 375, "height": 900})
+        await opened(page, visit.url, "#/topics/mails")
+        await expect(page.locator("main .notice")).to_contain_text("No worker has asked")
+        await page.locator("#top").get_by_role("link", name="Overview").click()
+        await expect(page.locator("tr[data-key=mails]").get_by_text("No workers")).to_be_visible()
+        for name in ("Need attention", "Backlog"):
+            await expect(page.locator(f".tile[data-key='{name}'] b")).to_have_text("1")
+
+        [job] = await client.pull("mails", CONSUMER)
+        await job.ack()
+        await page.get_by_role("link", name="mails", exact=True).click()
+        for name in ("Wait time", "Run time"):
+            chart = page.get_by_role("region", name=name)
+            await expect(chart.locator("dd")).to_have_text([re.compile(r"^\d.* (ms|s|min)$")] * 2)
+            await expect(chart.get_by_role("img")).to_be_visible()
+        assert await findings(page) == []

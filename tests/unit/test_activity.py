@@ -176,9 +176,17 @@ async def test_only_a_work_queue_is_unattended_before_its_first_worker(node: Wat
         node.put(topic, 5)
     node.wait()
     assert node.sampler.unattended == {("t", ""): 5}
+    [row] = (await node.get("topics?status=unhealthy"))["topics"]
+    assert (row["topic"], row["attention"]) == ("t", ["no_workers"])
+    node.rig.tokens.give("app-1", "publish")
+    for token, expected in (("of-admins", (5, 1)), ("app-1", (0, 0))):
+        totals = (await node.get("activity", token))["totals"]
+        assert (totals["backlog"], totals["unhealthyTopics"]) == expected
     node.work("t", 1)
     node.wait()
     assert not node.sampler.unattended
+    [row] = (await node.get("topics?topic=t"))["topics"]
+    assert (row["attention"], row["totals"]["backlog"]) == ([], 4)
 
 
 async def test_a_busy_worker_and_a_temporary_subscription_leave_no_job_unattended(node: Watched) -> None:

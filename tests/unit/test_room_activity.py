@@ -119,6 +119,7 @@ async def test_topics_show_their_kind_and_fill_level_and_need_attention_before_t
     for name, count in (("half", 5), ("nearly", 8), ("full", 10)):
         configure(node, name, Retention(messages=10, acked=True), REJECT, is_work_queue=True)
         node.put(name, count)
+        node.subscribe(name)
     configure(node, "dropping", Retention(messages=10))
     node.put("dropping", 10)
     node.put("large", 2)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from prometheus_client import CollectorRegistry
+
 from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.machine.commands.append import AppendMany, Part
@@ -12,7 +14,9 @@ from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetCons
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.node.activity import Sampler
+from falconq_cluster.node.timings import Timings
 from falconq_cluster.node.workers import Workers
+from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.manual_clock import ManualClock
 from tests.unit.gateway.rig import Rig
 from tests.unit.machine.dead_topics import lease, settle
@@ -24,16 +28,19 @@ class Watched(Node):
 
     def __init__(self, rig: Rig) -> None:
         self.rig, self.clock = rig, ManualClock()
-        self.raft = SimpleNamespace(is_serving=True, term=1, elapsed_ms=lambda: self.elapsed_ms)
+        self.raft = SimpleNamespace(is_serving=True, is_leader=True, term=1, elapsed_ms=lambda: self.elapsed_ms)
         self.workers = Workers(set, WorkerRegistry("n1", self.clock, 0), RoomWaits(self.clock), self.clock)
+        self.registry = CollectorRegistry()
+        self.timings = Timings(lambda: self.machine, self.raft, Metrics(self.registry), consumers_max=10)
         self.sampler = Sampler(
-            lambda: self.machine, self.raft, self.workers, self.clock, series_max=8, long_job_ms=300_000
+            lambda: self.machine, self.raft, self.workers, self.timings, self.clock, series_max=8, long_job_ms=300_000
         )
         super().__init__()
         self.sampler.start()
 
     def apply(self, entry: bytes) -> Any:
         applied = super().apply(entry)
+        self.timings.applied(applied)
         if applied.events:
             self.sampler.applied(applied.events)
         return applied

@@ -1,10 +1,22 @@
 """Topics and their consumers, by priority: what comes in, what waits, and what goes wrong."""
 
 from deploy.grafana.board import Board, Choice
-from deploy.grafana.panels import LARGEST, Panel, highest, largest, of, of_all_shards, rate, total
+from deploy.grafana.panels import LARGEST, Panel, highest, largest, of, of_all_shards, quantile, rate, total
 
 CHOSEN = ',topic=~"$topic"'
 FAILED = f"rate({of('falconq_consumer_failed_deliveries_total', CHOSEN)}[$__rate_interval])"
+
+
+def percentiles(metric: str) -> dict[str, str]:
+    """The curves of the queues with the longest durations. An idle queue has no number, and `> 0` leaves it out."""
+    return {
+        f"{{{{topic}}}} {{{{consumer}}}}, {name}": largest(
+            f"{quantile(share, metric, 'topic, consumer, ', CHOSEN)} > 0"
+        )
+        for name, share in (("median", 0.5), ("95th percentile", 0.95))
+    }
+
+
 TRAFFIC = [
     Panel(
         "Published, by topic",
@@ -111,6 +123,20 @@ ROOM = [
     ),
 ]
 CONSUMERS = [
+    Panel(
+        "Wait time",
+        percentiles("falconq_consumer_job_wait_seconds"),
+        "From when a job is due until its first delivery. If it rises, the queue needs more workers or a higher rate.",
+        "s",
+        alerts=("FalconQLagGrows",),
+    ),
+    Panel(
+        "Run time",
+        percentiles("falconq_consumer_job_run_seconds"),
+        "From a delivery until its end, including the time for which a worker has leased the job ahead.",
+        "s",
+        alerts=("FalconQLongJob",),
+    ),
     Panel(
         "Messages left",
         {

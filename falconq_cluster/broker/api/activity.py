@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from falconq_cluster.broker.api.timings import JobTimings
 from falconq_cluster.broker.room.waits import RoomWait
 
 HISTORY_MS = 15 * 60_000
@@ -35,7 +36,7 @@ Status = Literal[
 ]
 Attention = Literal["failing", "waiting_for_room", "behind", "held_back", "long_job", "dead_letters"]
 """Why a consumer needs attention, the worst reason first."""
-TopicAttention = Literal["lost_messages", "waiting_for_room", "full", "nearly_full"]
+TopicAttention = Literal["lost_messages", "waiting_for_room", "full", "no_workers", "nearly_full"]
 """Why a topic needs attention."""
 SeriesName = tuple[str, str]
 """(topic, consumer); the consumer is empty for the topic as a whole."""
@@ -116,6 +117,8 @@ class ConsumerActivity(Series):
     """Time until the backlog is gone at the current rates; None unless it is `catching_up` or `rate_limited`."""
     has_pause: bool = False
     """Whether the consumer or one of its partition keys is paused for a limited time."""
+    timings: JobTimings | None = None
+    """How long its jobs have waited and run within `HISTORY_MS`; None if it has had none."""
 
     @property
     def needs_attention(self) -> bool:
@@ -124,7 +127,10 @@ class ConsumerActivity(Series):
 
 @dataclass(slots=True, eq=False)
 class TopicActivity(Series):
-    """One topic. Its deliveries, acknowledgements, backlog and messages in flight are the sums over its consumers."""
+    """One topic. Its deliveries, acknowledgements, backlog and messages in flight are the sums over its consumers.
+
+    Until a work queue has a consumer, its backlog is all that it stores.
+    """
 
     holds_dead_letters: bool = False
     partitions: int = 1
@@ -170,3 +176,5 @@ class Activity:
     consumers: Sequence[ConsumerActivity] = ()
     history: Sequence[Interval] = ()
     """The oldest interval comes first; the last one ends at `read_ms`."""
+    elapsed_ms: int = 0
+    """The cluster's elapsed time at `read_ms`."""

@@ -81,12 +81,14 @@ def _show_consumers(
 def show_consumer(
     topic: Topic, consumer: OptionalConsumer = None, *, as_json: AsJson = False, connection: Connection
 ) -> None:
-    """Show a consumer's status, settings, lag and last errors.
+    """Show a consumer's status, settings, lag and last errors, and how long its jobs wait and run.
 
     Examples:
         falconq consumer show orders billing
     """
-    from falconq_cluster.cli.activity import activity_of, rate_text
+    from msgspec import to_builtins
+
+    from falconq_cluster.cli.activity import activity_of, rate_text, timings_of
     from falconq_cluster.client.calls import consumers
     from falconq_cluster.client.calls.building import as_dictionary
 
@@ -94,9 +96,10 @@ def show_consumer(
         consumer = consumer_of(client, topic, consumer)
         found = client.ask(as_dictionary(consumers.consumer(topic, consumer)))
         now = next(iter(activity_of(client, topic, consumer)), None)
+        timings = None if now is None else timings_of(client, topic, consumer)
     if as_json:
         status = now and {"status": now.status, "needsAttention": now.needs_attention, "failureRate": now.failure_rate}
-        print_json(found | (status or {}))
+        print_json(found | (status or {}) | ({"timings": to_builtins(timings)} if timings else {}))
         return
     errors, first = found.pop("lastErrors", []), {"topic": topic, "consumer": consumer}
     if now is not None:
@@ -106,6 +109,8 @@ def show_consumer(
     if "failed" in found:
         recent = f", {rate_text(now.failure_rate)}/s over the last 30 s" if now and now.failure_rate else ""
         first["failed"] = f"{found.pop('failed')} in all{recent}"
+    if timings is not None:
+        first |= {"wait time": timings.wait.text, "run time": timings.run.text}
     fields(first | {"retrying" if name == "returned" else name: value for name, value in found.items()})
     if errors:
         echo("")

@@ -362,7 +362,11 @@ def test_a_consumer_that_nacks_everything_is_shown_with_its_status_rate_and_erro
     assert re.fullmatch(r"failed 12 in all, [\d.]+/s over the last 30 s", shown[3])
     errors = [re.fullmatch(r"\S+ (.*) \d+\.\d+", row)[1] for row in shown[-2:]]  # Each row ends with a job's id.
     assert errors == [r"card\ndeclined", error]
-    assert json.loads(falconq("consumer show payments charge --json").stdout)["failureRate"] > 0
+    assert re.fullmatch(r"wait time median \S+s, 95th percentile \S+s, over the last 5 minutes", shown[4])
+    assert shown[5].startswith("run time median ")
+    as_json = json.loads(falconq("consumer show payments charge --json").stdout)
+    assert as_json["failureRate"] > 0
+    assert as_json["timings"]["run"]["p95Ms"] >= as_json["timings"]["run"]["medianMs"]
     assert rows("consumer list payments")[1].startswith("charge 0 0 8 failing ")
     frame = rows("top --once")
     worst = frame[frame.index("consumer status backlog in flight oldest failed/s last error") + 1]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 
 from falconq_cluster.node.topic_metrics import CONSUMER_LEVELS_MAX
 from tests.cluster.support.clients import Http
@@ -213,3 +215,29 @@ async def test_the_age_of_a_topic_is_that_of_the_oldest_message_that_a_level_kee
     assert await age("high") == 0
     assert (await http.call("POST", f"{url}/purge")).status == 200
     assert await age() == 0
+
+
+async def test_every_node_shows_the_same_timings_and_a_job_is_exported_once_across_a_change_of_leader(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    async def run_times(node: Node) -> tuple[int, int] | None:
+        timings = (await http.get(node, "/v1/cluster/activity", topic="t", consumer="c")).body["timings"]
+        return timings and timings["run"]["history"] and (timings["run"]["medianMs"], timings["run"]["p95Ms"])
+
+    cluster = make_cluster()
+    cluster.start()
+    await cluster.wait_ready()
+    first, second = await cluster.followers()
+    assert (await http.publish(first, "t", "job")).kind == "acknowledged"
+    pull = {"leaseMs": 600_000, "waitMs": 20_000}
+    leases = (await http.call("POST", f"{first.url}/v1/topics/t/consumers/c/pull", json=pull)).body["leases"]
+    await cluster.converge()
+    waits = [await cluster.metric(node, "falconq_consumer_job_wait_seconds_count") for node in cluster.running]
+    assert sum(waits) == 1
+
+    await asyncio.to_thread((await cluster.leader()).terminate)
+    await cluster.leader()
+    assert (await http.call("POST", f"{second.url}/v1/topics/t/consumers/c/ack", json={"ack": leases})).body["ok"] == 1
+    shown = [await until("the node shows the run", partial(run_times, node)) for node in (first, second)]
+    assert shown[0] == shown[1]
+    assert sum([await cluster.metric(node, "falconq_consumer_job_run_seconds_count") for node in cluster.running]) == 1

@@ -1,4 +1,4 @@
-// Draws the history of rates and of the backlog, and bars for shares.
+// Draws the history of rates, of the backlog and of the durations of jobs, and bars for shares.
 
 import { draw, make } from "./dom.js";
 import { clock, duration, number, rate } from "./format.js";
@@ -15,6 +15,15 @@ const RATES = [
   { field: "ackRate", name: "Acknowledged", tone: "acked" },
 ];
 const BACKLOG = [{ field: "backlog", name: "Backlog", tone: "backlog" }];
+const PERCENTILES = [
+  { field: "medianMs", name: "Median", tone: "published" },
+  { field: "p95Ms", name: "95th percentile", tone: "backlog" },
+];
+const DURATIONS = [
+  { field: "wait", title: "Wait time", meaning: "From when a job is due until its first delivery." },
+  { field: "run", title: "Run time", meaning: "From a delivery until its end, including the time for which a worker has leased the job ahead." },
+];
+const MINUTE_MS = 6e4;
 
 // Shows a response of /v1/cluster/activity.
 export function activityCharts({ totals, history, historyComplete }) {
@@ -32,6 +41,25 @@ export function activityCharts({ totals, history, historyComplete }) {
   const withoutSpikes = (peak) => (usual > 0 && peak > usual * SPIKE_FACTOR ? usual * 1.5 : peak);
   return columns(chart("Message rates", RATES, (value) => `${rate(value)}/s`, withoutSpikes), chart("Backlog", BACKLOG, number, (peak) => peak));
 }
+
+// Shows how long a consumer's jobs wait and run, from the same response. Nodes before 0.8.0 don't report that.
+export function timingCharts({ readAt, timings }) {
+  if (!timings) return null;
+  const chart = ({ field, title, meaning }) => {
+    const { history, ...current } = timings[field];
+    const peak = highest(history, PERCENTILES);
+    const unitMs = [60 * MINUTE_MS, MINUTE_MS].find((each) => peak > STEPS * each) ?? 1;
+    const starts = Object.values(timings).flatMap((each) => each.history.slice(0, 1).map((point) => Date.parse(point.at)));
+    const range = [Math.min(...starts, Date.parse(readAt) - MINUTE_MS), Date.parse(readAt)];
+    const scale = { peak, top: unitMs * ceiling(peak / unitMs), range, label: preciseDuration, hasDots: true };
+    const picture = history.length ? plot(title, history, PERCENTILES, preciseDuration, scale) : empty("No job was measured in the last 15 minutes.");
+    const note = make("p", { class: "meaning" }, muted(meaning));
+    return card(title, muted("Figures of the last 5 min"), legend(PERCENTILES, current, preciseDuration), picture, note);
+  };
+  return columns(...DURATIONS.map(chart));
+}
+
+const preciseDuration = (ms) => (ms >= 1000 && ms < MINUTE_MS ? `${Number((ms / 1000).toFixed(1))} s` : duration(ms));
 
 // Returns the highest value that remains without the `skippedCount` highest points of each line.
 const highest = (history, lines, skippedCount = 0) =>
@@ -53,31 +81,35 @@ function ceiling(value) {
   return STEPS * steps.find((step) => Number.isInteger(step) && step * STEPS >= value);
 }
 
-function plot(title, history, lines, format, { peak, top }) {
+// `range` has the first and the last time of the axis. `hasDots` marks each point, for a history that may have gaps.
+function plot(title, history, lines, format, { peak, top, range, label = number, hasDots = false }) {
   const times = history.map((point) => Date.parse(point.at));
-  const spanMs = times.at(-1) - times[0];
-  const x = (index) => ((times[index] - times[0]) / spanMs) * WIDTH;
+  const [startMs, endMs] = range ?? [times[0], times.at(-1)];
+  const spanMs = endMs - startMs;
+  const x = (index) => ((times[index] - startMs) / spanMs) * WIDTH;
   const shares = Array.from({ length: STEPS + 1 }, (_, step) => step / STEPS);
   const grid = shares.map((share) => draw("line", { class: "grid", x2: WIDTH, y1: share * HEIGHT, y2: share * HEIGHT }));
   const curves = lines.map(({ field, tone }) => {
-    const points = history.map((point, index) => `${x(index).toFixed(1)},${(HEIGHT * (1 - Math.min(point[field] / top, 1))).toFixed(1)}`).join(" ");
-    const area = draw("polygon", { class: "area", points: `0,${HEIGHT} ${points} ${WIDTH},${HEIGHT}` });
-    return draw("g", { class: tone }, area, draw("polyline", { class: "line", points }));
+    const points = history.map((point, index) => `${x(index).toFixed(1)},${(HEIGHT * (1 - Math.min(point[field] / top, 1))).toFixed(1)}`);
+    const marks = hasDots
+      ? draw("path", { class: "line dots", d: points.map((point) => `M${point}h0`).join("") })
+      : draw("polygon", { class: "area", points: `0,${HEIGHT} ${points.join(" ")} ${WIDTH},${HEIGHT}` });
+    return draw("g", { class: tone }, marks, draw("polyline", { class: "line", points: points.join(" ") }));
   });
-  const width = WIDTH / (history.length - 1);
+  const width = hasDots ? WIDTH / 30 : WIDTH / (history.length - 1);
   const tooltips = history.map((point, index) => {
     const text = [clock(point.at), ...lines.map(({ field, name }) => `${name}: ${format(point[field])}`)].join("\n");
     const [left, right] = [Math.max(x(index) - width / 2, 0), Math.min(x(index) + width / 2, WIDTH)];
     return draw("rect", { class: "hover", x: left.toFixed(1), width: (right - left).toFixed(1), height: HEIGHT }, draw("title", {}, text));
   });
   const picture = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${title}, with a peak of ${format(peak)}` };
-  const axis = (kind, label) => make("div", { class: kind, "aria-hidden": "true" }, shares.map((share) => make("span", {}, label(share))));
+  const axis = (kind, text) => make("div", { class: kind, "aria-hidden": "true" }, shares.map((share) => make("span", {}, text(share))));
   return make(
     "div",
     { class: "chart" },
-    axis("y", (share) => number(top * (1 - share))),
+    axis("y", (share) => label(top * (1 - share))),
     draw("svg", picture, grid, curves, tooltips),
-    axis("x", (share) => clock(times[0] + share * spanMs).slice(0, spanMs > 3e5 ? 5 : 8)),
+    axis("x", (share) => clock(startMs + share * spanMs).slice(0, spanMs > 3e5 ? 5 : 8)),
   );
 }
 

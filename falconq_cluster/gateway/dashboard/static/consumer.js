@@ -1,8 +1,8 @@
-// The overview of a queue, or of one consumer among several: its rates, backlog, settings, workers and leases.
+// The overview of a queue, or of one consumer among several: its rates, backlog, durations, settings, workers and leases.
 
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
-import { activityCharts } from "./charts.js";
+import { activityCharts, timingCharts } from "./charts.js";
 import { make } from "./dom.js";
 import { ago, count, dateTime, duration, fromNow, number, rate } from "./format.js";
 import { pauseText } from "./job_status.js";
@@ -98,7 +98,7 @@ function overview([leases, keys, workers, activity], { owner, info, state, row }
           : tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),
       ),
     state.lastErrors?.length ? errorsCard(owner, state.lastErrors) : null,
-    activity.error ? empty(activity.error) : activityCharts(activity),
+    activity.error ? empty(activity.error) : [activityCharts(activity), timingCharts(activity)],
     workersCard(owner, workers),
     columns(
       card("Undelivered by priority", muted("Most urgent first"), priorityTable(info.levels, "Messages", (level) => state.lag[level] ?? 0, "backlog", oldest, lost)),

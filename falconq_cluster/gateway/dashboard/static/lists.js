@@ -52,7 +52,7 @@ function topicBadges(row) {
   const isRead = consumers > 0 || row.holdsDeadLetters || !store.may("consume", row.topic);
   return [
     consumers > 1 && badge(count(consumers, "consumer"), row.isWorkQueue ? "warn" : ""),
-    !isRead && badge("No workers"),
+    !isRead && !row.attention?.includes("no_workers") && badge("No workers"),
     row.holdsDeadLetters && badge("Dead-letter topic"),
     roomBadges(row),
     skippingSchedules > 0 && badge("Schedule skips", "warn"),

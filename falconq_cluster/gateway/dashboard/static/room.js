@@ -1,4 +1,4 @@
-// Shows how full a topic is, what waits for room in it, and what it has lost.
+// Shows how full a topic is, what waits for room in it, what it has lost, and whether nobody reads it.
 
 import { track } from "./charts.js";
 import { make } from "./dom.js";
@@ -11,6 +11,7 @@ const ATTENTION = {
   lost_messages: ["Lost messages", "bad"],
   waiting_for_room: ["Work waits for room", "bad"],
   full: ["Full", "bad"],
+  no_workers: ["No workers", "bad"],
   nearly_full: ["Nearly full", "warn"],
 };
 
@@ -46,6 +47,7 @@ export function roomNotice(topic, row) {
       ".",
     ],
     has("full") && ["The topic is full, so it refuses new messages. ", advice],
+    has("no_workers") && ["No worker has asked for the jobs of this work queue. Start one, or check whether a publisher has mistyped the topic's name."],
     has("nearly_full") && [`The topic is ${percent(row.fill)} full, and refuses new messages at its limit. `, advice],
     row?.waitingForRoom && waitText("Accepted work has", row.waitingForRoom),
   ].filter(Boolean);

@@ -36,7 +36,7 @@ const overviewTab = {
     const links = mayList ? { delayed: tabHref(owner, "delayed"), deadLetters: tabHref(owner, "dead"), stored: tabHref(owner, "messages") } : {};
     const none = error ?? (!mayList ? "The token lacks the role consume for this topic." : query.filter ? "No consumer matches." : NO_WORKERS);
     return [
-      totals && totalTiles(totals, [totals.needingAttention, count(totals.consumers, "consumer")], links),
+      totals && totalTiles(totals, totals.consumers ? [totals.needingAttention, count(totals.consumers, "consumer")] : [totals.unhealthyTopics, "1 topic"], links),
       card("Consumers", filters(searchBox("Filter by name")), linesTable(consumers.map(consumerLine), { none, isSortable: true }), offsetPager(consumers.length, total)),
       activity.error ? empty(activity.error) : activityCharts(activity),
     ];

@@ -45,6 +45,7 @@ from falconq_cluster.gateway.declarations import Choice, HttpOperation, HttpRepl
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.rendering.answers import encode
+from falconq_cluster.gateway.rendering.timings import TimingsAnswer, shown_timings
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes
 from falconq_cluster.times import rfc3339
@@ -109,6 +110,9 @@ class ActivityReport(msgspec.Struct, frozen=True, rename="camel"):
     history: Annotated[list[ActivityPoint], describe("Up to 15 minutes since this node started, the oldest first.")]
     history_complete: Annotated[bool, describe("False if `history_series_max` left something out of the history.")]
     roles: Annotated[dict[str, list[str]], describe("Role -> patterns of the topics for which the caller has it.")]
+    timings: Annotated[
+        TimingsAnswer | None, describe("With `consumer`, how long its jobs wait and run; otherwise null.")
+    ]
 
 
 class RoomWaitAnswer(msgspec.Struct, frozen=True):
@@ -206,6 +210,7 @@ class TopicActivityRow(msgspec.Struct, frozen=True, rename="camel"):
             "Why it needs attention, the worst reason first. `lost_messages`: it has `newLostMessages`. "
             f"`waiting_for_room`: `waitingForRoom` has lasted {LONG_WAIT_MS // 1000} s. "
             "`full`: it has no room for another message of its usual size. "
+            "`no_workers`: it is a work queue that has jobs, but no consumer. "
             f"`nearly_full`: its `fill` is at least {NEARLY_FULL}."
         ),
     ]
@@ -460,10 +465,10 @@ def _has_status(topic: TopicActivity, status: str, caller: Caller) -> bool:
 
 
 def _attention(topic: TopicActivity, caller: Caller) -> Sequence[TopicAttention]:
-    """Returns why the topic needs attention. `lost_messages` is about consumers, so it needs the role `consume`."""
-    if not topic.new_lost_messages or caller.may(Role.CONSUME, topic.name[0]):
+    """Returns why the topic needs attention. The reasons that are about consumers need the role `consume`."""
+    if not topic.attention or caller.may(Role.CONSUME, topic.name[0]):
         return topic.attention
-    return [reason for reason in topic.attention if reason != "lost_messages"]
+    return [reason for reason in topic.attention if reason not in ("lost_messages", "no_workers")]
 
 
 def _shown_wait(wait: RoomWait | None, caller: Caller) -> RoomWaitAnswer | None:
@@ -482,6 +487,7 @@ def _shown_wait(wait: RoomWait | None, caller: Caller) -> RoomWaitAnswer | None:
 async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityReport:
     topics, consumers = _selected(sample, query)
     totals, incomplete_until_ms = ActivityCounts(), 0
+    timings = None
     if consumers is None:
         dead_letters: dict[str, int] = {}  # Topics that share a dead-letter topic must not count it twice.
         async for step in _steps(topics):
@@ -494,6 +500,7 @@ async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityRep
     elif consumers and caller.may(Role.CONSUME, consumers[0].name[0]):
         _add_consumers(totals, consumers[0], 1, consumers[0].needs_attention)
         totals.publish_rate, incomplete_until_ms = consumers[0].rates.published, consumers[0].incomplete_until_ms
+        timings = shown_timings(consumers[0].timings, sample)
     name = query.name(TOPIC), query.name(CONSUMER)
     is_everything = name[0] is None and "*" in caller.topics(Role.CONSUME)
     points, backlog = [], totals.backlog
@@ -508,6 +515,7 @@ async def _report(sample: Activity, caller: Caller, query: Query) -> ActivityRep
         history=points[::-1],
         history_complete=is_everything or incomplete_until_ms <= sample.read_ms,
         roles={role: list(caller.topics(role)) for role in GRANTED_ROLES},
+        timings=timings,
     )
 
 
@@ -545,7 +553,7 @@ def _add(totals: ActivityCounts, topic: TopicActivity, caller: Caller) -> Activi
         totals.topics_needing_attention += 1
     if topic.attention or topic.attention_count or topic.skipping_schedules:
         totals.unhealthy_topics += _has_status(topic, "unhealthy", caller)
-    if (topic.consumers or topic.skipping_schedules) and caller.may(Role.CONSUME, topic.name[0]):
+    if (topic.consumers or topic.backlog or topic.skipping_schedules) and caller.may(Role.CONSUME, topic.name[0]):
         totals.skipping_schedules += len(topic.skipping_schedules)
         _add_consumers(totals, topic, len(topic.consumers), topic.attention_count)
     return totals
