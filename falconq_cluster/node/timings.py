@@ -61,7 +61,7 @@ class _RecentCount:
     at_ms: int = 0
 
     def add(self, count: float, now_ms: int) -> float:
-        self.value = self.value * exp((self.at_ms - now_ms) / RECENT_MS) + count
+        self.value = self.value * exp(min(self.at_ms - now_ms, 0) / RECENT_MS) + count
         self.at_ms = now_ms
         return self.value
 
@@ -108,11 +108,9 @@ class Timings:
                 continue  # Fast path: most operations are publishes and acknowledgements.
             if type(result) is Leased:
                 self._delivered(result, result.ranges, applied)
-            elif type(result) is LeasedEach:
-                if isinstance(first := result.results[0], Leased):
-                    self._delivered(
-                        first, [one for each in result.results if type(each) is Leased for one in each.ranges], applied
-                    )
+            elif type(result) is LeasedEach and isinstance(first := result.results[0], Leased):
+                ranges = [one for each in result.results if type(each) is Leased for one in each.ranges]
+                self._delivered(first, ranges, applied)
             elif type(result) is Pulled and not result.is_replay:
                 self._delivered(result, [LeasedRange(each, 1, 1) for each in result.ranges], applied)
 
@@ -126,7 +124,7 @@ class Timings:
         if (queue := self._queues.get(name)) is None:
             queue = self._queues[name] = _Queue()
         step = (1 + int(queue.delivered.add(count, applied.elapsed_ms)) // CONSUMER_SAMPLES) * self._thinning
-        # A hash takes the place of a random start, so that all nodes choose the same jobs.
+        # A hash takes the place of a random start, so that nodes usually choose the same jobs.
         position = (hash((applied.index, ranges[0].messages.offset)) >> 16) % step
         if position >= count:
             return
@@ -141,7 +139,7 @@ class Timings:
             position -= messages.count
 
     def _add_wait(self, name: SeriesName, delivered: Range, weight: int, applied: Applied) -> None:
-        """A delayed message enters its level when it is due, so its record batch has that time."""
+        """Measures a first delivery. A delayed message enters its level when it is due, so its batch has that time."""
         machine = self._machine()
         try:
             level = machine.state.topics[name[0]].partitions[delivered.partition].levels[delivered.level]

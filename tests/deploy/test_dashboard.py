@@ -168,6 +168,9 @@ async def _work(http: Http, node: Node) -> None:
         assert (await http.publish(node, "orders", f"{node.name}-{number}", priority=priority)).kind == "acknowledged"
         if number % 5 == 0:
             assert (await http.get(node, "/topic/orders/consume", consumerID="billing", batch=10)).status == 200
+            shipping = f"{node.url}/v1/topics/orders/consumers/shipping"
+            if leases := ((await http.call("POST", f"{shipping}/pull", json={"max": 10})).body or {}).get("leases"):
+                assert (await http.call("POST", f"{shipping}/ack", json={"ack": leases})).status == 200
             # Publishes that arrive together exceed the quota however slow the machine is.
             await asyncio.gather(*(http.publish(node, "limited", "too many") for _ in range(3)))
         await asyncio.sleep(PAUSE_SECONDS)
