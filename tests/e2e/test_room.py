@@ -55,7 +55,7 @@ async def test_a_waiting_forward_leads_to_the_limit_to_raise(page, cluster):
         await page.locator(".tile[data-key='Need attention']", has_text="of 2 topics").click()
         await expect(page.get_by_role("heading", level=1)).to_have_text("Topics")
         target = page.locator(f"tr[data-key='{TARGET}']")
-        await expect(target.locator(".badge")).to_have_text(["No workers", "Full"])
+        await expect(target.locator(".badge")).to_have_text(["Full", "No workers"])
         await expect(target.locator("[data-label='Fill level']")).to_have_text("125%")
         found = await findings(page)
         await opened(page, cluster["n1"].url, f"#/topics/{SOURCE}")
@@ -66,13 +66,13 @@ async def test_a_waiting_forward_leads_to_the_limit_to_raise(page, cluster):
         found += await findings(page)
         await notice.get_by_role("link", name=TARGET).click()
         await notice.get_by_role("link", name="raise its limit").click()
-        await expect(page.locator(".title .badge")).to_have_text(["Work queue", "Full"])
+        await expect(page.locator(".title .badge")).to_have_text(["Work queue", "Full", "No workers"])
         await expect(notice).to_contain_text("The topic is full")
         assert found + await findings(page) == []
         await page.fill("[name='retention.messages']", "100")
         await save(page)
         await expect(page.locator(".title .meter")).to_have_text("20%")
-        await expect(page.locator(".title .badge")).to_have_text(["Work queue"])
+        await expect(page.locator(".title .badge")).to_have_text(["Work queue", "No workers"])
 
 
 async def test_lost_dead_letters_show_on_their_topic(page, cluster):
