@@ -200,7 +200,7 @@ class Dispatcher:
             poll.is_at_once
             or is_new
             or must_show_use
-            or (poll.consumer in self._coming and poll.may_follow)
+            or (poll.consumer in self._coming and poll.may_follow(views))
             or poll.available_count(views, elapsed_ms)
         ):
             self._propose(poll)
@@ -624,7 +624,7 @@ class Dispatcher:
             while queue and free_count > 0:
                 poll = next(iter(queue))
                 lacked_room = poll.no_room is not None
-                if (lacked_room and not may_have_room) or (self._coming and not poll.may_follow):
+                if (lacked_room and not may_have_room) or (self._coming and not poll.may_follow(self._engine.views())):
                     break
                 if self.work.is_spent:
                     self.wake_soon({consumer: None})

@@ -36,12 +36,15 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
 from falconq_cluster.machine.format.records import RecordError
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from falconq_cluster.machine.views.topics import Views
 
 ConsumerName = tuple[str, str]
 """(topic, consumer)."""
 Done = Callable[[Deliveries | FalconQError], None]
+FOLLOWING_LEASE_MS_MIN = TopicConfig().lease_ms
+"""A pull shares the log entry of a publish only if its lease is at least this default."""
 
 
 class Poll(Pending[Deliveries | FalconQError]):
@@ -168,15 +171,17 @@ class Poll(Pending[Deliveries | FalconQError]):
     @abstractmethod
     def _operation(self, version: int, *, may_create: bool) -> ClientOperation: ...
 
-    @property
-    def may_follow(self) -> bool:
+    def may_follow(self, views: Views) -> bool:
         """Whether the poll may be proposed behind a publish that is not applied yet.
 
         It then shares that publish's unknown outcome, so its retry must be able to find its leases. A quota of messages
-        in flight can be reserved only for messages that exist.
+        in flight can be reserved only for messages that exist. The lease counts from before the publish's sync, so a
+        stalled disk could use up a short one before any worker has seen the job.
         """
-        token_quota = self.request.token_quota
-        return bool(self.request.pull_id) and (token_quota is None or token_quota.in_flight is None)
+        request, token_quota = self.request, self.request.token_quota
+        if not request.pull_id or (token_quota is not None and token_quota.in_flight is not None):
+            return False
+        return (request.lease_ms or views.consumers.lease_ms(*self.consumer) or 0) >= FOLLOWING_LEASE_MS_MIN
 
     def _reserve_quota(self, _token_quota: TokenQuota) -> None:
         """Holds room for the messages that the poll may put in flight. Raises: quota_exceeded."""

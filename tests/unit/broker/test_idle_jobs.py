@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.machine.commands.consumers import PauseConsumer
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, PauseConsumer, SetConsumer
 from tests.unit.broker import topics_rig
 from tests.unit.broker.lease_rig import Rig
 from tests.unit.broker.loopback import append
@@ -49,6 +49,18 @@ def test_such_a_pull_does_not_follow_a_batch_behind_another_pull(rig):
     first, second = rig.pull(wait_ms=20_000, pull_id="p"), rig.pull(wait_ms=20_000)
     index = publish_at(rig, "n1", "1", "2")
     assert [(each.got, each.answer.index) for each in (first, second)] == [(["1"], index), (["2"], index + 1)]
+
+
+@pytest.mark.parametrize(
+    ("of_consumer", "of_pull", "entries"), [(0, 29_999, 1), (3_000, None, 1), (3_000, 30_000, 0), (60_000, None, 0)]
+)
+def test_a_pull_shares_the_entry_only_with_at_least_the_default_lease(rig, of_consumer, of_pull, entries):
+    """A shorter lease could end while the disk stalls in the publish's sync."""
+    rig.cluster["n1"].submit(SetConsumer(0, "t", "c", ConsumerSettings(lease_ms=of_consumer)))
+    rig.cluster.settle()
+    worker = rig.pull(wait_ms=20_000, pull_id="p", lease_ms=of_pull)
+    index = publish_at(rig, "n1", '"job"')
+    assert (worker.got, worker.answer.index) == (['"job"'], index + entries)
 
 
 def test_only_as_many_pulls_are_proposed_as_the_publish_can_serve(rig):
