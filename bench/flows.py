@@ -1,8 +1,8 @@
 """Runs large flows on one node whose steps are timed: `python -m bench flows`.
 
 The first table is about the largest flow. Its first row ends last, after a restart of the node, so that a new leader
-must walk through all steps at once. The second is about polls of flows whose first row is dead or postponed, and the
-third about what watchers of such flows cost other jobs.
+must walk through all steps at once. The second is about polls of flows whose first row is dead or postponed, the third
+about polls after all rows have died and were retried, and the fourth about what watchers of flows cost other jobs.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ import aiohttp
 
 from bench.stalls.node import MeasuredNode
 from bench.stalls.states import HOUR_MS, PULLED, Topic, in_lanes
+from falconq_cluster.client import AsyncClient
 from falconq_cluster.gateway.routes.consuming.forward import MESSAGES_MAX
 from falconq_cluster.machine.commands.flows import FLOW_STEPS_MAX
 
 QUIET_S = 3
 POLLS, ROWS_PER_POLL = 100, 20
+RETRIED_STEPS, RETRIED_PER_POLL = 10_000, 4_000
 WATCHERS, WATCHED_STEPS, TURNS = 20, 6_400, 60
 
 
@@ -63,6 +65,16 @@ class Flow:
             else:
                 await self.rows.settle("complete", leases, result=7)
 
+    async def final(self) -> list[str]:
+        """Waits for the final job, and returns its lease."""
+        pulled = await self.node.call("POST", f"{self.finals.consumer_path}/pull", {"waitMs": 20_000})
+        return [each["lease"]["id"] for each in pulled["deliveries"]]
+
+    async def retry(self) -> int:
+        """Retries all dead steps, and returns their number."""
+        async with AsyncClient(self.node.url) as client:
+            return (await client.retry_flow(self.jobs.name, self.id)).count
+
     async def poll(self) -> Any:
         return await self.node.call("GET", f"{self.jobs.path}/messages/{self.id}/steps/progress")
 
@@ -83,6 +95,10 @@ async def measure(scale: float) -> str:
     for is_forwarded in (False, True):
         lines += [await _polls(step_count, each, is_forwarded=is_forwarded) for each in ("dead", "postponed")]
     lines += [
+        "",
+        "| retried steps | polls until the flow has ended | longest poll, ms | CPU time of all polls, ms |",
+        "|---:|---:|---:|---:|",
+        await _retried(round(RETRIED_STEPS * scale)),
         "",
         "| other jobs/s alone | their share of that beside the watchers | CPU time of the watchers |",
         "|---:|---:|---:|",
@@ -146,6 +162,31 @@ async def _polls(step_count: int, trouble: str, *, is_forwarded: bool) -> str:
         assert found["total"] - found["succeeded"] == 2, found  # The first row and the final job remain.
         cells = "yes" if is_forwarded else "no", trouble, f"{costs_ms[0]:.0f}", f"{sum(costs_ms[1:]) / POLLS:.1f}"
         return f"| {found['total']:,} | {' | '.join(cells)} |"
+
+
+async def _retried(row_count: int) -> str:
+    """Retries a flow whose rows have all died. It is then polled once a second, while they succeed in large parts."""
+    async with _node() as node:
+        flow = Flow(node, "jobs")
+        await flow.begin(row_count)
+        while leases := await flow.rows.lease(PULLED):
+            await flow.rows.settle("reject", leases)
+        await flow.finals.settle("reject", await flow.final())
+        assert await flow.retry() == row_count + 1
+        times_ms, cost_ms = [], 0.0
+        while True:
+            began_s, began_cpu_s = time.monotonic(), node.cpu_s()
+            found = await flow.poll()
+            times_ms.append(1000 * (time.monotonic() - began_s))
+            cost_ms += 1000 * (node.cpu_s() - began_cpu_s)
+            if found["ended"]:
+                break
+            await flow.run(RETRIED_PER_POLL)
+            if leases := await flow.finals.lease(1):
+                await flow.finals.settle("ack", leases)
+            await asyncio.sleep(began_s + 1 - time.monotonic())
+        assert (found["flowStatus"], found["succeeded"]) == ("succeeded", found["total"]), found
+        return f"| {row_count:,} | {len(times_ms)} | {max(times_ms):.0f} | {cost_ms:.0f} |"
 
 
 async def _watchers(step_count: int, turn_count: int) -> str:

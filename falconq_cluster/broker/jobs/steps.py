@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -27,7 +28,7 @@ from falconq_cluster.broker.delivery.results import check_home
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer
-from falconq_cluster.broker.jobs.tallies import Tallies, Tally, Urgency
+from falconq_cluster.broker.jobs.tallies import POLL_WAIT_MS, Tallies, Tally
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
@@ -37,6 +38,8 @@ from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
 
 CANCEL_POLL_MS = 20
+RESPONSE_MS = 100
+"""A poll stops counting this long before its deadline, so that its response is in time."""
 _ID_BYTES = 10
 _GONE = "topic_not_found", "message_not_found", "consumer_not_found", "wrong_shard"
 _TOO_MUCH = "the steps are too many or too large for one response; read them by pages, or look this step up by its id"
@@ -84,16 +87,14 @@ class StepLookups:
 
     async def progress(self, request: StepsRequest) -> FlowProgress:
         """Counts the steps once all have ended, or else when the wait is over."""
-        start, first = await self._wait_for_end(request, Urgency.POLL)
-        return await self._progress(
-            request, start, first, Urgency.POLL if request.job.wait_ms else Urgency.LAGGING_POLL
-        )
+        start, first = await self._wait_for_end(request, is_poll=True)
+        return await self._progress(request, start, first, is_poll=True)
 
     async def summary(self, request: StepsRequest) -> FlowProgress | None:
         """Counts the steps of a listed job as this node has them. Returns None if the caller can't learn of them."""
         try:
             start, first = self._start(request)
-            tally = await self._tallies.count(start, request.job.consumer, Urgency.LAGGING_POLL)
+            tally = await self._count(request.job, start, is_poll=True)
             return self._shown(request, tally, self._cancellation(first))
         except FalconQError:
             return None
@@ -104,6 +105,7 @@ class StepLookups:
         if self._cancellation(first) is not None:
             text = f"the flow of job {request.job.id} was cancelled, so its steps can't be retried; publish it again"
             raise FalconQError("precondition_failed", text)
+        await self._expect_polls(start, is_first_page=request.start in (None, FIRST_PAGE))
         walk, ids, count = await self._walk_to(start, request), dict[tuple[str, str], list[str]](), 0
         while walk.branch is not None:
             views, has_consumer = self._views(None), self._engine.views().consumer_exists
@@ -120,6 +122,12 @@ class StepLookups:
                             ids.setdefault((step.topic, each.consumer), []).append(step.id)
             await self._waits.rest(0)
         return DeadSteps(ids, None)
+
+    async def _expect_polls(self, start: Awaited, *, is_first_page: bool) -> None:
+        """Polls a flow that is being retried, so that the next poll may lag. Retried steps are slow to count."""
+        until_ms = self._engine.clock.monotonic_ms() + POLL_WAIT_MS * is_first_page
+        with suppress(FalconQError):
+            await self._tallies.poll(start, None, until_ms, may_lag=False)
 
     async def cancel(self, request: StepsRequest) -> FlowProgress:
         """Cancels the job with its steps, and waits for up to half the request's time until that has taken effect."""
@@ -141,11 +149,19 @@ class StepLookups:
             if self._lookups.is_cut_short(asked):
                 break
             await self._waits.rest(CANCEL_POLL_MS)
-        return await self._progress(request, start, first, Urgency.NOW)
+        return await self._progress(request, start, first)
 
-    async def _progress(self, request: StepsRequest, start: Awaited, first: JobRef, urgency: Urgency) -> FlowProgress:
+    async def _count(self, asked: LookupRequest, start: Awaited, *, is_poll: bool) -> Tally:
+        if not is_poll:
+            return await self._tallies.count(start, asked.consumer)
+        until_ms = asked.deadline_ms + asked.wait_ms - RESPONSE_MS
+        return await self._tallies.poll(start, asked.consumer, until_ms, may_lag=not asked.wait_ms)
+
+    async def _progress(
+        self, request: StepsRequest, start: Awaited, first: JobRef, *, is_poll: bool = False
+    ) -> FlowProgress:
         cancellation = self._cancellation(first)
-        tally = await self._tallies.count(start, request.job.consumer, urgency)
+        tally = await self._count(request.job, start, is_poll=is_poll)
         shown = self._shown(request, tally, cancellation)
         if shown.flow_status != "succeeded" or tally.last is None or tally.last_count > 1:
             return shown
@@ -169,7 +185,7 @@ class StepLookups:
             return None
         return "pending" if views.has_task(first) else "effective"
 
-    async def _wait_for_end(self, request: StepsRequest, urgency: Urgency = Urgency.NOW) -> tuple[Awaited, JobRef]:
+    async def _wait_for_end(self, request: StepsRequest, *, is_poll: bool = False) -> tuple[Awaited, JobRef]:
         """Waits until all steps have ended, or the request's wait is over.
 
         Returns the jobs at which a traversal of the steps begins, and the first job of their flow.
@@ -182,7 +198,7 @@ class StepLookups:
         start, first = self._start(request)
         if not asked.wait_ms:
             return start, first
-        tally = await self._tallies.count(start, asked.consumer, urgency)
+        tally = await self._count(asked, start, is_poll=is_poll)
         for topic in tally.stages:
             request.check_topic(topic)
         walk, has_waited = Walk.at(tally.ended_before, {}), False

@@ -12,20 +12,24 @@ Rules:
   walked, and only that one may give the flow the status of an unfinished step.
 - A segment that is walked again ends where the walk reaches the start of a later one, so it takes in new steps.
 - Polls take turns, and together get a share of the node's time.
+- A flow has one count in progress, which each request carries on. A poll that can't finish it gets the last count, and
+  that never says that the flow has ended if a step may have changed since.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from itertools import islice
+from typing import NamedTuple
 
 from falconq_cluster.broker.api.steps import StepCounts
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
+from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.events import Event, JobsChanged
 from falconq_cluster.machine.format.job_rows import PAGE_SIZE, Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
@@ -37,18 +41,16 @@ BURST_MS = 30_000
 """Polls may use their share of this much time at once."""
 LAG_MS = 5_000
 """While the share is used up, a poll that may lag gets a count up to this old instead of waiting for its turn."""
+POLLED_MS = 10_000
+"""A poll may lag only this long after the flow's last request. A caller who seldom asks may not ask again."""
+POLL_WORK, POLL_WAIT_MS = 40_000, 300
+"""A poll that may lag does this much work, which takes about 250 ms, and waits this long for its turns."""
 REMEMBERED_MAX, REMEMBERED_MS = 100_000, 600_000
 """The remembered segments have at most this many pages and branches, which take about 30 MB.
 
 A flow that nobody has counted for this long is forgotten.
 """
 _NO_STEPS = StepCounts()
-
-
-class Urgency(Enum):
-    NOW = "The count waits for no turn, because a job or a cancellation needs it."
-    POLL = "The count waits for its turn."
-    LAGGING_POLL = "The count waits for its turn, unless there is a recent one."
 
 
 @dataclass(slots=True)
@@ -115,6 +117,12 @@ class _Segment:
     """What it counts toward `REMEMBERED_MAX`."""
 
 
+class _Count(NamedTuple):
+    number: int
+    began_ms: int
+    tally: Tally
+
+
 @dataclass(slots=True, eq=False)
 class _Flow:
     consumer: str | None
@@ -122,11 +130,28 @@ class _Flow:
     topics: dict[str, object] = field(default_factory=dict)
     """For each topic of its steps, what `Tallies._state_of` returned when they were first counted."""
     asked_ms: int = 0
-    last: tuple[int, Tally] | None = None
-    """The last count, and when it began."""
-    urgent_count: int = 0
-    """The number of counts in progress that must not wait, not even behind a poll that holds the `lock`."""
+    """When its last request ended."""
+    request_count: int = 0
+    """The number of its requests in progress."""
+    begun_count: int = 0
+    """The number of counts that have begun. A request needs one that begins after it has arrived."""
+    counting: Iterator[int] | None = None
+    last: _Count | None = None
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """The requests that wait for no turn hold this, so that they walk one segment in an iteration of the loop."""
+
+    def counted_since(self, number: int) -> Tally | None:
+        """Returns the result of the count with this number or of a later one, or None if that is not finished."""
+        return self.last.tally if self.last is not None and self.last.number >= number else None
+
+    def lagging(self) -> Tally:
+        """Returns the last count, as that of a running flow if steps have changed since. Raises: overloaded."""
+        if self.last is None:
+            raise FalconQError("overloaded", "the steps of this large flow are still being counted; ask again")
+        tally = self.last.tally
+        if tally.has_ended and (self.counting is not None or any(each.is_outdated for each in self.segments)):
+            return replace(tally, has_ended=False, status="waiting", cause=None)
+        return tally
 
 
 class _Share:
@@ -146,9 +171,14 @@ class _Share:
         took_ns = self._clock.monotonic_ns() - began_ns
         self._earned_at_ns = max(self._earned_at_ns, began_ns) + took_ns * 100 // self._percent
 
-    async def wait_for_turn(self) -> None:
-        async with self._turn:
-            await self._waits.rest(self.wait_ms)
+    async def wait_for_turn(self, until_ms: int) -> bool:
+        """Returns False if the turn has not come by this monotonic time."""
+        try:
+            async with asyncio.timeout((until_ms - self._clock.monotonic_ms()) / 1000), self._turn:
+                await self._waits.rest(self.wait_ms)
+        except TimeoutError:
+            return False
+        return True
 
 
 class Tallies:
@@ -163,30 +193,74 @@ class Tallies:
         self._size = 0
         engine.listen(self._applied, frozenset((JobsChanged,)))
 
-    async def count(self, start: Awaited, consumer: str | None, urgency: Urgency = Urgency.NOW) -> Tally:
-        """Counts these steps with all that descend from them. The caller must not change the result."""
-        key, asked_ms = (start, consumer), self._clock.monotonic_ms()
+    async def count(self, start: Awaited, consumer: str | None) -> Tally:
+        """Counts these steps with all that descend from them. The caller must not change the result.
+
+        It waits for no turn, because a job or a cancellation needs the count.
+        """
+        with self._asking(start, consumer) as flow:
+            number = flow.begun_count + 1
+            async with flow.lock:
+                while (tally := flow.counted_since(number)) is None:
+                    self._advance(flow)
+                    if flow.counting is not None:
+                        await self._waits.rest(0)
+            return tally
+
+    async def poll(self, start: Awaited, consumer: str | None, until_ms: int, *, may_lag: bool) -> Tally:
+        """Works like `count` within the polls' share. At the monotonic time `until_ms`, it returns the last count.
+
+        With `may_lag`, it does so much sooner if the flow is being polled. Raises: overloaded, if there is no count.
+        """
+        with self._asking(start, consumer) as flow:
+            asked_ms, number, work = self._clock.monotonic_ms(), flow.begun_count + 1, 0
+            may_lag = may_lag and flow.last is not None and flow.asked_ms > asked_ms - POLLED_MS
+            if may_lag and self._share.wait_ms and flow.last is not None and flow.last.began_ms > asked_ms - LAG_MS:
+                return flow.lagging()
+            patient_until_ms = min(until_ms, asked_ms + POLL_WAIT_MS) if may_lag else until_ms
+            while (tally := flow.counted_since(number)) is None:
+                if flow.counting is not None:
+                    is_spent = may_lag and work >= POLL_WORK
+                    turn_until_ms = patient_until_ms if self._share.wait_ms else until_ms
+                    if is_spent or not await self._share.wait_for_turn(turn_until_ms):
+                        return flow.lagging()
+                if flow.counted_since(number) is None:  # Another request may have finished the count meanwhile.
+                    began_ns, is_large = self._clock.monotonic_ns(), bool(flow.topics)
+                    work += self._advance(flow)
+                    if is_large:
+                        self._share.spend(began_ns)
+            return tally
+
+    @contextmanager
+    def _asking(self, start: Awaited, consumer: str | None) -> Iterator[_Flow]:
+        """Yields what is remembered of the flow, and keeps its segments until the block ends."""
+        key = start, consumer
         flow = self._flows.get(key)
         if flow is not None and any(self._state_of(topic) != state for topic, state in flow.topics.items()):
             self._forget(key)
         flow = self._flows.pop(key, None) or _Flow(consumer, [_Segment(Walk(start.steps, start.order).stack)])
-        self._flows[key], flow.asked_ms = flow, asked_ms
-        is_lagging = urgency is Urgency.LAGGING_POLL and self._share.wait_ms > 0
-        if is_lagging and flow.last is not None and flow.last[0] > asked_ms - LAG_MS:
-            return flow.last[1]
-        flow.urgent_count += urgency is Urgency.NOW
+        self._flows[key] = flow
+        flow.request_count += 1
         try:
-            async with flow.lock:
-                if flow.last is None or flow.last[0] <= asked_ms:
-                    flow.last = self._clock.monotonic_ms(), await self._count(flow)
-                return flow.last[1]
+            yield flow
         finally:
-            flow.urgent_count -= urgency is Urgency.NOW
+            flow.request_count -= 1
+            flow.asked_ms = self._clock.monotonic_ms()
             self._tidy(key, flow)
 
-    async def _count(self, flow: _Flow) -> Tally:
+    def _advance(self, flow: _Flow) -> int:
+        """Walks through at most one segment of the count in progress, or of a new one. Returns the work."""
+        counting, flow.counting = flow.counting or self._count(flow), None  # An error ends the count.
+        if (work := next(counting, None)) is not None:
+            flow.counting = counting
+        return work or 0
+
+    def _count(self, flow: _Flow) -> Iterator[int]:
+        """Sets `flow.last`. Before each walk in a large flow it pauses, and yields the work of the previous one."""
+        flow.begun_count += 1
+        number, began_ms, work = flow.begun_count, self._clock.monotonic_ms(), 0
         segments, followed, is_pending = flow.segments, dict[Followed, None](), False
-        is_large, at, starts = bool(flow.topics), 0, dict[object, _Segment]()
+        at, starts = 0, dict[object, _Segment]()
         while at < len(segments):
             segment = segments[at]
             if (
@@ -194,14 +268,10 @@ class Tallies:
                 or not (is_pending or segment.tally.status in ENDED)
                 or (segment.shared and not followed.keys().isdisjoint(segment.shared))
             ):
-                if is_large:
-                    await (self._waits.rest(0) if flow.urgent_count else self._share.wait_for_turn())
-                began_ns = self._clock.monotonic_ns()
+                if flow.topics:
+                    yield work
                 starts = starts or {_name_of(each.start): each for each in segments if each.start}
-                self._walk(flow, at, starts, followed)
-                if is_large and not flow.urgent_count:
-                    self._share.spend(began_ns)
-                is_large = True
+                work = self._walk(flow, at, starts, followed)
             elif segment.shared:
                 followed |= dict.fromkeys(segment.shared)
             is_pending = is_pending or segment.tally.status not in ENDED
@@ -210,13 +280,10 @@ class Tallies:
                 self._release(segments.pop(at))
             else:
                 at += 1
-        began_ns, whole = self._clock.monotonic_ns(), _sum([each.tally for each in segments])
-        if len(segments) > 1 and not flow.urgent_count:
-            self._share.spend(began_ns)
-        return whole
+        flow.last = _Count(number, began_ms, _sum([each.tally for each in segments]))
 
-    def _walk(self, flow: _Flow, at: int, starts: dict[object, _Segment], followed: dict[Followed, None]) -> None:
-        """Counts one segment again. If that has grown too long, its rest becomes a new segment."""
+    def _walk(self, flow: _Flow, at: int, starts: dict[object, _Segment], followed: dict[Followed, None]) -> int:
+        """Counts one segment again, and returns the work. If it has grown too long, its rest becomes a new segment."""
         segments, views = flow.segments, self._views(flow.consumer)
         segment, later = segments[at], None
         walk, tally = Walk.at(segment.start, followed), Tally(ended_before=segment.start)
@@ -243,6 +310,7 @@ class Tallies:
         segment.is_outdated, segment.tally, segment.shared = False, tally, walk.shared
         if flow.topics or len(segments) > 1:
             self._watch(flow, segment, list(views.watched))
+        return views.work
 
     def _watch(self, flow: _Flow, segment: _Segment, pages: Sequence[JobsChanged]) -> None:
         segment.watched, segment.size = pages, len(pages) + len(segment.start) + len(segment.shared) + 1
@@ -279,23 +347,26 @@ class Tallies:
     def _tidy(self, key: tuple[Awaited, str | None], counted: _Flow) -> None:
         """Forgets this flow if it is small, and others that are idle or take too much memory."""
         if self._flows.get(key) is not counted:
-            self._release_unless_counting(counted)
+            self._release_unless_asked(counted)
         elif not counted.topics:
             self._forget(key)
         idle_ms = self._clock.monotonic_ms() - REMEMBERED_MS
         while len(self._flows) > 1:
             oldest = next(iter(self._flows))
-            if self._size <= REMEMBERED_MAX and self._flows[oldest].asked_ms > idle_ms:
+            flow = self._flows[oldest]
+            if self._size <= REMEMBERED_MAX and (flow.request_count or flow.asked_ms > idle_ms):
                 return
             self._forget(oldest)
 
     def _forget(self, key: tuple[Awaited, str | None]) -> None:
-        self._release_unless_counting(self._flows.pop(key))
+        self._release_unless_asked(self._flows.pop(key))
 
-    def _release_unless_counting(self, flow: _Flow) -> None:
-        """A count in progress goes on with its segments, and releases them at its end."""
-        for segment in () if flow.lock.locked() else flow.segments:
-            self._release(segment)
+    def _release_unless_asked(self, flow: _Flow) -> None:
+        """The requests in progress go on with the segments, and the last of them releases those."""
+        if not flow.request_count:
+            flow.counting = None
+            for segment in flow.segments:
+                self._release(segment)
 
 
 def _name_of(start: Stack) -> tuple[Steps, int]:

@@ -5,10 +5,12 @@ from random import Random
 
 import msgspec
 import pytest
+import urllib3
 
-from falconq_cluster.broker.jobs import tallies
+from falconq_cluster.broker.jobs import steps, tallies
 from falconq_cluster.client import JobFailed, NewMessage, NoResult, Reject, RejectMessage
 from falconq_cluster.client.errors import BadRequest, Forbidden, PreconditionFailed
+from falconq_cluster.config.settings import Settings
 from falconq_cluster.machine.views.steps import StepViews
 from falconq_cluster.testing import drain_flow, make_job
 from tests.unit.jobs.album import ADMIN, Album
@@ -82,10 +84,10 @@ def test_remembered_counts_agree_with_a_list_of_all_steps(large, monkeypatch, se
             consumers.append(f"c{turn}")
         else:
             client.purge_topic(large.photos)
-        found, steps = progress(large, first), client.steps(large.albums, first)
-        statuses = [each.status for each in steps.steps]
-        assert not steps.truncated
-        assert (found.total, found.succeeded, found.ended) == (len(statuses), statuses.count("acked"), steps.ended)
+        found, listed = progress(large, first), client.steps(large.albums, first)
+        statuses = [each.status for each in listed.steps]
+        assert not listed.truncated
+        assert (found.total, found.succeeded, found.ended) == (len(statuses), statuses.count("acked"), listed.ended)
         assert found.dead == statuses.count("dead")
 
 
@@ -103,6 +105,62 @@ def test_polls_beyond_their_share_get_a_recent_count_and_a_cancellation_does_not
     work()
     assert (progress(large, first).succeeded, work()) == (100, 0)
     assert large.client.cancel_flow(large.albums, first).succeeded == 101
+
+
+def with_dead_steps(album, count):
+    """Returns the first job of a flow whose steps have all died."""
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    album.forward(album.albums, *album.take(album.albums), range(count))
+    album.client.settle(album.photos, "c", reject=[Reject(each.lease.id) for each in album.take(album.photos, count)])
+    return first
+
+
+@pytest.fixture
+def small_polls(monkeypatch):
+    """Lets a flow of 200 steps be as large as one of 10,000, and lets no poll be late by the clock."""
+    for name, value in {"SEGMENT_WORK": 20, "POLL_WORK": 500, "POLLED_MS": 3_600_000}.items():
+        monkeypatch.setattr(tallies, name, value)
+    monkeypatch.setattr(steps, "POLL_WAIT_MS", 3_600_000)
+
+
+@pytest.mark.usefixtures("small_polls")
+def test_polls_after_a_retry_share_the_work_of_the_count_and_never_show_the_old_end(large, work):
+    first = with_dead_steps(large, 200)
+    assert large.client.retry_flow(large.albums, first).count == 200
+    for is_done in (False, True):
+        polls = []
+        while not polls or (not polls[-1].ended if is_done else polls[-1].dead):
+            work()
+            polls.append(progress(large, first))
+            assert (work() < 2000, polls[-1].total, len(polls) < 50) == (True, 201, True)
+        assert {each.flow_status for each in polls[:-1]} == {"running"}
+        if not is_done:
+            large.client.settle(large.photos, "c", ack=[each.lease.id for each in large.take(large.photos, 200)])
+    assert (polls[-1].flow_status, polls[-1].succeeded) == ("succeeded", 201)
+
+
+@pytest.mark.usefixtures("small_polls")
+@pytest.mark.parametrize(("polled_ms", "wait_ms"), [(0, 0), (3_600_000, 1)])
+def test_a_poll_that_is_seldom_or_has_a_wait_gets_a_new_count(large, monkeypatch, polled_ms, wait_ms):
+    first = with_dead_steps(large, 200)
+    large.client.retry_flow(large.albums, first)
+    monkeypatch.setattr(tallies, "POLLED_MS", polled_ms)
+    assert progress(large, first, wait_ms=wait_ms).dead == 0
+
+
+@pytest.mark.usefixtures("small_polls")
+def test_a_poll_whose_turn_does_not_come_ends_at_its_deadline(large, monkeypatch):
+    counted, uncounted = with_dead_steps(large, 200), with_dead_steps(large, 200)
+    large.client.retry_flow(large.albums, counted)
+    monkeypatch.setattr(tallies, "BURST_MS", -(10**15))
+    monkeypatch.setattr(steps, "RESPONSE_MS", Settings().request_timeout_ms - 50)
+    found = progress(large, counted, wait_ms=1)
+    assert (found.flow_status, found.dead) == ("running", 200)
+    url = f"{large.urls[0]}/v1/topics/{large.albums}/messages/{uncounted}/steps/progress"
+    refused = urllib3.request("GET", url, headers={"Authorization": f"Bearer {ADMIN}"}, retries=False)
+    assert refused.json()["code"] == "overloaded"
+    monkeypatch.undo()
+    assert progress(large, uncounted).flow_status == "failed"
 
 
 def test_a_flow_is_running_until_it_has_ended_and_a_cancellation_outranks_a_dead_step(album):
@@ -175,13 +233,13 @@ def test_ten_thousand_steps_are_forwarded_atomically_and_once_and_can_be_cancell
     with pytest.raises(BadRequest, match="exclude each other"):
         large.forward(large.albums, job, [*rows[1:], NewMessage("last", partition=0, partition_key="both")])
     assert large.counts(first) == [(1, 0, 0)]
-    steps, again = (large.forward(large.albums, job, rows, final_job=(large.zips, "zip")) for _ in range(2))
+    stored, again = (large.forward(large.albums, job, rows, final_job=(large.zips, "zip")) for _ in range(2))
     assert (
-        [each.id for each in steps]
+        [each.id for each in stored]
         == [each.id for each in again]
         == large.client.job(large.albums, first).forwarded.ids
     )
-    assert large.client.job(large.photos, steps[7777].id).message == rows[7777]
+    assert large.client.job(large.photos, stored[7777].id).message == rows[7777]
     large.cancel(first)
     assert large.counts(first) == [(1, 1, 0), (10_000, 0, 10_000), (1, 0, 1)]
 

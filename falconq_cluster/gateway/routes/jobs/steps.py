@@ -147,8 +147,9 @@ STEPS = _read(
 PROGRESS = _read(
     id="getFlowProgress",
     summary="Get the status, the counts and the result of a flow",
-    text="The job needs `keepOutcomeMs`. Once polls have used up `flow_polls_percent` of the node's time, they take "
-    "turns, and one without a wait may get counts that are five seconds old. A token needs the role `track` for the "
+    text="The job needs `keepOutcomeMs`. Polls of large flows get `flow_polls_percent` of the node's time. One that "
+    "can't be counted in time, or promptly if it is a repeated poll without a wait, gets the previous counts. "
+    "A token needs the role `track` for the "
     "job's topic, or else `consume` or `publish` for the topic of every step. For the result, it needs one of those "
     "roles for the topic of the final job.",
     parameters=(CONSUMER, PARTITION_KEY),
