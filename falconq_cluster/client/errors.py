@@ -44,7 +44,11 @@ class Unreachable(ProblemError):
 
 
 class ProxyError(ProblemError):
-    """A proxy or another service responded in place of a node, with the status in `details`. Nothing was done."""
+    """A proxy or another service responded in place of a node, with the status in `details`. Nothing was done.
+
+    If a 404, a redirect or a page comes from an address at which a node has responded before, `code.is_retryable` is
+    true, and workers wait for the nodes to return.
+    """
 
     kind = PROXY_ERROR.code
 

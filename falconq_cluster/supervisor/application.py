@@ -24,6 +24,7 @@ from typing import Any
 
 from falconq_cluster import exit_codes
 from falconq_cluster.client import HandlersStuck, ProblemError
+from falconq_cluster.client.connections.outages import KNOWN_ADDRESSES
 from falconq_cluster.client.log import UNNAMED_LOG
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.supervisor.console import log_to_console
@@ -41,6 +42,8 @@ def run(program: Program, descriptor: int, supervisor_id: int) -> int:
 
     The caller has already imported their modules, outside any event loop, as Django demands.
     """
+    if program.is_replacement:
+        KNOWN_ADDRESSES.add_all()
     host = SupervisedHost(program, Shared(descriptor), supervisor_id)
     try:
         with asyncio.Runner(loop_factory=_event_loop) as runner, ExitStack() as ends:

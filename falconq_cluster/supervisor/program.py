@@ -37,6 +37,8 @@ class Program(NamedTuple):
     memory_bytes_max: int | None
     script: Script | None = None
     """If set, the child runs this script instead of importing `names`. The script must call `startup.resume`."""
+    is_replacement: bool = False
+    """Whether the child takes the place of an earlier one, which has shown that the cluster's address is right."""
 
 
 class Start(NamedTuple):

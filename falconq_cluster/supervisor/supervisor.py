@@ -92,6 +92,7 @@ class Supervisor:
 
     async def _run_children(self) -> int:
         children, codes = self._children, self._codes
+        program = self._program
         codes.clear()
         while True:
             for task in [each for each in children if each.done()]:
@@ -115,10 +116,11 @@ class Supervisor:
                     if self._signals.second is not None:
                         child.abort()
             else:
-                self._start_children()
+                self._start_children(program)
+                program = program._replace(is_replacement=True)
             await self._pause()
 
-    def _start_children(self) -> None:
+    def _start_children(self, program: Program) -> None:
         children = self._children
         retiring_count = sum(each.is_retiring for each in children.values()) if self._may_overlap else 0
         missing = self._count - len(children) + retiring_count
@@ -127,7 +129,7 @@ class Supervisor:
             log.warning("No process can start, because %d that are being replaced still have jobs.", retiring_count)
         self._is_full = missing > room
         for _ in range(min(missing, room)):
-            child = Child(self._program, self._history)
+            child = Child(program, self._history)
             children[asyncio.create_task(self._watch(child))] = child
             if retiring_count:
                 self._successors.add(child)

@@ -10,11 +10,13 @@ import os
 import sys
 from functools import partial
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
 from falconq_cluster.client import Client
 from falconq_cluster.testing.node import empty, running_node
+from tests.clients.workers.link import link, of_proxy
 from tests.cluster.support.pages import DOCS
 from tests.cluster.support.postgres import database_url, postgres
 from tests.cluster.support.processes import free_ports
@@ -144,6 +146,9 @@ def test_with_an_outbox_a_committed_task_outlasts_an_outage_and_its_process(url,
             shell(f"python manage.py migrate {words}", project, variables)
         nowhere = {"FALCONQ_URL": f"http://127.0.0.1:{free_ports(1)[0]}"}
         shell("python with_outbox.py enqueue_during_an_outage", project, variables | nowhere)
+        with link(urlsplit(url).port) as proxy:
+            proxy.refusal = of_proxy(404)
+            shell("python with_outbox.py enqueue_without_a_route", project, variables | {"FALCONQ_URL": proxy.url})
         start = partial(running, output=sys.stderr.fileno(), env=variables)
         with start(["env", f"--chdir={project}", "python", "manage.py", "falconq_worker"]), Client(url) as client:
             wait_for("the worker has created its topic", client.topics)

@@ -33,6 +33,13 @@ def enqueue_during_an_outage():
     IDS.write_text(json.dumps([committed.id, outside.id, rolled_back.id]))
 
 
+def enqueue_without_a_route():
+    """A proxy responds with 404, and this process has never reached a node."""
+    with transaction.atomic():
+        assert add.get_result(add.enqueue(6, 7).id).status == "READY"
+        transaction.set_rollback(True)
+
+
 def finished(result):
     deadline = time.monotonic() + 120
     while not result.is_finished:

@@ -3,6 +3,8 @@
 import type { Problem, Published } from "./types.js";
 
 const CAUSES_MAX = 4;
+/** A proxy's other refusals are about the request's content or its credentials, so waiting would not help. */
+const NO_ROUTE = [404, 405, 410, 421];
 const TELLING_FIELDS = ["name", "code", "status", "statusCode", "statusText", "message", "error", "reason", "detail"];
 
 interface Facts {
@@ -49,7 +51,12 @@ export class Unreachable extends FalconQError {
   }
 }
 
-/** Something other than a node responded, for example with a redirect or a sign-in page. */
+/**
+ * Something other than a node responded, for example with a redirect or a sign-in page.
+ *
+ * If a 404, a redirect or a page comes after a node has responded to this client, the error is `retryable`, and workers
+ * wait for the nodes to return.
+ */
 export class ProxyError extends FalconQError {
   override name = "ProxyError";
 
@@ -110,8 +117,20 @@ export function errorOfProblem({ code, detail, status, retryable, details }: Pro
 
 /** Whether the error may go away by itself, as an outage or an overload does. A misconfigured proxy does not. */
 export function isTransient(error: unknown): error is FalconQError {
-  if (error instanceof UnknownOutcome) return !(error.cause instanceof ProxyError);
+  if (error instanceof UnknownOutcome) return !(error.cause instanceof ProxyError) || error.cause.retryable;
   return error instanceof FalconQError && error.retryable;
+}
+
+/**
+ * Takes the error of a call to addresses at which a node has responded before. If it says that a proxy has no route to
+ * the nodes, as Traefik's 404 does during a restart, this makes it retryable and returns true.
+ */
+export function markOutage(error: FalconQError): boolean {
+  const refusal = error instanceof UnknownOutcome ? error.cause : error;
+  if (!(refusal instanceof ProxyError) || refusal.status === undefined) return false;
+  if (refusal.status >= 400 && !NO_ROUTE.includes(refusal.status)) return false;
+  Object.assign(refusal, { retryable: true });
+  return true;
 }
 
 /** Whether a node or a proxy has refused the body, for example for its size, its depth or a firewall's rule. */

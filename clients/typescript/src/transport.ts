@@ -10,7 +10,7 @@
 import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
-import { describe, FalconQError, UnknownOutcome, Unreachable } from "./errors.js";
+import { describe, FalconQError, markOutage, UnknownOutcome, Unreachable } from "./errors.js";
 import { DIRECT, headersFor, type Node, Nodes } from "./nodes.js";
 import { RequestWatch } from "./silence.js";
 import type { CallOptions } from "./types.js";
@@ -90,6 +90,8 @@ export class Transport {
   readonly #fetch: ClientOptions["fetch"];
   /** The header with the token that the latest call has used. */
   #credentials: Record<string, string> = {};
+  /** Whether a node has ever responded, which shows that the addresses are right. */
+  #hasReachedNode = false;
 
   constructor(urls: string | readonly string[], options: ClientOptions) {
     const { token, timeoutMs = 30_000, silenceMs = SILENCE_MS, fetch } = options;
@@ -142,9 +144,11 @@ export class Transport {
       const sentAt = performance.now();
       const outcome = await this.#send(node, call, headers, limits);
       const verdict = judge(call, outcome, mayBeDone);
-      if (verdict.way === "done") return verdict.reply;
       const response = outcome instanceof FalconQError ? undefined : outcome.response;
+      this.#hasReachedNode ||= response?.headers.has("FalconQ-Node") ?? false;
+      if (verdict.way === "done") return verdict.reply;
       const { error } = verdict;
+      if (this.#hasReachedNode && markOutage(error)) nodes.leave(node);
       mayBeDone ||= error instanceof UnknownOutcome && methodOf(call) !== "GET";
       if (error instanceof UnknownOutcome) call.onUnknown?.();
       if (pullId && mayBeDone) headers["Pull-Retry"] = "true";

@@ -126,7 +126,7 @@ function proxyError(address: string, { status, headers }: Response): FalconQErro
   const message = `${proxy} refused the request with status ${status}`;
   switch (status) {
     case 404:
-      return new ProxyError(`${message}; check the address and its path`, { status });
+      return new ProxyError(`${message}; check the address and its path, and that a node is running`, { status });
     case 408:
       return new FalconQError("request_timeout", message, { status, retryable: true });
     case 413:

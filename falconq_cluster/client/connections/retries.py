@@ -15,6 +15,7 @@ from typing import TypeVar, cast
 from falconq_cluster.client.connections.exchange import LEADER, NODE, Actions, Broken, Call, Pause, Reply, Send
 from falconq_cluster.client.connections.homes import HOME, Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
+from falconq_cluster.client.connections.outages import KNOWN_ADDRESSES
 from falconq_cluster.client.connections.probes import READY_S, find_leader, find_live, find_release
 from falconq_cluster.client.connections.verdict import Done, Failed, Retry, judge, unknown_after
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome
@@ -97,11 +98,15 @@ class _Tries:
             addresses = configured.all if self._nodes is configured else self._nodes.all + configured.all
             reply = yield Send(node, call, silence_s, left_s, addresses, not self._has_met_silence)
             assert reply is not None
+            if isinstance(reply, Reply) and NODE in reply.headers:
+                KNOWN_ADDRESSES.add(configured)
             verdict = judge(call, reply, node.name, may_be_done=self._may_be_done)
             if isinstance(verdict, Done):
                 self._worked(node, call, cast("Reply", reply))
                 return verdict.result
             if isinstance(verdict, Failed):
+                if KNOWN_ADDRESSES.mark_outage(configured, verdict.error):
+                    self._nodes.failed(node)
                 raise verdict.error
             is_silence = isinstance(reply, Broken) and reply.is_silence
             hung = self._met_silence(node, sent_at, silence_s) if is_silence else None

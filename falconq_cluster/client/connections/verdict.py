@@ -160,7 +160,7 @@ def _proxy_error(reply: Reply, call: Call[T], address: str) -> ProblemError:
     if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         text += f"; the body has {len(call.body)} bytes, so raise the proxy's limit (client_max_body_size in nginx)"
     elif status == HTTPStatus.NOT_FOUND:
-        text += "; check the address and its path"
+        text += "; check the address and its path, and that a node is running"
     return PROXY_REFUSALS.get(status, ProxyError)(text, details=details)
 
 

@@ -18,7 +18,7 @@ from django.utils import timezone
 from django.utils.crypto import get_random_string
 
 from falconq_cluster import environment, outbox
-from falconq_cluster.client import Client, JobInfo, ProblemError, Published, Topic
+from falconq_cluster.client import Client, JobInfo, ProblemError, ProxyError, Published, Topic
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import Beside
 from falconq_cluster.client.connections.credentials import Token
@@ -183,7 +183,7 @@ class Backend(BaseTaskBackend):
             try:
                 known.levels = Levels.of(self.ensure(queue_name, self.client.within(OUTBOX_LEVELS_TIMEOUT_S)))
             except ProblemError as error:
-                if not is_transient(error):
+                if not (is_transient(error) or isinstance(error, ProxyError)):  # This process may be new.
                     raise
             known.read_at = now
         return outbox.row(topic, msgspec.to_builtins(call), **self._publish_options(call, known.levels))

@@ -22,6 +22,12 @@ def refusal(code: str, status: int) -> bytes:
     return f"{head}Content-Type: application/problem+json\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
+def of_proxy(status: int, *headers: str) -> bytes:
+    """Returns a response that no node has sent."""
+    head = [f"HTTP/1.1 {status} Proxy", "Connection: close", "Content-Length: 7", *headers]
+    return "\r\n".join([*head, "", "no node"]).encode()
+
+
 class Link(socketserver.ThreadingTCPServer):
     """All connections share the rate of each direction."""
 
