@@ -13,7 +13,7 @@ import { Bound } from "./bound.js";
 import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
-import { describe, FalconQError, UnknownOutcome, Unreachable } from "./errors.js";
+import { describe, FalconQError, markOutage, UnknownOutcome, Unreachable } from "./errors.js";
 import { dispatcherFor, exchange, type Head } from "./exchange.js";
 import { headersFor, type Node, Nodes } from "./nodes.js";
 import { isTraced } from "./pool.js";
@@ -126,6 +126,8 @@ export class Transport {
   readonly #shareRequests: boolean | undefined;
   /** The header with the token that the latest call has used. */
   #credentials: Record<string, string> = {};
+  /** Whether a node has ever responded, which shows that the addresses are right. */
+  #hasReachedNode = false;
 
   constructor(urls: string | readonly string[], options: ClientOptions) {
     const { token, timeoutMs = 30_000, silenceMs = SILENCE_MS, fetch } = options;
@@ -245,9 +247,11 @@ export class Transport {
         bound?.release();
       }
       const verdict = judge(call, outcome, mayBeDone);
-      if (verdict.way === "done") return verdict.reply;
       const response = outcome instanceof FalconQError ? undefined : outcome.response;
+      this.#hasReachedNode ||= response?.headers.has("FalconQ-Node") ?? false;
+      if (verdict.way === "done") return verdict.reply;
       const { error } = verdict;
+      if (this.#hasReachedNode && markOutage(error)) nodes.leave(node);
       mayBeDone ||= error instanceof UnknownOutcome && methodOf(call) !== "GET";
       if (error instanceof UnknownOutcome) call.onUnknown?.();
       if (pullId && mayBeDone) headers["Pull-Retry"] = "true";
