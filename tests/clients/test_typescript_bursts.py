@@ -252,16 +252,18 @@ def test_a_publish_never_gets_the_token_the_headers_or_the_trace_of_another(scri
     assert [int(each.headers["traceparent"][3]) - each.message for each in traced] == [1] * 8
 
 
-def test_a_proxy_that_forbids_batches_gets_only_one(script, client, topic):
+@pytest.mark.parametrize("status", [403, 404])
+def test_a_proxy_that_forbids_batches_gets_only_one(script, client, topic, status):
     text = """
     let batchCount = 0;
     const forbid = async (to, init) =>
-      to.endsWith(":batch") ? (batchCount++, new Response("", { status: 403 })) : await fetch(to, init);
+      to.endsWith(":batch") ? (batchCount++, new Response("", { status: STATUS })) : await fetch(to, init);
     const sharing = connect(url, { fetch: forbid, shareRequests: true });
+    await sharing.topic(topic);
     for (const first of [0, 5]) await Promise.all(times(5, (number) => sharing.publish(topic, first + number)));
     assert.equal(batchCount, 1);
     """
-    script(WATCH + text)
+    script(WATCH + text.replace("STATUS", str(status)))
     assert sorted(stored(client, topic)) == [*range(10)]
 
 

@@ -127,10 +127,15 @@ export function isTransient(error: unknown): error is FalconQError {
  */
 export function markOutage(error: FalconQError): boolean {
   const refusal = error instanceof UnknownOutcome ? error.cause : error;
-  if (!(refusal instanceof ProxyError) || refusal.status === undefined) return false;
-  if (refusal.status >= 400 && !NO_ROUTE.includes(refusal.status)) return false;
-  Object.assign(refusal, { retryable: true });
+  if (!isNoRoute(refusal)) return false;
+  Object.assign(refusal as ProxyError, { retryable: true });
   return true;
+}
+
+/** Whether a proxy has responded that it has no route for the request. */
+export function isNoRoute(error: unknown): boolean {
+  if (!(error instanceof ProxyError) || error.status === undefined) return false;
+  return error.status < 400 || NO_ROUTE.includes(error.status);
 }
 
 /** Whether a node or a proxy has refused the body, for example for its size, its depth or a firewall's rule. */

@@ -12,7 +12,7 @@
  */
 
 import { clearTimeout, performance, setImmediate, setTimeout } from "./clock.js";
-import { errorOfProblem, FalconQError, UnknownOutcome } from "./errors.js";
+import { errorOfProblem, FalconQError, isNoRoute, UnknownOutcome } from "./errors.js";
 import { isProblem } from "./verdict.js";
 import { onAbort } from "./waiting.js";
 
@@ -140,7 +140,8 @@ export class Sharing {
       answers = ((await earliest.publish.sendBatch(makeJson, abandoned.signal)) as { results: unknown[] }).results;
       if (answers?.length !== sent.length) throw new UnknownOutcome("the response lacks the results of some messages");
     } catch (error) {
-      if (error instanceof FalconQError && !error.retryable && !(error instanceof UnknownOutcome)) this.#rest();
+      const isFinal = error instanceof FalconQError && !error.retryable && !(error instanceof UnknownOutcome);
+      if (isFinal || isNoRoute(error)) this.#rest();
       answers = sent.map(() => (error instanceof FalconQError ? error : new UnknownOutcome(String(error))));
     }
     for (const forget of forgets) forget();

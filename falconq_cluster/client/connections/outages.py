@@ -20,6 +20,11 @@ NO_ROUTE = frozenset({*range(200, 400), 404, 405, 410, 421})
 """A proxy's other refusals are about the request's content or its credentials, so waiting would not help."""
 
 
+def is_no_route(error: ProblemError) -> bool:
+    """Whether a proxy has responded that it has no route for the request."""
+    return isinstance(error, ProxyError) and error.details.get("status") in NO_ROUTE
+
+
 class KnownAddresses:
     """The addresses that are known to lead to a cluster."""
 
@@ -39,7 +44,7 @@ class KnownAddresses:
         # The first request of a process in Celery's pool is made for a task that its parent has pulled.
         is_for_job = bool(reserve_headers.get())
         is_known = self._has_all or is_for_job or nodes.names in self._names
-        if not (is_known and isinstance(error, ProxyError) and error.details.get("status") in NO_ROUTE):
+        if not (is_known and is_no_route(error)):
             return False
         error.code = replace(error.code, is_retryable=True)
         return True

@@ -30,6 +30,7 @@ from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
+from falconq_cluster.client.connections.outages import is_no_route
 from falconq_cluster.client.connections.retries import SharedTry, Tries, exchange
 from falconq_cluster.client.connections.slots import Bound
 from falconq_cluster.client.errors import ProblemError, UnknownField, UnknownOutcome, problem_of
@@ -217,7 +218,7 @@ class Sharing:
                         future.set_result(outcome)
                 group.lines.clear()
         except ProblemError as error:
-            if not error.code.is_retryable and not isinstance(error, UnknownOutcome):
+            if is_no_route(error) or not (error.code.is_retryable or isinstance(error, UnknownOutcome)):
                 self._rests_until = time.monotonic() + REST_S
             _tell_all(group, error)
         except ValueError:

@@ -38,6 +38,7 @@ class Proxy:
         self.peers: set[object] = set()
         self.held = self.refused = self.lost = "never"
         """The ends of paths. A held request waits for `goes_on`, and a lost one reaches the node."""
+        self.refusal_status = 403
         self.goes_on = asyncio.Event()
 
     def bodies(self, end: str) -> list[bytes]:
@@ -53,7 +54,7 @@ class Proxy:
             self.peers.add(request.transport)
             self.tokens[body] = request.headers.get("Authorization")
         if path.endswith(self.refused):
-            return web.Response(status=403)
+            return web.Response(status=self.refusal_status)
         if path.endswith(self.held):
             await self.goes_on.wait()
         headers = {name: value for name, value in request.headers.items() if name not in ("Host", "Authorization")}
@@ -203,8 +204,11 @@ async def test_a_refused_retry_leaves_the_outcome_of_a_lost_batch_unknown(many, 
     assert list(map(type, shared)) == [UnknownOutcome] * 2
 
 
-async def test_after_a_proxy_has_refused_a_batch_publishes_go_alone(many, proxy, client):
+@pytest.mark.parametrize("status", [403, 404])
+async def test_after_a_proxy_has_refused_a_batch_publishes_go_alone(many, proxy, client, status):
+    await many.topic("t")
     proxy.refused = ":batch"
+    proxy.refusal_status = status
     for _ in range(2):
         await asyncio.gather(*(many.publish("t", number) for number in range(5)))
     assert (len(stored(client)), len(proxy.bodies(":batch"))) == (10, 1)
