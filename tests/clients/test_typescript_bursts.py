@@ -89,6 +89,20 @@ def test_calls_take_turns_on_the_connections_of_the_bound(script, client, topic)
     assert stored(client, topic) == [*range(50)]
 
 
+def test_a_topic_whose_requests_hang_leaves_a_free_connection_to_the_other_topics(script, client, topic):
+    text = """
+    const isHeld = (to) => to.includes("/slow/");
+    const busy = holding({ maxConnections: 2 });
+    const first = busy.publish(topic, 0);
+    const hanging = times(5, (number) => busy.publish("slow", number));
+    await Promise.all([first, ...times(9, (number) => busy.publish(topic, number + 1))]);
+    passAll();
+    await Promise.all(hanging);
+    """
+    script(WATCH + HOLD + text)
+    assert stored(client, topic) == [*range(10)]
+
+
 def test_a_call_that_ends_while_it_waits_was_not_sent_and_work_goes_on_beside_it(script, client, topic):
     client.publish_batch(topic, ["pulled", "handled"])
     text = """

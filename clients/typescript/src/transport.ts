@@ -9,7 +9,7 @@
  * - A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
  */
 
-import { Bound } from "./bound.js";
+import { Bound, topicOf } from "./bound.js";
 import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
@@ -201,6 +201,7 @@ export class Transport {
     const { signal, idempotencyKey, pullId, makeJson, waitMs = 0, bound: boundName = "calls" } = call;
     const { timeoutMs, waitUntil, lastStart, deadline } = times;
     const bound = waitMs > 0 || boundName === "none" ? undefined : this.#bounds[boundName];
+    const topic = topicOf(call.path);
     const nodes = this.#nodes;
     const hasKeys = idempotencyKey !== undefined || makeJson !== undefined;
     const limits = {
@@ -224,7 +225,7 @@ export class Transport {
     if (unknown && performance.now() >= lastStart) throw failure(unknown, true);
     while (true) {
       signal?.throwIfAborted();
-      if (bound && !bound.tryTake() && !(await bound.wait(lastStart, signal))) {
+      if (bound && !bound.tryTake(topic) && !(await bound.wait(topic, lastStart, signal))) {
         signal?.throwIfAborted();
         throw failure(lastError ?? noConnection(bound), true);
       }
@@ -242,7 +243,7 @@ export class Transport {
         sentAt = performance.now();
         outcome = await this.#send(node, call, headers, limits);
       } finally {
-        bound?.release();
+        bound?.release(topic);
       }
       const verdict = judge(call, outcome, mayBeDone);
       if (verdict.way === "done") return verdict.reply;

@@ -17,7 +17,7 @@ from falconq_cluster.client.connections.exchange import LEADER, NODE, Actions, B
 from falconq_cluster.client.connections.homes import HOME, Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.probes import READY_S, find_leader, find_live, find_release
-from falconq_cluster.client.connections.slots import Bound, Slots
+from falconq_cluster.client.connections.slots import Bound, Slots, topic_of
 from falconq_cluster.client.connections.verdict import Done, Failed, Retry, judge, unknown_after
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome, Unreachable
 from falconq_cluster.client.tracing import trace_headers
@@ -59,7 +59,8 @@ def exchange(
     shared: SharedTry | None = None,
 ) -> Actions[T]:
     """Yields actions for the transport, receives their outcomes, and returns the result. Raises: ProblemError."""
-    tries = Tries(configured, homes, timeout_s, None if bound is None else bound.slots_for(call), shared)
+    slots = None if bound is None else bound.slots_for(call)
+    tries = Tries(configured, homes, timeout_s, call.target, slots=slots, shared=shared)
     try:
         result = yield from tries.run(call, seeks_leader=seeks_leader)
     except ProblemError as refusal:
@@ -96,13 +97,21 @@ class Tries:
     """The load balancer at which the last request hung."""
 
     def __init__(
-        self, configured: Nodes, homes: Homes | None, timeout_s: float, slots: Slots | None, shared: SharedTry | None
+        self,
+        configured: Nodes,
+        homes: Homes | None,
+        timeout_s: float,
+        target: str,
+        *,
+        slots: Slots | None,
+        shared: SharedTry | None,
     ) -> None:
         self._nodes = self._configured = configured
         self._homes, self._timeout_s, self._try_s = homes, timeout_s, TRY_S
         self._tried: set[Node] = set()
         """The nodes that have failed in this round."""
         self._slots = slots
+        self._topic = "" if slots is None else topic_of(target)
         self._shared = shared
         self._began_at = configured.now() if shared is None else shared.began_at
 
@@ -119,7 +128,7 @@ class Tries:
         try:
             if self._shared is not None:
                 yield from self._resume(self._shared)
-            elif slots is not None and not slots.take(self):
+            elif slots is not None and not slots.take(self, self._topic):
                 yield from self.wait_for_slot(None)
             home = self._homes.of(call.target) if self._homes else None
             if seeks_leader and self._timeout_s > 2 * READY_S:
@@ -152,12 +161,15 @@ class Tries:
                 )
                 call = verdict.call.waiting(wait_until - now()) if call.wait_s else verdict.call
         finally:
-            if slots is not None:
-                slots.release(self)
+            self.release_slot()
+
+    def release_slot(self) -> None:
+        if self._slots is not None:
+            self._slots.release(self, self._topic)
 
     def wait_for_slot(self, error: ProblemError | None) -> Actions[None]:
         """Raises: ProblemError if no slot becomes free in time. That is the last request's `error`, if it has one."""
-        if self._slots is not None and not (yield from self._slots.wait(self, self._patience_s())):
+        if self._slots is not None and not (yield from self._slots.wait(self, self._topic, self._patience_s())):
             text = f"the call was not sent, as all {self._slots.count} connections (max_connections) stayed busy"
             raise self._given_up(error or Unreachable(text)) from self._refusal
 
@@ -165,8 +177,7 @@ class Tries:
         return self.left_s() - min(LAST_SHARE * self._timeout_s, LAST_S_MAX)
 
     def _pause(self, pause_s: float, error: ProblemError) -> Actions[None]:
-        if self._slots is not None:
-            self._slots.release(self)
+        self.release_slot()
         yield Pause(pause_s)
         yield from self.wait_for_slot(error)
 

@@ -204,7 +204,8 @@ class Sharing:
     def _try_once(self, group: _Group) -> Actions[None]:
         """Sends the messages whose calls still wait once it has a slot, and tells each call its outcome."""
         target, timeout_s = group.kind
-        tries = Tries(self._nodes, self._homes, timeout_s, self._bound.ordinary, SharedTry(group.began_at))
+        shared = SharedTry(group.began_at)
+        tries = Tries(self._nodes, self._homes, timeout_s, target, slots=self._bound.ordinary, shared=shared)
         try:
             yield from tries.wait_for_slot(None)
             waiting = {future: line for future, line in group.lines.items() if not future.done()}
@@ -223,7 +224,7 @@ class Sharing:
         except ValueError:
             _tell_all(group, None)  # The token can't be read. Each call meets that again, and raises it.
         finally:
-            self._bound.ordinary.release(tries)
+            tries.release_slot()
 
     def _sent(self, group: _Group, request: _Request, task: asyncio.Task[None]) -> None:
         """Leaves no call waiting, however the task has ended. The calls that it has told have run by now."""

@@ -295,6 +295,18 @@ async def test_calls_beyond_the_bound_wait_in_the_order_of_their_arrival(proxy):
     assert len(proxy.peers) == 1
 
 
+async def test_a_topic_whose_requests_hang_leaves_a_free_connection_to_the_other_topics(proxy, client):
+    proxy.held = "/slow"
+    async with AsyncClient(proxy.url, max_connections=2, share_requests=False) as many:
+        [first] = start(many.publish("t", 0))
+        hanging = start(*(many.topic("slow") for _ in range(5)))
+        await asyncio.gather(first, *(many.publish("t", number) for number in range(1, 10)))
+        assert not any(each.done() for each in hanging)
+        proxy.goes_on.set()
+        await outcomes(hanging)
+    assert list(stored(client).values()) == list(range(10))
+
+
 async def test_a_call_that_gets_no_connection_in_time_was_never_sent(proxy, client):
     proxy.held = "/t"
     async with AsyncClient(proxy.url, max_connections=1) as many:
