@@ -301,9 +301,10 @@ async def test_calls_beyond_the_bound_wait_in_the_order_of_their_arrival(proxy):
 
 async def test_a_topic_whose_requests_hang_leaves_a_free_connection_to_the_other_topics(proxy, client):
     proxy.held = "/slow"
+    never_retried = Call("PUT", "/v1/topics/slow", nothing, b"{}", JSON, is_repeatable=False)
     async with AsyncClient(proxy.url, max_connections=2, share_requests=False) as many:
         [first] = start(many.publish("t", 0))
-        hanging = start(*(many.topic("slow") for _ in range(5)))
+        hanging = start(*(many.ask(never_retried) for _ in range(5)))
         await asyncio.gather(first, *(many.publish("t", number) for number in range(1, 10)))
         assert not any(each.done() for each in hanging)
         proxy.goes_on.set()
