@@ -29,7 +29,7 @@ from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, Redrive
 from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks
 from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import dead_letter_topic
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
 from falconq_cluster.machine.views.reading import DeliveredMessage, ReadUnfinishedError
 from falconq_cluster.machine.views.topics import Views
 
@@ -70,9 +70,15 @@ async def dead_letter_page(engine: BrokerEngine, waits: AsyncEngine, request: De
 
 
 async def letter_origins(engine: BrokerEngine, waits: AsyncEngine, topic: str, deadline_ms: int) -> AsyncIterator[str]:
-    """Yields the origins of all messages in the topic's dead-letter topic. Raises: topic_not_found, overloaded."""
+    """Yields the origins of the messages in the topic's dead-letter topic. Raises: topic_not_found, overloaded.
+
+    The default dead-letter topic is rarely shared, and its size must not keep its owner from emptying it. So it is read
+    for only half of the remaining time, the oldest messages first, and the rest count as the topic's own.
+    """
+    is_default = dead_letter_topic(topic, known_topic(engine.views(), topic).config) == topic + DEAD_SUFFIX
+    until_ms = (engine.clock.monotonic_ms() + deadline_ms) // 2 if is_default else deadline_ms
     request = DeadLettersRequest(topic=topic, after=_START, limit=FILTERED_MAX)
-    while engine.clock.monotonic_ms() < deadline_ms:
+    while engine.clock.monotonic_ms() < until_ms:
         page = await dead_letter_page(engine, waits, request)
         for origin in {each.topic or topic for each in page.letters if not each.is_in_queue}:
             yield origin
@@ -80,7 +86,8 @@ async def letter_origins(engine: BrokerEngine, waits: AsyncEngine, topic: str, d
             return
         request = replace(request, after=page.following)
         await waits.rest(0)
-    raise FalconQError("overloaded", "the dead letters were not checked in time; redrive some by their ids first")
+    if not is_default:
+        raise FalconQError("overloaded", "the dead letters were not checked in time; redrive some by their ids first")
 
 
 def dead_letter_step(views: Views, request: DeadLettersRequest, *, bytes_max: int, index: int) -> DeadLetterPage:

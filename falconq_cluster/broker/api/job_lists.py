@@ -52,6 +52,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     It takes the names of those two topics, and is None if the caller may do everything.
     """
+    may_manage: Callable[[str], bool] = lambda _: True
+    """Tells whether the caller has the role `manage` for a topic."""
 
 
 class FailedJob(msgspec.Struct, frozen=True):

@@ -40,7 +40,7 @@ from falconq_cluster.machine.commands.edit import (
 from falconq_cluster.machine.commands.topics import Purge, Purged
 from falconq_cluster.machine.operations.leases.job_actions import WRONG_STATE
 from falconq_cluster.machine.operations.topics import dead_letter_count
-from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
+from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.versions import TAKEN_TURNS_VERSION
 from falconq_cluster.machine.views.delivery_state import MessagePosition
 from falconq_cluster.machine.views.jobs import ENDED, JobState, JobView
@@ -165,7 +165,7 @@ class Selections:
         await action.edit({job: edits[job] for job in action.ids if job in edits})
         return action.result(f"topic {selection.topic!r} has no dead letter with this id")
 
-    async def check_origins(self, selection: Selection, may_manage: Callable[[str], bool]) -> None:
+    async def check_origins(self, selection: Selection, *, is_moving: bool) -> None:
         """Checks that the caller may redrive everything in the dead-letter topic, which other topics may share."""
         if (check := selection.check_origin) is None:
             return
@@ -174,7 +174,7 @@ class Selections:
             return
         for other in await self._sharing(selection.topic, holder):
             check(holder, other)
-        if holder != selection.topic + DEAD_SUFFIX and not may_manage(holder):
+        if is_moving and not selection.may_manage(holder):
             # A topic that no longer shares it may have left dead letters there, which would move into this topic.
             async for origin in letter_origins(self._engine, self._waits, selection.topic, selection.deadline_ms):
                 check(holder, origin)
@@ -191,13 +191,19 @@ class Selections:
             missing += " in its dead-letter topic; delete those of an SQS dead-letter queue with DeleteMessage"
         return action.result(missing)
 
-    async def delete_all(self, topic: str, deadline_ms: int) -> ActionResult:
-        """Empties the dead-letter topic, unless other topics use it too."""
+    async def delete_all(
+        self, topic: str, deadline_ms: int, may_manage: Callable[[str], bool] = lambda _: True
+    ) -> ActionResult:
+        """Empties the dead-letter topic, unless other topics use it too, or it holds what the caller may not delete."""
         await self._confirm_read(deadline_ms)
         holder = self._holder(topic)
         if holder is not None and await self._sharing(topic, holder):
             text = f"other topics keep their dead letters in {holder!r} too"
             raise FalconQError(WRONG_STATE, f"{text}; delete dead letters by their ids, or purge that topic")
+        if holder is not None and not may_manage(holder):
+            async for origin in letter_origins(self._engine, self._waits, topic, deadline_ms):
+                if not may_manage(origin):
+                    raise _left_by_another_topic(holder)
         state = self._engine.views().state
         queue = dead_letter_queue_of(state, topic)
         if holder is None or holder != self._holder(topic):
@@ -332,6 +338,8 @@ class _Action:
                 and dead_letter_topic(origin.name, origin.config) == holder
             ):
                 self.fail(letter, WRONG_STATE, f"the dead letter is one of topic {origin.name!r}; delete it there")
+            elif not self._selection.may_manage(name) and not self._selection.may_manage(holder):
+                self._errors[letter] = _left_by_another_topic(holder)
             else:
                 own[letter] = _cancellation(holder, letters[letter], found[letter])
         return own
@@ -467,6 +475,12 @@ class _Action:
         for index, code, detail in result.failed if isinstance(result, LeaseSettled) else ():
             self._done.discard(jobs[index])
             self.fail(jobs[index], code, detail)
+
+
+def _left_by_another_topic(holder: str) -> FalconQError:
+    text = f"the token needs the role 'manage' for the topic {holder!r} to delete what another topic has left there"
+    advice = "delete only the dead letters of your own topic, by their ids"
+    return FalconQError("forbidden", f"{text}; {advice}", details={"role": "manage", "topic": holder})
 
 
 def _has_ended(state: JobState) -> str:

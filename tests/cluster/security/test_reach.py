@@ -60,10 +60,17 @@ def send(url, token, method, path, body=None):
 
 
 @pytest.fixture
-def letters(url, admin):
-    """The topics `own.mails` and `payments` share the dead-letter topic `failures`, and each has a dead job."""
+def holder():
+    """The name of the shared dead-letter topic."""
+    return "failures"
+
+
+@pytest.fixture
+def letters(url, admin, holder):
+    """The topics `own.mails` and `payments` share a dead-letter topic, and each has a dead job."""
+    admin.put_topic("own.mails", QUEUE | ({} if holder == "own.mails.dead" else {"deadLetterTopic": holder}))
+    admin.put_topic("payments", QUEUE | {"deadLetterTopic": holder})
     for topic, message in (("payments", CARD), ("own.mails", "welcome")):
-        admin.put_topic(topic, QUEUE | {"deadLetterTopic": "failures"})
         admin.publish(topic, message)
         [job] = admin.pull(topic, "c")
         body = {"reject": [{"id": job.lease.id, "reason": f"{message} was refused"}]}
@@ -127,6 +134,7 @@ def test_no_operation_shows_or_changes_what_belongs_to_other_topics(node, url, a
     token = token_with(admin, *(f"{role}:own.*" for role in roles.split()))
     hidden = [CARD, SALARY, str(QUOTA), *[KEY] * ("consume" not in roles)]
     ids = letters.payment, letters.payment_job, flow[0]
+    wait_for("the upkeep has trimmed the dead payment", lambda: not others(url)[0]["payments"]["messages"])
     before, statuses = others(url), set()
     paused_key()
     # The reads come first, and the requests that destroy the scene last.
@@ -171,19 +179,33 @@ def test_a_shared_dead_letter_topic_lists_the_letters_that_a_token_may_consume(u
     assert dead_messages(url, token_with(admin, "consume:own.mails", *further_roles), "own.mails") == shown
 
 
-@pytest.mark.parametrize("is_still_shared", [True, False])
-def test_a_token_redrives_its_own_letters_from_a_shared_topic_and_no_others(url, admin, letters, is_still_shared):
-    if not is_still_shared:
+@pytest.mark.parametrize("holder", ["failures", "own.mails.dead"])
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_a_token_redrives_its_own_letters_from_a_shared_topic_and_no_others(url, admin, letters, holder, is_shared):
+    if not is_shared:
         admin.delete_topic("payments")
     token, path = token_with(admin, "manage:own.mails"), "topics/own.mails/dead-letters:redrive"
     status, refusal = send(url, token, "POST", path, {})
-    assert (status, refusal["details"]) == (403, {"role": "manage", "topic": "failures"})
+    assert (status, refusal["details"]) == (403, {"role": "manage", "topic": holder})
+    assert send(url, token, "POST", path, {"max": 0})[0] == (403 if is_shared else 200)
     status, moved = send(url, token, "POST", path, {"ids": [letters.payment, letters.mail]})
     assert (moved["count"], [(each["id"], each["code"]) for each in moved["failed"]]) == (
         1,
         [(letters.payment, "forbidden")],
     )
     assert dead_messages(url, ADMIN, "own.mails") == [CARD]
+
+
+@pytest.mark.parametrize("holder", ["own.mails.dead"])
+def test_a_token_does_not_delete_what_another_topic_has_left_in_its_default_dead_letter_topic(url, admin, letters):
+    admin.put_topic("payments", {"deadLetterTopic": "failures"})
+    token, path = token_with(admin, "manage:own.mails"), "topics/own.mails/dead-letters/delete"
+    assert send(url, token, "POST", path, {"all": True})[0] == 403
+    deleted = send(url, token, "POST", path, {"ids": [letters.payment, letters.mail]})[1]
+    assert [(each["id"], each["code"]) for each in deleted["failed"]] == [(letters.payment, "forbidden")]
+    assert dead_messages(url, ADMIN, "own.mails") == [CARD]
+    token = token_with(admin, "manage:own.mails", "manage:payments")
+    assert send(url, token, "POST", path, {"all": True})[1]["count"] == 1
 
 
 @pytest.mark.usefixtures("letters")
@@ -193,6 +215,7 @@ def test_a_token_for_all_that_a_redrive_reaches_redrives_everything(url, admin, 
         assert client.redrive("own.mails").count == 2
 
 
+@pytest.mark.parametrize("holder", ["failures", "own.mails.dead"])
 def test_a_token_redrives_everything_from_a_dead_letter_topic_that_only_its_topic_uses(url, admin, letters):
     send(url, ADMIN, "DELETE", f"topics/payments/dead-letters/{letters.payment}")
     admin.delete_topic("payments")

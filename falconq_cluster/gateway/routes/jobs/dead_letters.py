@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Literal
 
@@ -264,7 +263,7 @@ class DeadLetterRoutes(Routes):
         await self._wait_min_index(request)
         await self._check_may_redrive(request, topic)
         everything = selection_of(request, self._queues, ())
-        await self._service.selections.check_origins(everything, partial(request.caller.may, Role.MANAGE))
+        await self._service.selections.check_origins(everything, is_moving=body.count != 0)
         asked = RedriveRequest(
             topic=topic,
             count_max=body.count,
@@ -322,7 +321,8 @@ class DeadLetterRoutes(Routes):
         selection = selection_of(request, self._queues, body.ids or ())
         await self._check_may_delete(request)
         if body.is_all:
-            return action_response(await self._service.selections.delete_all(request.topic, request.deadline_ms))
+            result = await self._service.selections.delete_all(request.topic, request.deadline_ms, selection.may_manage)
+            return action_response(result)
         return action_response(await self._service.selections.delete(selection))
 
     async def delete_one(self, request: Request) -> Response:

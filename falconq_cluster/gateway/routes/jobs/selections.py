@@ -130,4 +130,5 @@ def selection_of(request: Request, queues: QueueManager, ids: Sequence[str], top
         check_topic=lambda holder: check_may_return(request.caller, holder, topic),
         check_queue=partial(queues.check_may_redrive, request.caller),
         check_origin=None if request.caller.may(Role.ADMIN, "") else partial(check_may_redrive, request.caller),
+        may_manage=partial(request.caller.may, Role.MANAGE),
     )
