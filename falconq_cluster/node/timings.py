@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import exp
 
+import structlog
+
 from falconq_cluster.broker.api.activity import HISTORY_MS, SeriesName
 from falconq_cluster.broker.api.timings import JobTimings
 from falconq_cluster.broker.topic_counts import OTHER_TOPICS
@@ -91,6 +93,10 @@ class Timings:
         """The samples that all consumers together would take without `ALL_SAMPLES`."""
         self._thinning = 1
         """To keep within `ALL_SAMPLES`, each consumer takes only one in this many of its samples."""
+        self._next_index = 0
+        """The index of the entry that follows the last one seen. Any other index means that a snapshot came between."""
+        self._has_failed = False
+        """Only the first failure is logged, because a bug may recur with every entry."""
 
     def of(self, name: SeriesName) -> JobTimings | None:
         """Returns the consumer's samples, or None if it has had no recent delivery."""
@@ -98,7 +104,18 @@ class Timings:
         return None if queue is None else queue.timings
 
     def applied(self, applied: Applied) -> None:
-        """Must be called for each entry, before the next one is applied."""
+        """Must be called for each entry, before the next one is applied. A failure only costs samples."""
+        if applied.index != self._next_index:
+            self._running.clear()  # A snapshot does not tell when the jobs ended.
+        self._next_index = applied.index + 1
+        try:
+            self._measure(applied)
+        except Exception:  # noqa: BLE001  # All nodes apply this entry, so a bug here would stop the whole cluster.
+            if not self._has_failed:
+                self._has_failed = True
+                structlog.get_logger().exception("job_timing_failed", index=applied.index)
+
+    def _measure(self, applied: Applied) -> None:
         if self._running:
             changed = {(event.topic, event.consumer) for event in applied.events if type(event) is InFlightChanged}
             for name in changed & self._running.keys():

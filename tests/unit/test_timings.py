@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
+from structlog.testing import capture_logs
 
 from falconq_cluster.broker.api.activity import HISTORY_MS
 from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part, ReleaseDelayed
@@ -40,7 +41,13 @@ async def node() -> AsyncIterator[Watched]:
     async with running_gateway(admin_tokens=["of-admins"]) as rig:
         watched = Timed(rig)
         watched.command(Form("cluster", {"n1": "disk"}), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
-        yield watched
+        with capture_logs() as watched.logs:
+            yield watched
+        assert not failures(watched)
+
+
+def failures(node):
+    return [line for line in node.logs if line["event"] == "job_timing_failed"]
 
 
 def take(node, count=1, topic="t", nonce=NONCE, **more):
@@ -139,6 +146,32 @@ async def test_a_lease_that_expires_or_is_released_has_no_run_time(node):
     node.wait(200)
     assert take(node, nonce=bytes(16)) == [0]
     assert (await medians(node))[1] is None
+
+
+async def test_a_job_that_ended_within_a_snapshot_has_no_run_time(node, monkeypatch):
+    node.put("t", 2)
+    take(node)
+    with monkeypatch.context() as snapshot:
+        snapshot.setattr(node.timings, "applied", lambda applied: None)
+        settle(node, SettleKind.ACK, 0)
+    node.wait(40)
+    take(node)
+    node.wait(2)
+    settle(node, SettleKind.ACK, 1)
+    assert (await timings(node))["run"]["p95Ms"] == pytest.approx(2000, abs=50)
+
+
+async def test_a_bug_in_measuring_is_logged_once_and_does_not_stop_the_log(node, monkeypatch):
+    node.put("t", 3)
+    with monkeypatch.context() as bug:
+        bug.setattr("falconq_cluster.broker.api.timings.Samples.add", lambda *_: 1 / 0)
+        for offset in (0, 1):
+            assert take(node) == [offset]
+            node.wait(5)
+    assert len(failures(node)) == 1
+    node.logs.clear()
+    take(node)
+    assert (await medians(node))[0] == pytest.approx(10_000, abs=50)
 
 
 async def test_slow_jobs_count_in_their_true_proportion_wherever_they_are_in_a_pull(node):
