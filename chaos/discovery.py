@@ -15,7 +15,7 @@ REQUEST_SECONDS = 6.0
 
 
 class AccessError(Exception):
-    """The cluster refuses the token, or its certificate is not trusted. Retrying won't help."""
+    """The cluster refuses the token or the topics, or its certificate is not trusted. Retrying won't help."""
 
 
 class UnavailableError(Exception):

@@ -1,7 +1,7 @@
 """Loads and judges a cluster that runs elsewhere, while another tool, such as Chaos Mesh, injects the faults.
 
-Each run has its own topics, so runs can follow each other on one cluster. Each shard has its own topics, clients and
-history, and its clients send to the nodes of all shards.
+Each run declares its own topics and deletes them at its end, so it can share a cluster with an application. Each shard
+has its own topics, clients and history, and its clients send to the nodes of all shards.
 
 The judge infers a fault when a node is not ready, so it can't see one that only slows a node down. For that reason, it
 demands a fault only with `--faults-min`. A tool that proves its faults appends `begins NAME` and `ends NAME` to the
@@ -14,7 +14,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, nullcontext
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from io import StringIO
@@ -26,8 +26,8 @@ from rich.console import Console
 
 from chaos.clients.leasing import Queue
 from chaos.clients.meters import Meters
-from chaos.clients.workloads import PAUSE_SECONDS, Clients
-from chaos.discovery import Credentials, Layout, UnavailableError, call, discover, group_by_shard
+from chaos.clients.workloads import PAUSE_SECONDS, TOPIC_SETTINGS, Clients
+from chaos.discovery import AccessError, Credentials, Layout, UnavailableError, call, discover, group_by_shard
 from chaos.judge.coverage import Requirements
 from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import Verdict, judge_history
@@ -39,6 +39,8 @@ from chaos.shutdown import WATCH_SECONDS, Ending
 T = TypeVar("T")
 
 START_SECONDS = 120.0
+REMOVAL_SECONDS = 20.0
+REFUSALS = frozenset((400, 403, 404, 409))
 ACKNOWLEDGED_MIN_PER_SECOND = 10
 WARM_UP_PUBLISHES = 20
 FAULT_CLASS = "not ready"
@@ -100,7 +102,10 @@ class Watch:
                 directory.mkdir(exist_ok=True)
                 writer = stack.enter_context(HistoryWriter(directory / "history.jsonl"))
                 self._loads.append(self._make_load(layout, shard, writer))
-                stack.push_async_callback(self._loads[-1].clients.close)
+                clients = self._loads[-1].clients
+                stack.push_async_callback(clients.close)
+                stack.push_async_callback(self._remove_topics, clients)
+                await self._retry(partial(self._declare_topics, self._loads[-1]))
             seconds = await self._run_loads()
         required = Requirements(
             acknowledged_min=max(1, int(seconds * ACKNOWLEDGED_MIN_PER_SECOND / len(directories))),
@@ -130,6 +135,42 @@ class Watch:
                 url = f"{next(iter(members.values()))}/v1/families/{self._prefix(layout, shard).removesuffix('.')}"
                 await self._retry(partial(call, session, "PUT", url, json={"shard": shard}))
         return layout
+
+    async def _declare_topics(self, load: Load) -> None:
+        """Raises: UnavailableError, or AccessError if the topics can't have the settings that the judge assumes."""
+        clients = load.clients
+        for topic in (clients.topic, clients.jobs, clients.volatile):
+            path = f"/v1/topics/{topic}"
+            kind, reply, _ = await clients.request("PUT", clients.any_node(), path, json=TOPIC_SETTINGS)
+            if kind == "ok":
+                continue
+            problem = f"the topic {topic} was not created: {reply.get('detail')}"
+            if reply.get("status") not in REFUSALS:
+                raise UnavailableError(problem)
+            for node in load.members:
+                if "topicDefaults" in await _status(clients, node):
+                    raise AccessError(problem)
+            # An older release, or one with an admin port, gives the same settings to a topic that a publish creates.
+            self._console.print(f"Leaving it to a publish, because {problem}", markup=False, highlight=False)
+            return
+        clients.declares = True
+
+    async def _remove_topics(self, clients: Clients) -> None:
+        """Deletes the run's topics, however it has ended, and names those that may be left."""
+        await clients.cancel()
+        left = [clients.topic, clients.jobs, clients.jobs_dead, clients.volatile]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REMOVAL_SECONDS):
+                while left:
+                    kind, reply, _ = await clients.request("DELETE", clients.any_node(), f"/v1/topics/{left[0]}")
+                    if kind == "ok" or reply.get("code") == "topic_not_found":
+                        left.pop(0)
+                    elif reply.get("status") in REFUSALS:
+                        break
+                    else:
+                        await asyncio.sleep(WATCH_SECONDS)
+        if left:
+            self._console.print(f"If these topics exist, remove them with 'falconq topic delete': {' '.join(left)}")
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retries while the cluster is unavailable, and prints each new reason."""

@@ -34,6 +34,25 @@ PUBLISHED_BATCH, KEYED_BATCH = 100, 5
 BATCH_PAUSE_SECONDS = 0.1
 """This limits two batch publishers to about 1,000 messages a second, so that a run of hours can still be judged."""
 PAGE = 1000
+TOPIC_SETTINGS = {
+    "workQueue": False,
+    "partitions": 1,
+    "levels": LEVELS,
+    "scheduler": {"policy": "strict"},
+    "fairness": "none",
+    "retention": {"ms": 14 * 24 * 3600 * 1000},
+    "overflow": "drop-oldest",
+    "dedupeWindowMs": 300_000,
+    "keepOutcomeMs": 0,
+    "maxInFlight": 1000,
+    "maxInFlightPerKey": 0,
+    "maxDeliveries": 20,
+    "retry": {"minMs": 1000, "maxMs": 300_000, "factor": 2},
+    "quotas": {},
+    "autoCreateConsumers": True,
+    "consumerStart": "earliest",
+}
+"""The judge assumes a plain log that keeps every message, whatever `topic_defaults` the nodes have."""
 
 
 class Clients:
@@ -72,6 +91,8 @@ class Clients:
         self._is_free.set()
         self._busy_count = 0
         self.acknowledged: list[float] = []
+        self.declares = False
+        """Whether a deleted topic is declared again. Otherwise the next publish creates it."""
 
     def note(self, e: Kind, f: str, **fields: Any) -> None:
         self._writer.write(Event(time.monotonic_ns(), e, f, **fields))
@@ -124,10 +145,14 @@ class Clients:
         finally:
             self._is_free.set()
 
-    async def close(self) -> None:
+    async def cancel(self) -> None:
+        """Stops all clients at once."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def close(self) -> None:
+        await self.cancel()
         if self._session is not None:
             await self._session.close()
 
@@ -296,7 +321,7 @@ class Clients:
     async def _administer(self, client: int) -> bool:
         """Fills, deletes and recreates a topic, and then reads it. No old message may reappear."""
         topic, index = self.volatile, 0
-        for _ in range(3):
+        for _ in range(3 if await self._declare(topic) else 0):
             _, applied = await self.publish(client, 0, topic)
             index = max(index, applied)
         node = self.any_node()
@@ -305,7 +330,8 @@ class Clients:
         self.note(kind, "delete", p=client)
         if kind != "ok":
             return False
-        await self.publish(client, 0, topic)
+        if await self._declare(topic):
+            await self.publish(client, 0, topic)
         node = self.any_node()
         self.note("invoke", "read", p=client, topic=topic, node=node, mode="local")
         headers = {"FalconQ-Min-Index": received["FalconQ-Index"]}
@@ -315,6 +341,13 @@ class Clients:
         self.note(kind, "read", p=client, rows=rows, index=int(received.get("FalconQ-Index", -1)))
         await asyncio.sleep(0.2)
         return True
+
+    async def _declare(self, topic: str) -> bool:
+        """Returns whether a publish will find or create the topic with the judge's settings."""
+        if not self.declares:
+            return True
+        kind, _, _ = await self.request("PUT", self.any_node(), f"/v1/topics/{topic}", json=TOPIC_SETTINGS)
+        return kind == "ok"
 
     async def drain(self) -> None:
         """Consumes until no message is left."""

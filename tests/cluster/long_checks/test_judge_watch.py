@@ -19,6 +19,7 @@ from chaos.judge.history import HistoryWriter, read_history
 from chaos.judge.judge import judge as judge_history
 from chaos.judge.operations import fold
 from tests.cluster.support.operated_shards import sharded
+from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
 ROOT = Path(__file__).parents[3]
@@ -121,6 +122,16 @@ async def test_a_kill_within_an_experiment_is_one_fault_with_the_pause_of_its_me
     assert "longest pause in kill: n1 " in output
 
 
+async def test_a_run_does_not_start_if_its_topics_would_get_the_defaults_of_the_nodes(tmp_path, make_cluster):
+    cluster = make_cluster(count=1)
+    cluster["n1"].settings |= {"topic_defaults": "workQueue=true", "admin_address": f"127.0.0.1:{free_ports(1)[0]}"}
+    cluster.start()
+    await cluster.wait_ready()
+    async with watching(tmp_path, "--nodes", f"n1={cluster['n1'].url}") as judge:
+        code, output = await judge.verdict()
+    assert (code, "void: the load could not start: the topic judged-" in output) == (1, True), output
+
+
 async def test_a_topic_whose_every_deletion_failed_is_read_after_the_run_like_the_others(tmp_path, make_cluster):
     cluster = make_cluster(count=1)
     cluster.start()
@@ -169,8 +180,14 @@ async def test_every_shard_of_a_secured_cluster_is_found_loaded_and_judged(tmp_p
                 await until("the judge sees the outage", is_fault_recorded)
                 node.start()
                 await until("shard-1 is back", lambda: succeeds("GET", f"https://127.0.0.1:{node.http_port}/readyz"))
+
+                async def is_each_shard_loaded():
+                    listing = await call(session, "GET", f"https://{address}/v1/shards")
+                    return all(shard["status"] and shard["status"]["messages"] > 0 for shard in listing["shards"])
+
+                await until("each shard stores messages", is_each_shard_loaded)
                 code, output = await judge.verdict()
-            listing = await call(session, "GET", f"https://{address}/v1/shards")
+            left = await call(session, "GET", f"https://{address}/v1/topics?consistency=linearizable")
 
         (secrets / "token").unlink()
         async with watching(tmp_path / "refused", "--service", address, "--credentials", secrets) as refused:
@@ -178,7 +195,7 @@ async def test_every_shard_of_a_secured_cluster_is_found_loaded_and_judged(tmp_p
 
     assert code == 0, output
     assert "valid: 2 shards" in output
-    assert all(shard["status"]["messages"] > 0 for shard in listing["shards"])
+    assert "judged" not in str(left)
     for name, other in (("shard-0", "shard-1"), ("shard-1", "shard-0")):
         events = read_history(next(judge.runs.glob(f"*/{name}/history.jsonl")))
         assert {event.node for event in events if event.e == "invoke"} == {"n1", f"{other}/n1", "service"}
