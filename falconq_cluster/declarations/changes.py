@@ -18,6 +18,7 @@ from falconq_cluster.client.calls.building import Ask, as_dictionary
 from falconq_cluster.client.calls.only_consumer import choose, consumer_names
 from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, ScheduleNotFound, TopicNotFound
 from falconq_cluster.client.schedule_sets import SET_HEADER, all_schedules, dropped_from
+from falconq_cluster.declarations.own_defaults import with_own_defaults
 from falconq_cluster.declarations.queue_declarations import TAGS, dead_letter_queue, differences, keeps_longer, shown
 from falconq_cluster.declarations.topic_file import Declaration, Wanted
 from falconq_cluster.declarations.yaml_documents import Warn
@@ -26,7 +27,7 @@ from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE, mean_the_
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
 from falconq_cluster.machine.state.sqs_queues import topic_of
-from falconq_cluster.machine.stored_settings import REJECT
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, REJECT
 from falconq_cluster.machine.versions import WORK_QUEUES_VERSION
 from falconq_cluster.only_consumer import UNNAMED
 
@@ -88,6 +89,9 @@ def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Chang
                 before = ask(as_dictionary(consumers.consumer(each.topic, each.consumer)))
         if before is None:
             new_topics.update([] if each.consumer else [each.topic])
+            is_plain_topic = not (each.consumer or each.topic in queue_topics or each.topic.endswith(DEAD_SUFFIX))
+            if declaration.has_own_defaults and is_plain_topic:
+                each = replace(each, settings=with_own_defaults(ask, each.settings, declaration.defaults))
             yield Change(each, None, each.settings)
             continue
         other = {name: new for name, new in each.settings.items() if not _is_same(each, name, before)}

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from falconq_cluster.broker.schedules.timing import first_run_ms
+from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.client.calls.messages import encode_message, new_message
 from falconq_cluster.client.schedule_sets import SET_HEADER
 from falconq_cluster.client.values import milliseconds, rfc3339
@@ -74,6 +75,9 @@ class Declaration:
     creates its topic may set that topic's retention and fairness."""
     schedule_sets: tuple[str, ...]
     """The sets that they declare completely. A schedule's header names its set."""
+    has_own_defaults: bool = False
+    """Whether new topics get `defaults`, which may be None, instead of those of the nodes."""
+    defaults: TopicDefaults | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,10 +195,11 @@ def _document(document: object, source: str, warn: Warn) -> Document:
         if "consumer" in settings:
             consumers[UNNAMED] = settings.pop("consumer")
         schedules = as_mapping(settings.pop("schedules", None), f"'schedules' of topic {topic}", "{nightly: {…}}")
-        found.append(_validated(Wanted(topic, None, settings)))
+        found.append(_validated(Wanted(topic, None, settings), warn))
         for consumer, values in consumers.items():
             wanted = Wanted(topic, consumer, {})
-            found.append(_validated(replace(wanted, settings=as_mapping(values, wanted.name, _CONSUMER_EXAMPLE))))
+            wanted = replace(wanted, settings=as_mapping(values, wanted.name, _CONSUMER_EXAMPLE))
+            found.append(_validated(wanted, warn))
         found += [_schedule(topic, name, values, set_name) for name, values in schedules.items()]
     return Document(source, found, set_name)
 
@@ -224,11 +229,11 @@ def _queues(typed: dict[str, Any], warn: Warn) -> list[Wanted]:
     return [Wanted(topic_of(name), None, settings, name) for name, settings in queues.items()]
 
 
-def _validated(typed: Wanted) -> Wanted:
+def _validated(typed: Wanted, warn: Warn) -> Wanted:
     """Converts the values, and checks everything that does not depend on the state of the cluster."""
     try:
         check_name(typed.topic if typed.consumer in (None, UNNAMED) else typed.consumer)
-        settings = converted(typed.settings)
+        settings = converted(typed.settings, lambda text: warn(f"{typed.name}: {text}"))
         body = msgspec.json.encode(settings)
         if typed.consumer is None:
             read_settings(body, depth_max=DEPTH_MAX)

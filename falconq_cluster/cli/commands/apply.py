@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -33,6 +34,15 @@ def apply(
         ),
     ],
     *,
+    defaults_from: Annotated[
+        Path | None,
+        typer.Option(
+            exists=True,
+            dir_okay=False,
+            metavar="FILE",
+            help="The nodes' TOML file. New topics get its topic_defaults, even if the nodes still run with others.",
+        ),
+    ] = None,
     yes: Yes = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show the changes, and exit with 1 if there are any.")
@@ -56,11 +66,12 @@ def apply(
     """
     if STANDARD_STREAM in files and not (yes or dry_run):
         raise stop("pass --yes or --dry-run with '-f -', because stdin can't also answer the question", EXIT_USAGE)
-    apply_wanted(connection, read_wanted(files), yes=yes, dry_run=dry_run, as_json=as_json)
+    apply_wanted(connection, read_wanted(files, defaults_from), yes=yes, dry_run=dry_run, as_json=as_json)
 
 
-def read_wanted(files: Sequence[Path]) -> Declaration:
+def read_wanted(files: Sequence[Path], defaults_from: Path | None = None) -> Declaration:
     """Reads, validates and merges the files, or exits with an error."""
+    from falconq_cluster.declarations.own_defaults import defaults_of_config
     from falconq_cluster.declarations.topic_file import merged, read_topic_file
 
     documents = []
@@ -70,7 +81,14 @@ def read_wanted(files: Sequence[Path]) -> Declaration:
             source = "stdin" if is_stdin else str(file)
             text = decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source)
             documents += read_topic_file(text, source, warn)
-        return merged(documents, warn)
+        wanted = merged(documents, warn)
+        if defaults_from is None:
+            return wanted
+        try:
+            defaults = defaults_of_config(decode(defaults_from.read_bytes(), str(defaults_from)), warn)
+        except ValueError as error:
+            raise ValueError(f"{defaults_from}: {error}") from error
+        return replace(wanted, has_own_defaults=True, defaults=defaults)
     except (OSError, ValueError) as error:
         raise stop(str(error), EXIT_USAGE) from error
 

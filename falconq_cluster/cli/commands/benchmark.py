@@ -100,6 +100,7 @@ def bench(
     from falconq_cluster.cli.bench.load import Load, run
     from falconq_cluster.cli.bench.workloads import READING, Plan
     from falconq_cluster.client.connections.credentials import Credentials
+    from falconq_cluster.declarations.own_defaults import with_own_defaults
 
     plan = Plan(
         workload=workload.value, topic=f"{TOPIC}{secrets.token_hex(4)}", message_bytes=size, batch=batch
@@ -116,7 +117,8 @@ def bench(
         )
         client.cluster()  # If no node responds, fail before there is a topic to delete.
         with _removed(client, plan.topic):
-            client.put_topic(plan.topic, {"partitions": partitions})
+            # A work queue would refuse the load once it is full, and would delete what the readers read again.
+            client.put_topic(plan.topic, with_own_defaults(client.ask, {"partitions": partitions}, None))
             if workload in READING:
                 _fill(client, plan.topic, size)
             with _watching(load, local if workload == Workload.FAILOVER else None) as look:

@@ -226,11 +226,22 @@ def shard_without_leader(client: Client) -> str | None:
     return None
 
 
-def declare_topics(deadline: float) -> None:
+def defaults_flags(plan: Plan) -> list[str]:
+    """This job runs beside the rollout, so the node that gets a new topic may still have the earlier defaults."""
+    if "FALCONQ_TOPIC_DEFAULTS" not in plan["settings"]:
+        return []
+    if "--defaults-from" not in subprocess.check_output([*APPLY, "--help"], text=True):
+        print("Warning: with this image, new topics get the topic_defaults of the nodes that are running now.")
+        return []
+    return ["--defaults-from", str(HERE / "defaults.toml")]
+
+
+def declare_topics(plan: Plan, deadline: float) -> None:
     """Tries twice, because the other job may have deleted a schedule that this one was about to delete."""
+    flags = defaults_flags(plan)
     for _ in range(2):
         patience = f"{max(REQUEST_SECONDS, deadline - time.monotonic()):.0f}s"
-        if subprocess.call([*APPLY, "--yes", "--timeout", patience]) == 0:
+        if subprocess.call([*APPLY, *flags, "--yes", "--timeout", patience]) == 0:
             return
     sys.exit("The topics and queues were not declared. Correct the chart's values, and upgrade again.")
 
@@ -279,7 +290,7 @@ def apply(plan: Plan, deadline: float) -> None:
         sys.exit("\n".join(problems))
     wait_until(partial(add_shards, wanted=plan["shards"]), plan, deadline)
     if plan["hasTopics"]:
-        declare_topics(deadline)
+        declare_topics(plan, deadline)
     # Tokens come last, so that a program whose token works finds its topics.
     refusals: list[str] = []
     for name, token in plan["tokens"].items():

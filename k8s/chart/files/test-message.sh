@@ -3,7 +3,8 @@
 set -eu
 topic=falconq-test-message
 message=hello-$(date +%s)-$$
-falconq topic set "$topic" > /dev/null
+# The nodes' topic_defaults might refuse a new consumer, or start it behind the message.
+falconq topic set "$topic" autoCreateConsumers=true consumerStart=earliest > /dev/null
 trap 'falconq topic delete "$topic" --yes > /dev/null' EXIT
 falconq publish "$topic" "$message" > /dev/null
 delivered=$(falconq consume "$topic" test)

@@ -43,6 +43,7 @@ data:
   {{- end }}
   plan.json: {{ toJson $plan | toJson }}
   topics.json: {{ toJson $topics | toJson }}
+  defaults.toml: {{ print "topic_defaults = " (get $plan.settings "FALCONQ_TOPIC_DEFAULTS" | toJson) | toJson }}
 {{- end }}
 
 {{- $hasWork := or $topics $tokens (gt (int $values.shards.count) 1) }}

@@ -24,6 +24,7 @@ async def test_a_load_is_measured_and_its_topic_removed_also_when_it_is_interrup
     make_cluster: Callable[..., Cluster], tmp_path: Path
 ) -> None:
     cluster = make_cluster(count=1)
+    cluster["n1"].settings["topic_defaults"] = "workQueue=true retention=1MiB autoCreateConsumers=false"
     cluster.start()
     await cluster.wait_ready()
     urls = cluster["n1"].url
