@@ -93,6 +93,7 @@ from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.lock import DirectoryLock
 from falconq_cluster.telemetry import Metrics, configure_logging
+from falconq_cluster.tls import Tls, TlsFiles
 
 log = structlog.get_logger(__name__)
 
@@ -116,6 +117,7 @@ def run(settings: Settings) -> int:
     for doubt in settings.doubts():
         log.warning("setting_doubtful", reason=doubt)
     try:
+        topic_defaults_from(settings, lambda doubt: log.warning("setting_doubtful", reason=f"topic_defaults: {doubt}"))
         if nesting := check_start(settings.data_dir):
             log.warning("setting_doubtful", reason=nesting)
         _make_data_dir(settings)
@@ -259,7 +261,7 @@ class _Process:
             admin_tokens=settings.admin_tokens,
             key_secret=next(iter(settings.sqs_secrets), ""),
             web_tokens=open_web_tokens(settings.web_tokens, self._clock),
-            tls=None if settings.http_tls is None else open_tls("http", settings.http_tls, monotonic_ms).server,
+            tls=None if settings.http_tls is None else self._open_tls("http", settings.http_tls, monotonic_ms).server,
             tracing=self._tracing,
             shards=self._shards,
             sqs_queues=NativeQueues(QueueService(self._node.engine, asyncio.get_running_loop())),
@@ -431,9 +433,15 @@ class _Process:
             disconnect=close_network_sockets,
         )
 
+    def _open_tls(self, what: str, files: TlsFiles, now_ms: Callable[[], int]) -> Tls:
+        """Loads the certificates, and reports their expiry in the metrics. Raises: ConfigurationError."""
+        tls = open_tls(what, files, now_ms)
+        self._metrics.before_scrape(lambda: self._metrics.certificate_expiry(what).set(tls.expiry_s()))
+        return tls
+
     def _make_network(self) -> MakeTransport:
         settings = self._settings
-        tls = None if settings.raft_tls is None else open_tls("raft", settings.raft_tls, self._clock.monotonic_ms)
+        tls = None if settings.raft_tls is None else self._open_tls("raft", settings.raft_tls, self._clock.monotonic_ms)
 
         def make(
             events: Callable[[], PeerEvents], hello: Callable[[], Hello], check_hello: Callable[[Hello], str | None]

@@ -8,8 +8,13 @@ Rules:
 from __future__ import annotations
 
 import asyncio
+import base64
+import math
+import re
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +33,8 @@ RECORD_BYTES = 16 * 1024
 """The largest TLS record has this much plain text."""
 READ_COPIES = 3
 """The loop's TLS layer keeps buffers of up to this many times a connection's largest read, until it closes."""
+_DER_VERSION_TAG = 0xA0
+_DER_LONG_FORM = 0x80
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
@@ -37,6 +44,32 @@ class TlsFiles(msgspec.Struct, frozen=True):
     key_file: Path
     ca_file: Path | None = None
     """One or more certificates; if given, the other side must show one that they have signed."""
+
+
+def _expiries_s(pem: bytes) -> Iterator[float]:
+    """Yields the `notAfter` of each certificate (RFC 5280, 4.1). `ssl` shows it only for those of a peer or a CA."""
+    for text in re.findall(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", pem, re.DOTALL):
+        # OpenSSL has read the file, so this fails only if it is being replaced. It is then read again.
+        with suppress(ValueError, IndexError):
+            (certificate,) = _der_values(base64.b64decode(text))
+            fields = _der_values(_der_values(certificate)[0])
+            has_version = _der_values(certificate)[0][0] == _DER_VERSION_TAG
+            _, not_after = _der_values(fields[3 + has_version])
+            form = "%Y%m%d%H%M%SZ" if len(not_after) == len("YYYYMMDDHHMMSSZ") else "%y%m%d%H%M%SZ"
+            yield datetime.strptime(not_after.decode(), form).replace(tzinfo=UTC).timestamp()
+
+
+def _der_values(data: bytes) -> list[bytes]:
+    """Splits the content of a DER sequence into the contents of its elements."""
+    values = []
+    while data:
+        start, length = 2, data[1]
+        if length > _DER_LONG_FORM:
+            start += length - _DER_LONG_FORM
+            length = int.from_bytes(data[2:start])
+        values.append(data[start : start + length])
+        data = data[start + length :]
+    return values
 
 
 class _DirectContext(ssl.SSLContext):
@@ -58,7 +91,7 @@ class Tls:
         self._files = files
         self._now_ms = now_ms
         self._versions = self._look()
-        self._server, self._client = self._read()
+        self._server, self._client, self._expiry_s = self._read()
         self._looked_ms = now_ms()
 
     def server(self) -> ssl.SSLContext:
@@ -71,12 +104,17 @@ class Tls:
         self._follow()
         return self._client
 
+    def expiry_s(self) -> float:
+        """Returns the Unix time at which the first of the certificates in use expires."""
+        self._follow()
+        return self._expiry_s
+
     def _look(self) -> list[tuple[int, int, int]]:
         files = (self._files.cert_file, self._files.key_file, self._files.ca_file)
         found = [file.stat() for file in files if file is not None]
         return [(each.st_mtime_ns, each.st_size, each.st_ino) for each in found]
 
-    def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext, float]:
         files = self._files
         check_pem_files(files.cert_file, files.key_file, files.ca_file)
         contexts = _DirectContext(ssl.PROTOCOL_TLS_SERVER), _DirectContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -87,7 +125,8 @@ class Tls:
             if files.ca_file is not None:
                 context.load_verify_locations(files.ca_file)
                 context.verify_mode = ssl.CERT_REQUIRED
-        return contexts
+        used = filter(None, (files.cert_file, files.ca_file))
+        return *contexts, min((each for file in used for each in _expiries_s(file.read_bytes())), default=math.inf)
 
     def _follow(self) -> None:
         now_ms = self._now_ms()
@@ -98,7 +137,7 @@ class Tls:
             versions = self._look()
             if versions == self._versions:
                 return
-            self._server, self._client = self._read()
+            self._server, self._client, self._expiry_s = self._read()
         except OSError as error:
             log.warning("certificate_not_read", file=str(self._files.cert_file), reason=str(error))
             return

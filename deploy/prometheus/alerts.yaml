@@ -504,3 +504,54 @@ groups:
             For five minutes, a move to another shard has been in the state failed or retrying. The source shard still
             stores and serves the families.
           runbook: Run falconq shard list, which shows the reason. After fixing that cause, run falconq shard move again, or add --abort to that command to give the move up.
+  - name: falconq-installation
+    rules:
+      - alert: FalconQCertificateExpiring
+        expr: min by (namespace, job, instance) (falconq_certificate_expiry_timestamp_seconds) - time() < 21 * 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: A certificate of {{ $labels.instance }} or of its CA expires within 21 days.
+          description: >-
+            After that, clients and other nodes can't connect to this node.
+          runbook: >-
+            Run configure.sh with systemd, or helm upgrade with Helm, to renew the certificate. If falconq certs show says that it is the CA's,
+            replace the CA.
+      - alert: FalconQBackupFailed
+        expr: >-
+          node_systemd_unit_state{name="falconq-backup.service", state="failed"} == 1
+          or (kube_cronjob_status_last_schedule_time{cronjob="falconq-backup"}
+          unless kube_cronjob_status_last_successful_time{cronjob="falconq-backup"}
+          >= kube_cronjob_status_last_schedule_time{cronjob="falconq-backup"}
+          unless kube_cronjob_status_active{cronjob="falconq-backup"} > 0)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The last scheduled backup has failed.
+          description: >-
+            This alert needs kube-state-metrics, or a node_exporter with its systemd collector on the machine that takes
+            the backups.
+          runbook: >-
+            Read the log of the backup's job, or run journalctl -u falconq-backup. Fix the cause, and run the backup again.
+      - alert: FalconQOutboxStalled
+        expr: max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}) > 60 or (max by (namespace, job) (up{job="falconq-outbox"}) unless max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The rows of the outbox are not being published.
+          description: >-
+            A row has waited for more than a minute, or no relay can read the table. The rows are not lost.
+          runbook: Start the relays if they are down. Otherwise their logs say why they can't publish.
+      - alert: FalconQOutboxRowsRefused
+        expr: max by (namespace, job) (falconq_outbox_refused_rows{job="falconq-outbox"}) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster has refused {{ $value }} rows of the outbox.
+          description: >-
+            These rows stay in the table, with the reason in the column error.
+          runbook: Correct each row and set its error to NULL, or delete it.

@@ -831,3 +831,103 @@ tests:
         eval_time: 16m
         exp_samples:
           - {labels: '{alertname="FalconQMoveFailing"}', value: 1}
+
+  - name: A certificate has 21 days and ten minutes left
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: falconq_certificate_expiry_timestamp_seconds{job="falconq", instance="a", port="http"}
+        values: 1815000x200
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 65m
+      - expr: *firing
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{alertname="FalconQCertificateExpiring"}', value: 1}
+
+  - name: The backup's unit fails
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: node_systemd_unit_state{name="falconq-backup.service", state="failed"}
+        values: 0x10 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="FalconQBackupFailed"}', value: 1}
+
+  - name: The backup's job succeeds, and the next one runs for long and fails
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: kube_cronjob_status_last_schedule_time{cronjob="falconq-backup"}
+        values: 0x10 600x30
+      - series: kube_cronjob_status_last_successful_time{cronjob="falconq-backup"}
+        values: 30x40
+      - series: kube_cronjob_status_active{cronjob="falconq-backup"}
+        values: 0x10 1x10 0x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 20m
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="FalconQBackupFailed"}', value: 1}
+
+  - name: A row of the outbox waits
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: up{job="falconq-outbox", instance="r"}
+        values: 1x20
+      - series: falconq_outbox_oldest_age_seconds{job="falconq-outbox", instance="r"}
+        values: 0x10 0+60x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="FalconQOutboxStalled"}', value: 1}
+
+  - name: The only relay stops responding
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: up{job="falconq-outbox", instance="r"}
+        values: 1x10 0x10
+      - series: falconq_outbox_oldest_age_seconds{job="falconq-outbox", instance="r"}
+        values: 0x10 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="FalconQOutboxStalled"}', value: 1}
+
+  - name: A row of the outbox is refused
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: falconq_outbox_refused_rows{job="falconq-outbox", instance="r"}
+        values: 0x10 1x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="FalconQOutboxRowsRefused"}', value: 1}

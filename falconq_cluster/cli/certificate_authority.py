@@ -94,6 +94,14 @@ def read_certificates(file: Path) -> Iterator[Shown]:
         )
 
 
+def names_in(file: Path) -> set[str]:
+    """Returns the hosts of a node's certificate, and none if the file is missing or can't be read."""
+    try:
+        return set(next(read_certificates(file)).names)
+    except (OSError, ValueError):
+        return set()
+
+
 def _read(file: Path) -> bytes:
     return to_utf8(file.read_bytes(), str(file))
 

@@ -71,6 +71,7 @@ class Metrics:
         """The rows about topics, consumers and schedules, which each scrape writes anew."""
         self._raft()
         self._disk()
+        self._certificates()
         self._shards()
         for collector in (self._registry, *self._parted):
             registry.register(collector)
@@ -456,6 +457,17 @@ class Metrics:
         )
         self.disk_free = self._gauge("falconq_disk_free_bytes", "Free space in the file system of the data directory.")
         self.disk_size = self._gauge("falconq_disk_size_bytes", "Size of the data directory's file system.")
+
+    def _certificates(self) -> None:
+        self._certificate_expiry = Gauge(
+            "falconq_certificate_expiry_timestamp_seconds",
+            "When the first certificate that the port `http` or `raft` uses or trusts expires. Absent without TLS.",
+            ["shard", "port"],
+            registry=self._registry,
+        )
+
+    def certificate_expiry(self, port: str) -> Gauge:
+        return self._certificate_expiry.labels(self.shard, port)
 
     def _shards(self) -> None:
         self.directory_shards = self._gauge("falconq_directory_shards", "Shards that the directory names, at least 1.")

@@ -6,13 +6,14 @@ import re
 
 from prometheus_client import CollectorRegistry
 
+from falconq_cluster.outbox.command import METRICS as RELAY_METRICS
 from falconq_cluster.telemetry import Metrics
 
 METRIC = re.compile(r"[\w:]*\bfalconq_[\w:]+")
 
 
 def exported() -> set[str]:
-    """Names of all samples that a node shows."""
+    """Names of all samples that a node or a relay shows."""
     registry = CollectorRegistry()
     metrics = Metrics(registry)
     metrics.http_requests.labels("GET", "/", "200", "fast").value += 1
@@ -36,8 +37,10 @@ def exported() -> set[str]:
     metrics.job_wait.labels("s", "t", "c").observe(1)
     metrics.job_run.labels("s", "t", "c").observe(1)
     metrics.schedule_skipped.add("t", "s", value=1)
+    metrics.certificate_expiry("http").set(1)
     metrics.moves.add("failed", value=1)
     metrics.schedule_runs("refused").inc()
     metrics.consumer_lag.add("t", "c", "low", value=1)
     metrics.consumer_oldest_age.add("t", "c", "low", value=1)
-    return {sample.name for metric in registry.collect() for sample in metric.samples}
+    of_relays = set(METRIC.findall(RELAY_METRICS))
+    return of_relays | {sample.name for metric in registry.collect() for sample in metric.samples}

@@ -157,9 +157,14 @@ def test_every_metric_in_an_alert_is_narrowed_to_the_release(everything, tmp_pat
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec))
     run(tool("promtool"), "check", "rules", tmp_path / "rules.yaml")
     for rule in (rule for group in spec["groups"] for rule in group["rules"]):
-        selectors = re.findall(r"\b(?:up|[\w:]*falconq_[\w:]+)\b(\{[^}]*\})?", rule["expr"])
+        selectors = re.findall(r"\b(?:up|kube_\w+|[\w:]*falconq_[\w:]+)\b(\{[^}]*\})?", rule["expr"])
         assert selectors, rule
-        assert all(each.startswith('{namespace="falconq",job="one-falconq"') for each in selectors), rule
+        scope = '{namespace="falconq",job="one-falconq"'
+        if rule.get("alert") == "FalconQBackupFailed":
+            scope = '{namespace="falconq",cronjob="one-falconq-backup"}'
+        elif rule.get("alert", "").startswith("FalconQOutbox"):  # The relays belong to the application.
+            scope = '{job="falconq-outbox"}'
+        assert all(each.startswith(scope) for each in selectors), rule
         assert 'job="falconq"' not in rule["expr"]
 
 

@@ -7,6 +7,7 @@ import socket
 import ssl
 import stat
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -118,3 +119,18 @@ def test_the_authority_that_has_the_key_signs_while_an_old_one_is_still_trusted(
     trusted.write_text(Path("old/ca.crt").read_text() + trusted.read_text())
     certs("issue", "n1")
     assert Path("certs/n1.crt").exists()
+
+
+def test_a_renewal_names_the_hosts_that_it_drops() -> None:
+    certs("init")
+    certs("issue", "n1", "--host", "10.0.0.1", "--host", "queue.example")
+    assert certs("issue", "n1", "--force", "--host", "10.0.0.1", "--host", "queue.example").stderr == ""
+    assert "--host 10.0.0.1 --host queue.example" in certs("issue", "n1", "--force").stderr
+
+
+@pytest.mark.parametrize("days", ["30", "20000"], ids=["before 2050", "after 2050"])
+def test_a_node_knows_when_its_first_certificate_expires(days: str) -> None:
+    certs("init", "--days", "30000")
+    certs("issue", "n1", "--days", days)
+    tls = Tls(TlsFiles(Path("certs/n1.crt"), Path("certs/n1.key"), Path("certs/ca.crt")), lambda: 0)
+    assert tls.expiry_s() == datetime.fromisoformat(shown("certs/n1.crt")[0]["expiresAt"]).timestamp()

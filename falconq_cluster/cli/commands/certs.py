@@ -13,7 +13,7 @@ import typer
 
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
-from falconq_cluster.cli.output import EXIT_USAGE, counted, echo, print_json, show, stop
+from falconq_cluster.cli.output import EXIT_USAGE, counted, echo, print_json, show, stop, warn
 from falconq_cluster.config.addresses import NAME_PATTERN
 
 app = App(help="Create TLS certificates with a private authority.")
@@ -91,7 +91,11 @@ def issue(
     if client and host:
         raise stop("--host is only for nodes, and can't be used with --client", EXIT_USAGE)
     with _making() as making:
+        before = making.names_in(directory / f"{name}.crt")
         file, expires = making.issue(directory, name, host or (), is_client=client, days=days, replaces=force)
+        if lost := sorted(before - making.names_in(file)):
+            flags = " ".join(f"--host {each}" for each in lost)
+            warn(f"clients that use {', '.join(lost)} will refuse this certificate; to keep those names, add {flags}")
     show(
         {"file": str(file), "expiresAt": expires},
         as_json=as_json,

@@ -41,9 +41,13 @@ spec:
 {{- $rules := (.Files.Get "files/alerts/prometheusrule.yaml" | fromYaml).spec }}
 {{- range $rules.groups }}
 {{- range .rules }}
+{{- /* The outbox's relays run beside the application, and not in this namespace. */}}
+{{- if not (contains `job="falconq-outbox"` .expr) }}
 {{- $query := replace `{job="falconq"}` "" .expr }}
+{{- $query = replace `cronjob="falconq-backup"` (printf "namespace=%q,cronjob=\"%s-backup\"" $.Release.Namespace $name) $query }}
 {{- $query = regexReplaceAll `\b(up|(?:namespace_job:)?falconq_[\w:]+)\b` $query (printf "${1}{%s}" $scope) }}
 {{- $_ := set . "expr" (replace (print $scope "}{") (print $scope ",") $query) }}
+{{- end }}
 {{- end }}
 {{- end }}
 ---
