@@ -1,6 +1,6 @@
 #!/bin/sh
-# Creates one token for each program, and saves it as NAME.token in this directory. It needs the admin token.
-# A token whose file exists keeps its secret, so you can edit the roles and run this again.
+# Creates the tokens of tokens.yaml and one for backups, and saves each as NAME.token in the current directory.
+# It needs the admin token. A token whose file exists keeps its secret, so you can edit the roles and run this again.
 set -eu
 umask 077
 
@@ -11,8 +11,12 @@ token() {
   falconq token create "$name" --secret-file "$name.token" --replace "$@" >/dev/null
 }
 
-token web --role publish:apps
-token builder --role consume:apps
-token autoscaler --role metrics
-token metrics --role metrics
-token deploy --role manage:apps --role consume:apps
+declared=$(python3 -c '
+import shlex, sys, yaml
+for name, token in yaml.safe_load(sys.stdin)["tokens"]["declared"].items():
+    if token.keys() != {"roles"}:
+        sys.exit(f"tokens.sh sets only roles; create the token {name} with falconq token create")
+    print(shlex.join(["token", name, *(f"--role={role}" for role in token["roles"])]))
+' <"$(dirname "$0")/tokens.yaml")
+eval "$declared"
+token backup --role admin

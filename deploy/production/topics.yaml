@@ -5,6 +5,8 @@ topics:
     workQueue: true
     retention: 256MiB
     keepOutcomeMs: 1d
+    # A repeated publish, as of a row of the outbox after an outage of the relays, is recognized for this long.
+    dedupeWindowMs: 1d
     # A worker with a mistyped consumer name is refused. It would otherwise run every job a second time.
     autoCreateConsumers: false
     consumer:

@@ -15,11 +15,3 @@ settings:
     levels: [low, normal, high]
     defaultPriority: normal
     keepOutcomeMs: 1d
-
-# Each token is in the secret falconq-NAME-token.
-tokens:
-  declared:
-    web: {roles: ["publish:apps"]}
-    builder: {roles: ["consume:apps"]}
-    autoscaler: {roles: [metrics]}
-    metrics: {roles: [metrics]}

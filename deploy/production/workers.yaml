@@ -1,4 +1,4 @@
-# The workers of the queue `apps` and their KEDA autoscaler, for the namespace in which the chart keeps its secrets.
+# The workers of the queue `apps`, for a namespace that connect.sh has prepared. An autoscaler sets their number.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -8,11 +8,18 @@ spec:
     matchLabels: {app.kubernetes.io/name: builder}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: builder, falconq.io/client: "true"}
+      labels: {app.kubernetes.io/name: builder}
     spec:
+      terminationGracePeriodSeconds: 30 # Five seconds more than the worker's stop timeout.
+      automountServiceAccountToken: false
       enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
       containers:
-        - name: worker
+        - name: builder
           image: registry.example/team/builder:1 # It has builder.py in its working directory.
           command: [falconq, worker, "builder:worker", --health-address, "0.0.0.0:8000"]
           env:
@@ -21,44 +28,24 @@ spec:
             - name: FALCONQ_TOKEN
               valueFrom:
                 secretKeyRef: {name: falconq-builder-token, key: token}
+          ports:
+            - {name: health, containerPort: 8000}
           readinessProbe:
-            httpGet: {path: /readyz, port: 8000}
+            httpGet: {path: /readyz, port: health}
           livenessProbe:
-            httpGet: {path: /livez, port: 8000}
+            httpGet: {path: /livez, port: health}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            requests: {cpu: 50m, memory: 128Mi}
+            limits: {memory: 512Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: ca, mountPath: /etc/falconq}
+            - {name: ca, mountPath: /etc/falconq, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
-        - name: ca
-          secret:
-            secretName: falconq-tls
-            items: [{key: ca.crt, path: ca.crt}]
----
-apiVersion: keda.sh/v1alpha1
-kind: TriggerAuthentication
-metadata:
-  name: builder
-spec:
-  secretTargetRef:
-    - {parameter: token, name: falconq-autoscaler-token, key: token}
----
-apiVersion: keda.sh/v1alpha1
-kind: ScaledObject
-metadata:
-  name: builder
-spec:
-  scaleTargetRef:
-    name: builder
-  pollingInterval: 10 # Seconds.
-  minReplicaCount: 0
-  # More workers than the queue's rate keeps busy would not help: 20 jobs a second of two seconds each need four.
-  maxReplicaCount: 4
-  triggers:
-    # One worker for every 10 jobs that are running or due, because that is its `concurrency`.
-    - type: metrics-api
-      authenticationRef:
-        name: builder
-      metadata:
-        url: https://falconq.falconq:8080/v1/topics/apps
-        authMode: bearer
-        valueLocation: stored.workload
-        targetValue: "10"
+        - {name: ca, configMap: {name: falconq-ca}}
+        - {name: tmp, emptyDir: {}}

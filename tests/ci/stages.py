@@ -133,7 +133,7 @@ CORE = (
     real("guides", "The commands of the README and the guides", cluster("guides")),
     Stage(
         name="walk",
-        about="One queue from the README through the guides to production, with its autoscalers and alerts",
+        about="One queue from the README through the guides to production, with its alerts and procedures",
         tests=cluster("walk"),
         packages=(*BASICS, "nginx", "prometheus"),
     ),
@@ -163,7 +163,7 @@ OUTSIDE = (
         tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),
         paths=(
             *(*MANIFESTS, "k8s/scripts", "k8s/restore", "deploy/systemd", *PROBES, *PODS_SUPPORT),
-            *within("docs/operate", "backup.md cluster.md"),
+            *("docs/operate/backup.md", "deploy/production/relay.service"),
             *within("tests/deploy", "fake_kubectl.py rolling.py service.py"),
         ),
         packages=(*NAMESPACES, "openssl", "strace", "systemd"),
@@ -417,7 +417,7 @@ OWN = (
             "clients/typescript/src/outbox.ts",
             *cluster("support/postgres.py support/outbox_relay.py"),
             *BOUNDS,
-            *("docs/guides/outbox.md", "docs/operate/production.md", "deploy/production", "examples/shop"),
+            *("docs/guides/outbox.md", "deploy/production", "examples/shop"),
         ),
         packages=(*BASICS, "postgresql", "pgbouncer"),
         tools=("node",),

@@ -3,32 +3,59 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
+import sys
 import tomllib
+from pathlib import Path
 
 import pytest
 import yaml
 
+from falconq_cluster.client import Client
 from tests.cluster.support.processes import free_ports
+from tests.cluster.support.single import single_node
 from tests.deploy.chart import template, write_job
-from tests.deploy.tools import ROOT, only, run, tool
+from tests.deploy.tools import ROOT, only
+from tests.kube.guides import block
 
 FILES = ROOT / "deploy/production"
-VALUES = yaml.safe_load((FILES / "values.yaml").read_text()) | yaml.safe_load((FILES / "topics.yaml").read_text())
+VALUES = {
+    key: value
+    for name in ("values.yaml", "topics.yaml", "tokens.yaml")
+    for key, value in yaml.safe_load((FILES / name).read_text()).items()
+}
 
 
-def test_the_chart_and_systemd_get_the_same_topic_defaults_and_tokens():
+def test_the_chart_and_systemd_get_the_same_topic_defaults():
     defaults = tomllib.loads((FILES / "falconq.toml").read_text())["topic_defaults"]
     plan = json.loads(only(template(VALUES), "ConfigMap", "falconq-setup")["data"]["plan.json"])
     assert json.loads(plan["settings"]["FALCONQ_TOPIC_DEFAULTS"]) == defaults
-    lines = re.findall(r"^token (\w+) (.*)", (FILES / "tokens.sh").read_text(), re.MULTILINE)
-    roles = {name: {"roles": flags.split()[1::2]} for name, flags in lines}
-    page = (ROOT / "docs/operate/production.md").read_text()
-    for name, token in roles.items():
-        assert f"| `{name}` | {', '.join(f'`{role}`' for role in token['roles'])} |" in page
-    del roles["deploy"]  # The chart applies the topic file itself.
-    assert VALUES["tokens"]["declared"] == roles
+
+
+@pytest.mark.parametrize("before", ["", "partitions=4 levels=a,b defaultPriority=b"])
+def test_a_new_topic_gets_the_defaults_of_its_release_from_a_node_that_still_has_others(tmp_path, before):
+    topics = {"named": VALUES["topics"]["apps"], "bare": {"consumer": {}}, "log": {"retention": "7d"}}
+    topics |= {"plain": {"workQueue": False}, "own": {"levels": ["x", "y"], "retention": "1GiB"}}
+    command = write_job({"settings": VALUES["settings"], "topics": topics}, tmp_path)
+    found = []
+    for name, defaults in (("old", before), ("new", json.dumps(VALUES["settings"]["topic_defaults"]))):
+        (tmp_path / name).mkdir()
+        with single_node(tmp_path / name, topic_defaults=defaults) as node, Client(node.url) as client:
+            if name == "old":
+                subprocess.run([*command, "apply", "--seconds=120"], env={"FALCONQ_URL": node.url}, check=True)
+            else:
+                client.apply({"topics": topics})
+            found.append({topic: client.topic(topic).settings for topic in topics})
+    assert found[0] == found[1]
+    assert found[0]["bare"]["workQueue"]
+
+
+def test_the_test_message_arrives_whatever_the_defaults_say_of_new_consumers(tmp_path):
+    with single_node(tmp_path, topic_defaults="autoCreateConsumers=false consumerStart=latest") as node:
+        environment = {"FALCONQ_URL": node.url, "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+        subprocess.run(["sh", ROOT / "k8s/chart/files/test-message.sh"], env=environment, check=True)
 
 
 @pytest.mark.parametrize("priority", ["normal", "urgent"])
@@ -42,18 +69,12 @@ def test_the_chart_s_check_takes_the_files_and_refuses_wrong_topic_defaults(tmp_
     assert ("topic_defaults" in done.stdout + done.stderr, done.returncode != 0) == (priority == "urgent",) * 2, done
 
 
-def test_the_workers_and_their_autoscaler_use_secrets_that_the_chart_creates(tmp_path):
-    deployment, authentication, _ = yaml.safe_load_all((FILES / "workers.yaml").read_text())
-    (file := tmp_path / "deployment.yaml").write_text(yaml.safe_dump(deployment))
-    run(tool("kubernetes-validate"), "--strict", "-k", "1.32", file)
-    pod = deployment["spec"]["template"]["spec"]
-    [volume] = pod["volumes"]
-    used = [
-        *authentication["spec"]["secretTargetRef"],
-        *(each["valueFrom"]["secretKeyRef"] for each in pod["containers"][0]["env"] if "valueFrom" in each),
-        *({"name": volume["secret"]["secretName"], "key": each["key"]} for each in volume["secret"]["items"]),
-    ]
-    resources = template(VALUES | {"monitoring": {"enabled": False}}, existing=[])  # The stand-in has no operator.
-    for each in used:
-        secret = only(resources, "Secret", each["name"])
-        assert each["key"] in secret.get("data", {}) | secret.get("stringData", {})
+@pytest.mark.parametrize("tokens", ["tokens.yaml", "shop/tokens.yaml"])
+def test_the_manifests_use_secrets_that_the_chart_creates_and_the_page_copies(tokens):
+    text = "".join((FILES / name).read_text() for name in ("workers.yaml", "relay.yaml", "autoscaler.yaml"))
+    copied = block("operate/production.md", "./connect.sh shop").splitlines()[0].split()[2:]
+    assert set(re.findall(r"falconq-(\w+)-token", text)) == {*copied} - {"web"}
+    values = VALUES | yaml.safe_load((FILES / tokens).read_text())
+    resources = template(values | {"monitoring": {"enabled": False}}, existing=[])  # The stand-in has no operator.
+    for name in copied:
+        only(resources, "Secret", f"falconq-{name}-token")

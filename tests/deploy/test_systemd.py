@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.config.settings import load_settings
 from falconq_cluster.errors import EXIT_BUG, EXIT_CONFIGURATION, EXIT_DISK
 from falconq_cluster.node.offline import check_backup
 from tests.certificates import Authority
@@ -80,6 +79,12 @@ def test_the_template_for_shards_differs_from_the_unit_only_in_its_names(tmp_pat
     assert run(tool("systemd-analyze"), "verify", instance) == ""
 
 
+def test_systemd_takes_the_unit_of_the_relay(tmp_path: Path) -> None:
+    text = (ROOT / "deploy/production/relay.service").read_text()
+    (unit := tmp_path / "relay.service").write_text(text.replace("/srv/shop/.venv/bin/falconq", "/bin/true"))
+    assert run(tool("systemd-analyze"), "verify", unit) == ""
+
+
 def test_a_node_that_ended_for_its_disk_is_started_again_for_as_long_as_it_takes() -> None:
     unit = dict(re.findall(r"^(\w+)=(.*)$", UNIT.read_text(), re.MULTILINE))
     assert unit["Restart"] == "on-failure"
@@ -87,19 +92,6 @@ def test_a_node_that_ended_for_its_disk_is_started_again_for_as_long_as_it_takes
     assert prevented == {EXIT_BUG, EXIT_CONFIGURATION}
     assert EXIT_DISK not in prevented
     assert unit["StartLimitIntervalSec"] == "0"
-
-
-def test_the_settings_of_the_guide_and_of_the_unit_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    guide = (ROOT / "docs/operate/cluster.md").read_text()
-    lines = re.findall(r"^    (FALCONQ_\w+)=(.*)$", guide, re.MULTILINE)
-    lines += re.findall(r"^Environment=(FALCONQ_\w+)=(.*)$", UNIT.read_text(), re.MULTILINE)
-    for name, value in lines:
-        monkeypatch.setenv(name, value)
-    settings = load_settings({})
-    assert settings.node_id in settings.peers
-    assert str(settings.data_dir).startswith("/var/lib/falconq/")
-    assert len(settings.cluster_secret.get_secret_value()) > 0
-    assert {"FALCONQ_PEERS", "FALCONQ_CLUSTER_SECRET", "FALCONQ_DATA_DIR"} <= {name for name, _ in lines}
 
 
 async def test_a_node_needs_no_system_call_that_the_unit_forbids(tmp_path: Path, http: Http) -> None:
@@ -134,6 +126,8 @@ def test_the_unit_hides_nothing_that_the_process_metrics_read() -> None:
 def test_the_timer_starts_a_backup_whose_failure_stays_visible(tmp_path: Path) -> None:
     installed(tmp_path, BACKUP)
     assert run(tool("systemd-analyze"), "verify", installed(tmp_path, BACKUP.with_suffix(".timer"))) == ""
+    hourly = BACKUP.with_name("falconq-backup-hourly.timer")
+    assert run(tool("systemd-analyze"), "verify", installed(tmp_path, hourly)) == ""
     unit = dict(re.findall(r"^(\w+)=(.*)$", BACKUP.read_text(), re.MULTILINE))
     assert unit["Type"] == "oneshot"
     assert unit["ExecStart"].startswith("/"), "a prefix could hide the exit code"

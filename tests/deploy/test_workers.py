@@ -13,16 +13,22 @@ import pytest
 import yaml
 
 from tests.clients.tools import MODULES
+from tests.deploy import crds
 from tests.deploy.exported_metrics import METRIC, exported
-from tests.deploy.tools import ROOT, leave_out, only, render, run, tool
+from tests.deploy.tools import ROOT, leave_out, only, run, tool
 
 EXAMPLE = ROOT / "k8s/examples/workers"
+FILES = ROOT / "deploy/production"
 MODEL = MODULES.resolve() / "@kubernetes-models/keda/keda.sh/v1alpha1/ScaledObject.js"
 JUDGE = "new (require(process.argv[1]).ScaledObject)(JSON.parse(process.argv[2])).validate()"
 
 
 def read(name: str) -> dict[str, Any]:
     return dict(yaml.safe_load((EXAMPLE / name).read_text()))
+
+
+def manifests(file: Path) -> list[dict[str, Any]]:
+    return [each for each in yaml.safe_load_all(file.read_text()) if "kind" in each]
 
 
 def judge(scaled: dict[str, Any]) -> None:
@@ -33,16 +39,14 @@ def judge(scaled: dict[str, Any]) -> None:
 
 
 def test_kubernetes_and_keda_take_the_example(tmp_path: Path) -> None:
-    resources = [*render(str(EXAMPLE)), read("hpa.yaml")]
+    resources = [each for file in (*FILES.rglob("*.yaml"), *EXAMPLE.iterdir()) for each in manifests(file)]
     known = tmp_path / "known.yaml"
-    known.write_text(yaml.safe_dump_all(each for each in resources if each["kind"] != "ScaledObject"))
+    known.write_text(yaml.safe_dump_all(each for each in resources if "." not in each["apiVersion"]))
     run(tool("kubernetes-validate"), "--strict", "-k", "1.32", known)
-    scaled = only(resources, "ScaledObject", "billing")
-    for each in (scaled, read("by-age.yaml")):
-        judge(each)
-        assert each["spec"]["scaleTargetRef"]["name"] == only(resources, "Deployment", "billing")["metadata"]["name"]
-    *_, of_production = yaml.safe_load_all((ROOT / "deploy/production/workers.yaml").read_text())
-    judge(of_production)
+    assert crds.mistakes(only(resources, "ServiceMonitor", "relay")) == []
+    for scaled in (each for each in resources if each["kind"] == "ScaledObject"):
+        judge(scaled)
+        only(resources, "Deployment", scaled["spec"]["scaleTargetRef"]["name"])
     with pytest.raises(AssertionError, match="must have required property name"):
         judge(scaled | {"spec": scaled["spec"] | {"scaleTargetRef": {}}})
 
@@ -55,7 +59,7 @@ def test_the_autoscaler_asks_prometheus_for_metrics_that_a_node_has(name: str) -
 
 
 def test_scaling_by_age_asks_for_no_more_workers_at_a_rate_or_while_forwards_wait_for_room(tmp_path: Path) -> None:
-    own = 'topic="orders", consumer="default"'
+    own = 'topic="apps", consumer="default"'
     series = {
         f'falconq_consumer_oldest_age_seconds{{{own}, priority="normal"}}': "900 900 900 900",
         f'falconq_consumer_oldest_age_seconds{{{own}, priority="high"}}': "0 0 0 0",

@@ -14,6 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.cluster.walk.installation import block, page
 from tests.history import LAST_RELEASE, ROOT, export
 
 SCRIPTS = Path(__file__).with_name("cluster")
@@ -23,6 +24,7 @@ GROUP_COUNT = 3
 OWN_IMAGES = {
     "image": "localhost/falconq-cluster:test",
     "judge_image": "localhost/falconq-judge:test",
+    "app_image": "localhost/falconq-app:test",
     "old_image": "localhost/falconq-cluster:last",
 }
 
@@ -40,6 +42,9 @@ def build(*, is_short: bool) -> None:
     subprocess.run([SCRIPTS / "build.sh", "node", "test"], check=True)
     if not is_short:
         subprocess.run([SCRIPTS / "build.sh", "judge", "test"], check=True)
+        with tempfile.TemporaryDirectory() as source:
+            Path(source, "builder.py").write_text(block(page("production.md"), "def build("))
+            subprocess.run([SCRIPTS / "build.sh", "app", "test", source], check=True)
         with tempfile.TemporaryDirectory() as source:
             subprocess.run([SCRIPTS / "build.sh", "node", "last", export(LAST_RELEASE, Path(source))], check=True)
 
@@ -77,6 +82,7 @@ def main() -> int:
     parser.add_argument("--context", help="a disposable cluster, in which the tests create and delete namespaces")
     parser.add_argument("--image", help="with --context: this source's image, with a tag")
     parser.add_argument("--judge-image", help="with --context: the judge's image, with a tag")
+    parser.add_argument("--app-image", help="with --context: the image of cluster/app.Dockerfile, with a tag")
     parser.add_argument("--old-image", help="with --context: the image of the last release, with a tag")
     options, arguments = parser.parse_known_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Terminated."))

@@ -48,7 +48,7 @@ def test_every_setting_is_documented_with_a_default_that_a_node_reads_as_its_own
 def test_the_page_about_production_explains_each_of_its_files_and_of_their_topic_defaults() -> None:
     text, files = (DOCS / "operate/production.md").read_text(), ROOT / "deploy/production"
     defaults = tomllib.loads((files / "falconq.toml").read_text())["topic_defaults"]
-    assert not [name for name in (*defaults, *(path.name for path in files.iterdir())) if f"`{name}`" not in text]
+    assert not [name for name in (*defaults, *(path.name for path in files.glob("[!.]*"))) if f"`{name}`" not in text]
 
 
 def test_a_setting_can_be_appended_to_the_production_file() -> None:

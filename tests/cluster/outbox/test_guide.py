@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from contextlib import suppress
-from textwrap import dedent
 from types import ModuleType
 from uuid import uuid4
 
@@ -176,9 +174,9 @@ def test_typescript_s_rows_have_the_conversions_of_publish(shop, url, drizzle_pr
 
 
 def test_the_shop_runs_from_the_outbox_with_the_topics_and_tokens_of_the_page_about_production(database, url, tmp_path):
-    section = (DOCS / "operate/production.md").read_text().partition("## Add a flow")[2].partition("\n## ")[0]
-    topics = yaml.safe_load(dedent("".join(re.findall(r"^ {4}.*\n", section, re.MULTILINE))))
-    roles = {name: cell.split("`")[1::2] for name, cell in re.findall(r"^\| `(\w+)` \|(.*?)\|", section, re.MULTILINE)}
+    shop = DOCS.parent / "deploy/production/shop"
+    topics, declared = shop / "topics.yaml", yaml.safe_load((shop / "tokens.yaml").read_text())["tokens"]["declared"]
+    roles = {name: token["roles"] for name, token in declared.items()}
     settings = {"admin_token": ADMIN_TOKEN, "topic_defaults": json.dumps(production_topic_defaults())}
     with single_node(tmp_path, token=ADMIN_TOKEN, **settings) as node:
         tokens = {name: uuid4().hex for name in roles}
@@ -198,7 +196,7 @@ def test_the_shop_runs_from_the_outbox_with_the_topics_and_tokens_of_the_page_ab
                 web.unique_job("shop.orders", "order-17")
             with (
                 program("relay", "outbox"),
-                program("billing", "worker", "billing:workers", "--app-dir", str(DOCS.parent / "examples/shop")),
+                program("builder", "worker", "billing:workers", "--app-dir", str(DOCS.parent / "examples/shop")),
             ):
                 wait_for("the outbox is empty", lambda: not database.execute("SELECT FROM falconq_outbox").rowcount)
                 job_id = web.unique_job("shop.orders", "order-17").id

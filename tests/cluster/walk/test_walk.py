@@ -8,23 +8,21 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
 import sys
-import textwrap
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from falconq_cluster.client import Client, Worker
-from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.nginx import nginx
 from tests.cluster.support.pages import DOCS, FENCED, fenced, run, with_ports
 from tests.cluster.support.processes import node_environment
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.walk.installation import block
 from tests.cluster.walk.monitoring import QUEUE, RULES, Monitoring
 
 ROOT = DOCS.parent
@@ -32,16 +30,9 @@ README = (ROOT / "README.md").read_text()
 GUIDES = "publishing", "results", "unique-jobs", "tenants"
 """Each opens with a whole program about one queue. The last one leaves a rate behind."""
 TOPIC = re.compile(r'\.(?:publish|worker)\("([\w.-]+)"')
-INDENTED = re.compile(r"(?:^ {4}.*\n(?:\n+(?= {4}))?)+", re.MULTILINE)
 TLS_TO_NODES = "proxy_pass https://falconq; proxy_ssl_verify on; proxy_ssl_name queue.example;"
 
 pytestmark = pytest.mark.needs("promtool")
-
-
-def block(page, words):
-    """Returns the page's only indented block that has these words."""
-    (found,) = [textwrap.dedent(each) for each in INDENTED.findall(page) if words in each]
-    return found
 
 
 def execute(program, variables):
@@ -164,54 +155,24 @@ async def test_the_readme_s_queue_stays_one_queue_through_the_guides(cluster, tm
     await walk.dead_workers()
 
 
-async def install_as_with_systemd(page, cluster, folder):
-    """Starts the nodes with the production files, and creates the tokens and the queue. Returns the nodes' URLs."""
-    shutil.copytree(ROOT / "deploy/production", folder / "deploy/production")
-    secrets = block(page, "falconq certs init").replace("10.0.0.$n", "127.0.0.1")
-    await run("bash", "-ec", secrets, folder=folder, cluster=cluster)
-    declarations, urls = block(page, "tokens.sh"), []
-    for number, (name, node) in enumerate(cluster.nodes.items(), 1):
-        (own := folder / name).mkdir()
-        for file in ("cluster-secret", "admin-token", "certs/ca.crt"):
-            shutil.copy(folder / file, own)
-        for kind in ("crt", "key"):
-            shutil.copy(folder / f"certs/{name}.{kind}", own / f"node.{kind}")
-        settings = (ROOT / "deploy/production/falconq.toml").read_text()
-        (own / "falconq.toml").write_text(settings.replace("/etc/falconq", str(own)))
-        node.settings |= {"config": own / "falconq.toml", "cluster_secret": ""}
-        node.start()
-        urls.append(node.url.replace("http:", "https:"))
-        declarations = declarations.replace(f"https://10.0.0.{number}:8080", urls[-1])
-    with Client(urls, token=folder / "admin-token", ca_file=str(folder / "certs/ca.crt")) as client:
-
-        async def is_formed():
-            view = await asyncio.to_thread(client.within(DEADLINE_SECONDS).cluster)
-            return view.cluster_version == LATEST_VERSION
-
-        await until("the cluster has formed", is_formed)
+async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy(installation):
+    page, folder = (DOCS / "operate/production.md").read_text(), installation.files
+    await asyncio.to_thread(installation.install, 3)
     # The guides' examples publish, consume and change settings in one program.
     roles = " ".join(f"--role {role}:{QUEUE}" for role in ("publish", "consume", "manage"))
-    script = f"""{declarations}
-        head -c 32 /dev/urandom | base64 > guides.token
-        FALCONQ_TOKEN_FILE=admin-token falconq token create guides {roles} --secret-file guides.token"""
-    await run("bash", "-ec", script, folder=folder, cluster=cluster)
-    return urls
-
-
-async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy(make_cluster, tmp_path):
-    page, cluster = (DOCS / "operate/production.md").read_text(), make_cluster()
-    urls = await install_as_with_systemd(page, cluster, tmp_path)
-    for file in (*RULES, tmp_path / "certs/ca.crt", ROOT / "deploy/production/prometheus.yml"):
-        shutil.copy(file, tmp_path)
-    await run("promtool", "check", "config", "prometheus.yml", folder=tmp_path, cluster=cluster)
+    installation.run(f"""falconq token create guides {roles} > guides.token
+        cp {" ".join(RULES)} certs/ca.crt .
+        promtool check config prometheus.yml""")
+    urls = [machine.url for machine in installation.machines]
+    cluster = SimpleNamespace(nodes={url: SimpleNamespace(url=url.replace("https:", "http:")) for url in urls})
 
     proxy = next(text for kind, text in fenced("operate/proxies.md", cluster) if kind == "nginx")
     upstream, locations = re.fullmatch(r"(.*)server \{\s*listen 8080;(.*)\}\s*", proxy, re.DOTALL).groups()
-    trusted = f"proxy_ssl_trusted_certificate {tmp_path}/certs/ca.crt;"
+    trusted = f"proxy_ssl_trusted_certificate {folder}/certs/ca.crt;"
     locations = locations.replace("proxy_pass http://falconq;", TLS_TO_NODES + trusted)
-    with nginx(tmp_path, [], locations, http=upstream) as url:
-        (tmp_path / "builder.py").write_text(block(page, "@worker.handler"))
-        walk = Walk(tmp_path, cluster, Monitoring(url, urls, tmp_path), has_tokens=True)
+    with nginx(folder, [], locations, http=upstream) as url:
+        (folder / "builder.py").write_text(block(page, "@worker.handler"))
+        walk = Walk(folder, cluster, Monitoring(url, urls, folder), has_tokens=True)
         await walk.readme()
         async with walk.readme_worker():
             await asyncio.to_thread(

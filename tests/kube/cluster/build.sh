@@ -3,6 +3,7 @@
 #
 #   build.sh node TAG [SOURCE]      builds localhost/falconq-cluster:TAG from the directory SOURCE, or from this repository
 #   build.sh judge TAG [SOURCE]     builds localhost/falconq-judge:TAG on the node image with that tag
+#   build.sh app TAG SOURCE         builds localhost/falconq-app:TAG likewise, with the builder.py in SOURCE
 #
 # If no cluster runs, the next one loads the image when it starts.
 set -euo pipefail
@@ -23,7 +24,11 @@ case $1 in
     image=localhost/falconq-judge:$tag
     build_image "$image" --build-arg "NODE=$node" -f "$source/deploy/docker/judge.Dockerfile" "$source"
     ;;
-  *) sed -n '2,7p' "$0" >&2; exit 2 ;;
+  app)
+    image=localhost/falconq-app:$tag
+    build_image "$image" --layers -v "$certificates:$certificates:ro" --build-arg "NODE=$node" -f "$here/app.Dockerfile" "$source"
+    ;;
+  *) sed -n '2,8p' "$0" >&2; exit 2 ;;
 esac
 archive=$KUBE_DIR/images/$1-$tag.tar
 id=$(builder images --no-trunc --format '{{.ID}}' "$image")

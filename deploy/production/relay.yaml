@@ -1,0 +1,80 @@
+# The outbox's relays and their scrape job, for a namespace that connect.sh has prepared.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: relay
+spec:
+  replicas: 2 # One publishes, and the other takes over if it dies.
+  selector:
+    matchLabels: {app.kubernetes.io/name: relay}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: relay}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: relay
+          image: registry.example/team/builder:1 # It has the client with the extra `outbox`.
+          command: [falconq, outbox, --health-address, "0.0.0.0:8000"]
+          env:
+            - {name: FALCONQ_URL, value: "https://falconq.falconq:8080"}
+            - {name: FALCONQ_CA_FILE, value: /etc/falconq/ca.crt}
+            - name: FALCONQ_TOKEN
+              valueFrom:
+                secretKeyRef: {name: falconq-relay-token, key: token}
+            - name: DATABASE_URL
+              valueFrom:
+                secretKeyRef: {name: database, key: url}
+          ports:
+            - {name: health, containerPort: 8000}
+          readinessProbe:
+            httpGet: {path: /readyz, port: health}
+          livenessProbe:
+            httpGet: {path: /livez, port: health}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            requests: {cpu: 50m, memory: 128Mi}
+            limits: {memory: 512Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: ca, mountPath: /etc/falconq, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: ca, configMap: {name: falconq-ca}}
+        - {name: tmp, emptyDir: {}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: relay
+  labels: {app.kubernetes.io/name: relay}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: relay}
+  ports:
+    - {name: health, port: 8000}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: relay # Add the labels by which your Prometheus selects its monitors.
+spec:
+  selector:
+    matchLabels: {app.kubernetes.io/name: relay}
+  endpoints:
+    - port: health
+      interval: 15s
+      relabelings:
+        # The alerts ask for a job with this name.
+        - {targetLabel: job, replacement: falconq-outbox}

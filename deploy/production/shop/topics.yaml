@@ -1,0 +1,15 @@
+# The queues of the tutorial's shop. A flow must end within keepOutcomeMs, even behind one customer's backlog.
+topics:
+  shop.orders:
+    <<: &queue {workQueue: true, retention: 256MiB, keepOutcomeMs: 1d, autoCreateConsumers: false}
+    fairness: key
+    # A row of the outbox is stored once if the relays are back within this time.
+    dedupeWindowMs: 1d
+    consumer: {}
+  shop.items:
+    <<: *queue
+    consumer: {ratePerKey: 5/s}
+  shop.invoices:
+    <<: *queue
+    fairness: key
+    consumer: {}

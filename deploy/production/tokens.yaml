@@ -1,0 +1,14 @@
+# One token for each program, for tokens.sh or as further values of the Helm chart.
+tokens:
+  declared:
+    # It publishes jobs, and waits for their results.
+    web: {roles: ["publish:apps"]}
+    # It runs jobs. To forward steps, it also needs `publish` for the topic that receives them.
+    builder: {roles: ["consume:apps"]}
+    # It publishes the rows of the outbox.
+    relay: {roles: ["publish:apps"]}
+    # It applies the topic file, and retries dead jobs. To declare schedules, it also needs `publish`.
+    deploy: {roles: ["manage:apps", "consume:apps"]}
+    # They read how many jobs are due, and scrape the nodes. Neither can read or cancel a job.
+    autoscaler: {roles: [metrics]}
+    metrics: {roles: [metrics]}
