@@ -48,7 +48,7 @@ async def follow_client(cluster: Cluster, _: Path) -> None:
         with redirect_stdout(io.StringIO()) as output:
             await asyncio.to_thread(exec, compile(program, "docs/clients/python.md", "exec"), {"__name__": "__main__"})
         assert output.getvalue().startswith(printed)
-    for program, name, line in ((work, "builder", b"building 17\n"), (typed, "tester", b"testing 17\n")):
+    for program, line in ((work, b"building 17\n"), (typed, b"testing 17\n")):
         command = [sys.executable, "-c", program]
         worker = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, env=node_environment({}))
         assert worker.stdout is not None
@@ -57,7 +57,9 @@ async def follow_client(cluster: Cluster, _: Path) -> None:
             worker.send_signal(signal.SIGTERM)
             assert await worker.wait() == 0
         async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
-            consumer = await client.consumer("jobs", name)
+            (consumer,) = await client.consumers("jobs")
+            if program is work:
+                await client.publish("jobs", {"build": 17})  # It is for the second worker.
         assert (consumer.lag_count, consumer.in_flight) == (0, 0)
 
 
