@@ -20,6 +20,7 @@ from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Progress, Reject
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutcome, Unreachable
+from falconq_cluster.client.handlers import Handlers
 from falconq_cluster.client.job_info import (
     ConnectedWorker,
     FlowProgress,
@@ -37,6 +38,7 @@ from falconq_cluster.client.job_info import (
 from falconq_cluster.client.leased import AsyncLeasedMessage, LeasedMessage
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
 from falconq_cluster.client.typed.encoding import RoundTripWarning
 from falconq_cluster.client.workers.async_worker import AsyncWorker
@@ -61,6 +63,7 @@ __all__ = (
     "DeadLetter",
     "Extend",
     "FlowProgress",
+    "Handlers",
     "HandlersStuck",
     "Job",
     "JobError",
@@ -86,6 +89,7 @@ __all__ = (
     "Progress",
     "ProxyError",
     "Published",
+    "Queue",
     "Reject",
     "RejectMessage",
     "RetryLater",

@@ -9,7 +9,7 @@ import logging
 import signal
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import Any
 
 from falconq_cluster import exit_codes
-from falconq_cluster.client import HandlersStuck, ProblemError
+from falconq_cluster.client import Client, Handlers, HandlersStuck, ProblemError
 from falconq_cluster.client.log import UNNAMED_LOG
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.supervisor.console import log_to_console
@@ -46,7 +46,8 @@ def run(program: Program, descriptor: int, supervisor_id: int) -> int:
         with asyncio.Runner(loop_factory=_event_loop) as runner, ExitStack() as ends:
             context = contextvars.copy_context()
             make = partial(_call_factory, runner, context, ends)
-            workers = list(dict.fromkeys(each for name in program.names for each in _load(name, make)))
+            names = {each: name for name in program.names for each in _load(name, make)}  # Each runs only once.
+            workers = [worker for each, name in names.items() for worker in _workers_of(name, each)]
             _set_up_log(program.log_level)
             runner.run(run_workers(workers, (signal.SIGINT, signal.SIGTERM), host=host), context=context)
     except NoWorker as error:
@@ -102,7 +103,7 @@ def _call_factory(runner: asyncio.Runner, context: contextvars.Context, ends: Ex
     return runner.run(made, context=context) if inspect.iscoroutine(made) else made
 
 
-def _load(name: str, make: Callable[[Any], Any]) -> list[BaseWorker[Any]]:
+def _load(name: str, make: Callable[[Any], Any]) -> list[BaseWorker[Any] | Handlers]:
     """Raises: NoWorker."""
     module_name, _, attribute = name.partition(":")
     if (module := sys.modules.get(module_name)) is None:
@@ -110,19 +111,29 @@ def _load(name: str, make: Callable[[Any], Any]) -> list[BaseWorker[Any]]:
     try:
         found = attrgetter(attribute)(module)
     except AttributeError:
-        known = [each for each, value in vars(module).items() if isinstance(value, BaseWorker)]
-        advice = f"its workers are {', '.join(known)}" if known else "create it there with client.worker(...)"
+        known = [each for each, value in vars(module).items() if isinstance(value, BaseWorker | Handlers)]
+        advice = f"its workers are {', '.join(known)}" if known else "create it there with Handlers()"
         raise NoWorker(f"module {module_name} has no {attribute}; {advice}") from None
     if _takes_no_arguments(found):
         found = make(found)
-    workers = list(found) if isinstance(found, list | tuple) else [found]
-    if not workers:
+    given = list(found) if isinstance(found, list | tuple) else [found]
+    if not given:
         raise NoWorker(f"{name} gives no worker, because its {type(found).__name__} is empty")
-    for each in workers:
-        if not isinstance(each, BaseWorker):
-            advice = "name the result of client.worker(...), not its handler"
+    for each in given:
+        if not isinstance(each, BaseWorker | Handlers):
+            advice = "name your Handlers or the result of client.worker(...), not its handler"
             raise NoWorker(f"{name} gives a {type(each).__name__}; {advice}")
-    return workers
+    return given
+
+
+def _workers_of(name: str, given: BaseWorker[Any] | Handlers) -> Sequence[BaseWorker[Any]]:
+    """Raises: NoWorker."""
+    if isinstance(given, BaseWorker):
+        return [given]
+    try:
+        return given.workers(Client.from_env())  # Such workers run `async` handlers too, in the command's event loop.
+    except ValueError as error:
+        raise NoWorker(f"{name} can't run: {error}") from error
 
 
 def _takes_no_arguments(function: Any) -> bool:

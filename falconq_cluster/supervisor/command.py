@@ -17,7 +17,7 @@ from falconq_cluster.supervisor.program import Program, Script
 
 LEVELS = ("debug", "info", "warning", "error")
 HELP: Mapping[str, str] = {
-    "names": "A worker, a list of workers, or a function that returns either.",
+    "names": "Handlers, a worker, a list of those, or a function that returns one of these.",
     "processes": "Run all the workers in each of so many processes.",
     "max_jobs": "Replace a process after it has taken so many jobs.",
     "max_memory_mib": "Replace a process that uses more than so many MiB of memory.",

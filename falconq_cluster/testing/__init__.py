@@ -15,7 +15,8 @@ from falconq_cluster.testing.fixtures import (
     pytest_configure,
     pytest_terminal_summary,
 )
-from falconq_cluster.testing.jobs import as_result, drain_flow, make_job
+from falconq_cluster.testing.flows import drain_flow, drain_flow_async
+from falconq_cluster.testing.jobs import as_result, make_job
 from falconq_cluster.testing.node import NodeAddresses
 from falconq_cluster.testing.outbox import drain_outbox
 
@@ -23,6 +24,7 @@ __all__ = (
     "NodeAddresses",
     "as_result",
     "drain_flow",
+    "drain_flow_async",
     "drain_outbox",
     "falconq_async_client",
     "falconq_client",

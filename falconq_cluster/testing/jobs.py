@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from datetime import UTC, datetime, timedelta
@@ -13,10 +12,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from falconq_cluster.client import Client, FlowProgress, Job, Lease, Message, NewMessage, Progress, Worker
+from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress, Queue
 from falconq_cluster.client.calls.messages import encode_message
 from falconq_cluster.client.job_info import JobStep, JobSteps, result_decoder, with_result_type
-from falconq_cluster.client.log import log
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
 from falconq_cluster.client.tracebacks import describe
@@ -28,13 +26,13 @@ from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.outcomes import RejectMessage
 
-IDLE_S, _PAUSE_MS = 3.0, 20
 _read_message = messages_reader(Message, None)
 
 
 def make_job(
     message: Body,
     *,
+    queue: Queue[Body, Any] | None = None,
     headers: Mapping[str, str] | None = None,
     partition_key: Key | None = None,
     unique_key: Key | None = None,
@@ -52,12 +50,18 @@ def make_job(
 
     The message is encoded as `publish` does it, and decoded as a worker of this `message_type` does it. Without one,
     a model, dataclass or struct is decoded into its own class, and any other value stays as it is. Bytes are in `data`.
+    With a `queue`, the job has that queue's message type, keys and headers.
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
     `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`. An
     exception among them stands for a step that has died of it.
     Raises: TypeError or ValueError if the message could not be published, and RejectMessage if it does not fit.
     """
     now = datetime.now(UTC)
+    if queue is not None:
+        given = {"headers": headers and dict(headers), "partition_key": partition_key, "unique_key": unique_key}
+        own = queue._new(message, given)  # noqa: SLF001
+        headers, partition_key, unique_key = own.headers, own.partition_key, own.unique_key
+        message_type = message_type or queue.message_type
     if unique_key is not None:
         headers = {**(headers or {}), "falconq-unique-key": str(unique_key)}
     new = NewMessage(message, priority, partition_key, dict(headers) if headers else None)
@@ -111,24 +115,6 @@ def _step(position: int, outcome: Any, result_type: Any) -> JobStep:
     step = replace(step, raw_result=encode_result(outcome))
     with_result_type(step, result_type)
     return step
-
-
-def drain_flow(client: Client, topic: str, job_id: str, *workers: Worker[Any], idle_s: float = IDLE_S) -> FlowProgress:
-    """Drains the workers in turn until the kept job and all its steps have ended, and returns their counts.
-
-    A final job is due a moment after its last step, so a single `drain` may miss it. If no worker has had anything to
-    do for `idle_s`, as when a step waits for its retry, this logs a warning and returns, so check `ended`.
-    """
-    idle_until = time.monotonic() + idle_s
-    while True:
-        if sum(each.drain() for each in workers):
-            idle_until = time.monotonic() + idle_s
-        progress = client.flow_progress(topic, job_id, wait_ms=_PAUSE_MS)
-        if progress.ended:
-            return progress
-        if time.monotonic() >= idle_until:
-            log.warning("The flow of job %s has not ended, but no worker has had a job for %g s.", job_id, idle_s)
-            return progress
 
 
 def as_result(value: Any, result_type: Any = None, *, bytes_max: int = STORED_BYTES_MAX) -> Any:

@@ -27,16 +27,16 @@ def worker(
 ) -> None:
     """Run the Python workers of an application.
 
-    Each worker uses the cluster of its own client. Ctrl-C or SIGTERM lets running jobs finish, and a second signal ends
-    them. A process whose job outlasts its time limit is replaced. If one worker fails, all stop, and the exit code is
-    not 0.
+    Handlers use the cluster of FALCONQ_URL, and a worker that of its own client. Ctrl-C or SIGTERM lets running jobs
+    finish, and a second signal ends them. A process whose job outlasts its time limit is replaced. If one worker fails,
+    all stop, and the exit code is not 0.
 
     Examples:
-        falconq worker app:billing app:mail --reload
-        falconq worker app:billing --processes 4 --health-address 0.0.0.0:8000
+        falconq worker app.jobs:handlers --reload
+        falconq worker billing:handlers mail:handlers --processes 4 --health-address 0.0.0.0:8000
     """
     if any(is_typed(ctx.find_root(), name) for name in CLUSTER_OPTIONS):
-        advice = f"create it with Client.from_env(), and set {environment.URL}"
+        advice = f"set {environment.URL}, which Handlers and Client.from_env() read"
         raise stop(f"a worker uses the cluster of its own client, not --url or --context; {advice}", EXIT_USAGE)
     try:
         code = run(

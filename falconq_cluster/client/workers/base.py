@@ -70,6 +70,12 @@ class BaseWorker(Generic[Body]):
         return function
 
     @property
+    def topic(self) -> str:
+        """The name of the worker's topic, or that of its `Spread`."""
+        topic = self._plan.topic
+        return topic if isinstance(topic, str) else topic.name
+
+    @property
     def is_ready(self) -> bool:
         """Whether the worker runs, is not stopping, and got a response to its last pull."""
         return any(engine.is_ready for engine in self._engines.copy())

@@ -76,7 +76,8 @@ class Engine:
             return
         greeting = asyncio.create_task(self._greet())
         try:
-            if self.plan.consumer is not None or await self._find_consumer(greeting):
+            needs_no_lookup = self.plan.consumer is not None and not self.plan.is_of_queue
+            if needs_no_lookup or await self._find_consumer(greeting):
                 await self._work(greeting)
         finally:
             self.state.has_finished = True
@@ -139,7 +140,8 @@ class Engine:
             await self.state.ask(topics.topic(topic), min(GREETING_S, self.state.timeout_s))
         except TopicNotFound:
             text = "Topic %s does not exist at %s. Unless its name is mistyped, the first publish will create it."
-            log.warning(text, topic, self.plan.cluster)
+            if not self.plan.is_of_queue:  # Such a worker may be creating its topic, and warns if it can't.
+                log.warning(text, topic, self.plan.cluster)
         except ProblemError as error:
             if is_transient(error) and not self.state.is_connected:
                 log.warning("The worker of topic %s can't reach the cluster yet: %s", topic, error)

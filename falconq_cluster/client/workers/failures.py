@@ -14,11 +14,13 @@ from contextlib import suppress
 
 from falconq_cluster.client.log import log
 from falconq_cluster.client.reserve import Loan
+from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
 from falconq_cluster.client.workers.outcomes import (
     CHOSEN_OUTCOMES,
     Cancelled,
     Failed,
+    RejectMessage,
     Released,
     RetryLater,
     detached,
@@ -77,6 +79,9 @@ def conclude(topic: str, settings: Settings, loan: Loan, work: Work, raised: Exc
             # The traceback shows any other error that the refusal has led to, or has hidden.
             is_plain = error is refusal and refusal.__context__ is None
             context.run(log.warning, text, topic, job.id, refusal, exc_info=None if is_plain else error)
+        elif isinstance(error, RejectMessage) and isinstance(error.__cause__, Misfit):
+            # The handler has not chosen this. The traceback is left out, because Pydantic's error quotes the message.
+            context.run(log.error, "Message %s of topic %s becomes a dead letter: %s", job.id, topic, str(error))
         elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
             delivery = f"delivery {number}" + (f" of {most}" if most else "")

@@ -68,6 +68,8 @@ class JobState(TypedDict, total=False):
     """The forwarded messages as JSON."""
     final_job: FinalJob
     encoded_final: bytes
+    queues: set[str]
+    """The topics of the steps and of the final job that belong to a `Queue`, and must exist before the forward."""
     failure: Exception
     result: Any
     completion: Completion
@@ -106,7 +108,7 @@ class Job(Message, Generic[Body], frozen=True):
         A job can forward up to 10,000 messages or about 4 MiB, all to one topic. Beyond that, it becomes a dead letter.
         With `keep_key` and `keep_priority`, messages without a partition key or priority of their own get this job's.
         With `keep_priority`, the topic `to` must have this job's priority level. If the target has no room or the
-        cluster is down, the job waits, and its try does not fail.
+        cluster is down, the job waits, and its try does not fail. A job that forwards has no result of its own.
         """
         _refuse_copy(self, "forward")
         given = listed(messages, "messages", of_messages=True)

@@ -1,4 +1,4 @@
-"""Finds the consumer of a worker that names none, before its first pull.
+"""Finds the consumer of a worker that names none, and creates the topic of a `Queue`, before the first pull.
 
 The worker waits while its topic is missing. If it pulled at once, it would create the consumer `default`, although the
 topic may come with a consumer of its own, as an SQS queue does. `falconq apply` creates its consumers just after their
@@ -29,6 +29,10 @@ async def find_consumer(state: RunState) -> str | None:
     It tries until it knows. A drain looks only once, and gets None if no topic exists. Raises: ProblemError.
     """
     name, timeout_s = state.source.topic, (state.is_draining and state.timeout_s) or TIMEOUT_S
+    if state.plan.is_of_queue:
+        await _ensure_queue(state, timeout_s)
+    if state.plan.consumer is not None:
+        return state.plan.consumer
 
     async def look(topic: str) -> list[str] | ProblemError:
         try:
@@ -55,6 +59,26 @@ async def find_consumer(state: RunState) -> str | None:
             text = "The consumer of topic %s could not be looked up, and that will be retried: %s"
             log.warning(text, name, errors[0])
         await asyncio.sleep(PAUSE_S if errors else LOOK_S)
+
+
+async def _ensure_queue(state: RunState, timeout_s: float) -> None:
+    """Tries until the cluster responds, and warns unless the topic is a work queue then. A drain tries only once."""
+    name = state.source.topic
+    while True:
+        try:
+            await state.ensure_queue(name, timeout_s)
+            break
+        except ProblemError as error:
+            if state.is_draining:
+                raise
+            log.warning("Topic %s could not be looked up, and that will be retried: %s", name, error)
+            await asyncio.sleep(PAUSE_S)
+    if (topic := state.work_queues.topic(name)) is None:
+        text = "Topic %s was not found at %s, and this worker may not create it. Declare it in your topic file."
+        log.warning(text, name, state.plan.cluster)
+    elif not topic.settings.get("workQueue"):
+        text = "Topic %s is no work queue, so it may drop unfinished jobs. Run `falconq topic set %s workQueue=true`."
+        log.warning(text, name, name)
 
 
 def no_consumer(topic: str) -> ConsumerNotFound:

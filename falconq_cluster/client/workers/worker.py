@@ -57,9 +57,7 @@ class Worker(BaseWorker[Body]):
 
         Raises: ProblemError for an error that a retry can't fix, and HandlersStuck.
         """
-        # Python delivers signals to the main thread only.
-        is_main = threading.current_thread() is threading.main_thread()
-        self._work((signal.SIGINT, signal.SIGTERM) if is_main else (), is_draining=False)
+        self._work(stop_signals(), is_draining=False)
 
     def drain(self) -> int:
         """Works until nothing is left to deliver, and returns how many messages were handled successfully.
@@ -72,3 +70,8 @@ class Worker(BaseWorker[Body]):
 
     def _work(self, signals: Iterable[signal.Signals], *, is_draining: bool) -> int:
         return asyncio.run(run_workers([self], signals, is_draining=is_draining))
+
+
+def stop_signals() -> tuple[signal.Signals, ...]:
+    """Returns the signals that stop a blocking run. Python delivers signals to the main thread only."""
+    return (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()

@@ -1,0 +1,145 @@
+"""Collects the handlers of queues without a client, and makes ordinary workers of them."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, overload
+
+from falconq_cluster.client.async_client import AsyncClient
+from falconq_cluster.client.client import Client
+from falconq_cluster.client.queue import Queue
+from falconq_cluster.client.values import Duration
+from falconq_cluster.client.workers import options as of_workers
+from falconq_cluster.client.workers.async_worker import AsyncWorker
+from falconq_cluster.client.workers.base import BaseWorker, Middleware, run_workers
+from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.worker import Worker, stop_signals
+
+Body = TypeVar("Body")
+Result = TypeVar("Result")
+
+
+class HandlerOptions(TypedDict, total=False):
+    """The options of `Client.worker`, except for those that a queue decides."""
+
+    consumer: str | None
+    concurrency: int
+    lease_ms: Duration | None
+    wait_ms: Duration
+    stop_s: Duration | None
+    pull_max: int
+    time_limit_s: Duration | None
+    warn_after_s: Duration
+    lease_ahead: bool
+    name: str | None
+
+
+class QueueDecorator(Protocol[Body, Result]):
+    """The decorator that `Handlers.on` returns. It returns its function, so a test can call that."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[Job[Body]], Coroutine[Any, Any, Result]], /
+    ) -> Callable[[Job[Body]], Coroutine[Any, Any, Result]]: ...
+    @overload
+    def __call__(self, function: Callable[[Job[Body]], Result], /) -> Callable[[Job[Body]], Result]: ...
+
+
+class _Entry(NamedTuple):
+    queue: Queue[Any, Any]
+    handler: Callable[[Job[Any]], Any]
+    options: HandlerOptions
+
+
+class Handlers:
+    """The handlers that run in one process. It has no client, and `falconq worker` takes one from the environment."""
+
+    def __init__(self, **options: Unpack[HandlerOptions]) -> None:
+        """The options are those of `Client.worker`, such as `concurrency` and `time_limit_s`, for each queue."""
+        of_workers.worker("", **options)  # Mistakes are raised here, when the module is imported.
+        self._options = options
+        self._entries: dict[str, _Entry] = {}
+        self._middleware: list[Any] = []
+
+    def on(self, queue: Queue[Body, Result], **options: Unpack[HandlerOptions]) -> QueueDecorator[Body, Result]:
+        """Returns a decorator that registers the queue's handler. These options replace those of the collection.
+
+        Raises: ValueError if the queue has a handler here already.
+        """
+        if not isinstance(queue, Queue):
+            raise TypeError(f"handlers.on takes a Queue, as in @handlers.on(EMAILS), not {type(queue).__name__}")
+        of_workers.worker(queue.name, message_type=queue.message_type, **options)
+
+        def register(function: Any, /) -> Any:
+            if queue.name in self._entries:
+                raise ValueError(f"queue {queue.name} has a handler already, and a job has only one")
+            self._entries[queue.name] = _Entry(queue, function, self._options | options)
+            return function
+
+        return register
+
+    def middleware(self, function: Middleware) -> Middleware:
+        """Registers middleware for all these handlers, as `Worker.middleware` does for one."""
+        self._middleware.append(function)
+        return function
+
+    @overload
+    def workers(self, client: Client) -> list[Worker[Any]]: ...
+    @overload
+    def workers(self, client: AsyncClient) -> list[AsyncWorker[Any]]: ...
+    def workers(self, client: Client | AsyncClient) -> list[Worker[Any]] | list[AsyncWorker[Any]]:
+        """Returns a new worker for each queue, in the order of their handlers. Raises: ValueError if there is none."""
+        if not self._entries:
+            raise ValueError("there are no handlers; import the modules that register them with @handlers.on(...)")
+        workers: list[Any] = []
+        for queue, handler, options in self._entries.values():
+            worker = client.worker(queue.name, message_type=queue.message_type, **options)
+            worker._plan = replace(worker._plan, is_of_queue=True)  # noqa: SLF001
+            worker.handler(handler)
+            for each in self._middleware:
+                worker.middleware(each)
+            workers.append(worker)
+        return workers
+
+    @overload
+    def run(self, client: Client, *, signals: Iterable[signal.Signals] | None = None) -> None: ...
+    @overload
+    def run(
+        self, client: AsyncClient, *, signals: Iterable[signal.Signals] | None = None
+    ) -> Coroutine[Any, Any, None]: ...
+    def run(
+        self, client: Client | AsyncClient, *, signals: Iterable[signal.Signals] | None = None
+    ) -> Coroutine[Any, Any, None] | None:
+        """Runs all workers in this process, without the supervision of `falconq worker`, until one of the `signals`.
+
+        With a `Client`, those are Ctrl-C and SIGTERM by default. With an `AsyncClient`, there are none by default, and
+        cancelling the task stops the workers. Raises: the errors of `Worker.run`, after all workers have stopped.
+        """
+        workers = self.workers(client)
+        if isinstance(client, AsyncClient):
+            return _run(workers, signals or ())
+        asyncio.run(_run(workers, stop_signals() if signals is None else signals))
+        return None
+
+    @overload
+    def drain(self, client: Client) -> int: ...
+    @overload
+    def drain(self, client: AsyncClient) -> Coroutine[Any, Any, int]: ...
+    def drain(self, client: Client | AsyncClient) -> int | Coroutine[Any, Any, int]:
+        """Drains the workers in turn until none has had a successful job, and returns how many have succeeded."""
+        draining = _drain(self.workers(client))
+        return draining if isinstance(client, AsyncClient) else asyncio.run(draining)
+
+
+async def _run(workers: Sequence[BaseWorker[Any]], signals: Iterable[signal.Signals]) -> None:
+    await run_workers(workers, signals)
+
+
+async def _drain(workers: Sequence[BaseWorker[Any]]) -> int:
+    total = 0
+    while count := sum([await run_workers([each], is_draining=True) for each in workers]):
+        total += count
+    return total

@@ -1,0 +1,373 @@
+"""A kind of job as one typed thing. Its methods make the same requests as the calls by name."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from types import GenericAlias, UnionType
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
+
+from msgspec.structs import replace
+
+from falconq_cluster.client.answers import Published
+from falconq_cluster.client.async_client import AsyncClient
+from falconq_cluster.client.calls import messages as of_messages
+from falconq_cluster.client.calls.building import listed, path
+from falconq_cluster.client.calls.messages import NewMessage, encode_message
+from falconq_cluster.client.client import Client
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.client.job_info import FlowProgress, JobInfo, result_decoder
+from falconq_cluster.client.typed.checking import checker_of
+from falconq_cluster.client.typed.decoders import Misfit
+from falconq_cluster.client.typed.records import name_of
+from falconq_cluster.client.values import Duration, Key, Moment
+from falconq_cluster.client.work_queues import left_s
+from falconq_cluster.client.workers.job import FinalJob, Job
+
+T = TypeVar("T")
+Body = TypeVar("Body")
+FinalResult = TypeVar("FinalResult")
+if TYPE_CHECKING:
+    import typing_extensions
+    from sqlalchemy import Insert
+
+    Result = typing_extensions.TypeVar("Result", default=None)
+else:
+    Result = TypeVar("Result")
+
+KEEP_RESULT_MS = 86_400_000
+"""A queue with a result type keeps its outcomes for a day, unless somebody says for how long."""
+_REPLACED_BY = {"delay_ms": "due_at", "ttl_ms": "expires_at"}
+"""A message can't have both of a pair, so the call's time replaces the queue's duration."""
+
+
+class QueueOptions(TypedDict, total=False):
+    """The options of `Client.publish` for which a queue can have a default."""
+
+    priority: str | int | None
+    headers: dict[str, str] | None
+    delay_ms: Duration | None
+    ttl_ms: Duration | None
+    keep_outcome_ms: Duration | None
+    if_waiting: Literal["keep", "replace"] | None
+    replace_within_ms: Duration | None
+
+
+class MessageOptions(QueueOptions, total=False):
+    """The options that each call may give its messages."""
+
+    partition_key: Key | None
+    unique_key: Key | None
+    due_at: Moment | None
+    expires_at: Moment | None
+
+
+class Queue(Generic[Body, Result]):
+    """A kind of job: the name of its topic, the types of its messages and results, and its default options.
+
+    It has no connection, so any module may import it. Its first publish, forward or worker creates a missing topic as
+    a work queue, if the token may. A method that takes a client is awaited if that is an `AsyncClient`.
+    """
+
+    name: str
+    """The name of the topic, for the calls that take a name."""
+    message_type: type[Body]
+    """The type of its messages."""
+    result_type: type[Result]
+    """The type of what its handler returns, or None."""
+
+    if not TYPE_CHECKING:
+        __class_getitem__ = classmethod(GenericAlias)  # Before Python 3.13, `Generic` would demand both arguments.
+
+    def __init__(
+        self,
+        name: str,
+        message_type: type[Body] | UnionType,
+        result_type: type[Result] | UnionType | None = None,
+        *,
+        partition_key: Callable[[Body], Key | None] | None = None,
+        unique_key: Callable[[Body], Key | None] | None = None,
+        **options: Unpack[QueueOptions],
+    ) -> None:
+        """The types are those of `Client.worker` and `Client.wait`. For a union, annotate it as `Queue[A | B]`.
+
+        `partition_key` and `unique_key` are functions that derive those keys from a message. The options `priority`,
+        `headers`, `delay_ms`, `ttl_ms`, `keep_outcome_ms`, `if_waiting` and `replace_within_ms` are defaults for each
+        message. With a `result_type`, outcomes are kept for a day, unless the call, the queue or the topic names a
+        time.
+        """
+        path(name)  # Mistakes are raised here, when the module is imported.
+        self._check = checker_of(message_type)
+        result_decoder(result_type)
+        self._defaults = _given(options, QueueOptions)
+        encode_message(NewMessage(None, **self._defaults))
+        keys = {"partition_key": partition_key, "unique_key": unique_key}
+        self._keys = {option: derive for option, derive in keys.items() if derive is not None}
+        for option, derive in self._keys.items():
+            if not callable(derive):
+                raise TypeError(f"a queue's {option} must be a function of the message, such as `lambda m: m.id`")
+        vars(self).update(name=name, message_type=message_type, result_type=result_type)
+
+    def __repr__(self) -> str:
+        return f"<Queue {self.name} of {name_of(self.message_type)}>"
+
+    @overload
+    def publish(
+        self, client: Client, message: Body, *, idempotency_key: Key | None = None, **options: Unpack[MessageOptions]
+    ) -> Published: ...
+    @overload
+    def publish(
+        self,
+        client: AsyncClient,
+        message: Body,
+        *,
+        idempotency_key: Key | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> Coroutine[Any, Any, Published]: ...
+    def publish(
+        self,
+        client: Client | AsyncClient,
+        message: Body,
+        *,
+        idempotency_key: Key | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> Published | Coroutine[Any, Any, Published]:
+        """Works like `Client.publish`. Options replace the queue's defaults and keys, and `headers` add to its own.
+
+        Raises: TypeError if the message is not of the queue's type, as every method that takes a message does.
+        """
+        return self._send(
+            client,
+            [self._new(message, options)],
+            lambda ready: of_messages.publish(self.name, ready[0], idempotency_key=idempotency_key),
+        )
+
+    @overload
+    def publish_batch(
+        self,
+        client: Client,
+        messages: Iterable[Body],
+        *,
+        atomic: bool = False,
+        idempotency_key: Key | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> list[Published | ProblemError]: ...
+    @overload
+    def publish_batch(
+        self,
+        client: AsyncClient,
+        messages: Iterable[Body],
+        *,
+        atomic: bool = False,
+        idempotency_key: Key | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> Coroutine[Any, Any, list[Published | ProblemError]]: ...
+    def publish_batch(
+        self,
+        client: Client | AsyncClient,
+        messages: Iterable[Body],
+        *,
+        atomic: bool = False,
+        idempotency_key: Key | None = None,
+        **options: Unpack[MessageOptions],
+    ) -> list[Published | ProblemError] | Coroutine[Any, Any, list[Published | ProblemError]]:
+        """Works like `Client.publish_batch`, so a refused message's result is its error. Each gets the options."""
+        return self._send(
+            client,
+            [self._new(each, options) for each in listed(messages, "messages", of_messages=True)],
+            lambda ready: of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key),
+        )
+
+    def forward(
+        self,
+        job: Job[Any],
+        messages: Iterable[Body],
+        *,
+        keep_key: bool = False,
+        keep_priority: bool = False,
+        **options: Unpack[MessageOptions],
+    ) -> None:
+        """Has the running `job` forward steps to this queue, as `Job.forward` does. That job then has no result."""
+        given = listed(messages, "messages", of_messages=True)
+        steps = [self._new(each, options) for each in given]
+        job.forward(self.name, steps, keep_key=keep_key, keep_priority=keep_priority)
+        if given and job.forwarded is not None:
+            job.forwarded.messages[-len(given) :] = given  # A handler's test sees what the handler has passed.
+            job.__dict__.setdefault("queues", set()).add(self.name)
+
+    def set_final_job(
+        self,
+        job: Job[Any],
+        message: Body,
+        *,
+        keep_key: bool = False,
+        keep_priority: bool = False,
+        **options: Unpack[MessageOptions],
+    ) -> None:
+        """Gives the running `job` a final job in this queue, as `Job.set_final_job` does."""
+        job.set_final_job(self.name, self._new(message, options), keep_key=keep_key, keep_priority=keep_priority)
+        job.__dict__["final_job"] = FinalJob(self.name, message)
+        job.__dict__.setdefault("queues", set()).add(self.name)
+
+    @overload
+    def wait(
+        self,
+        client: Client,
+        job_id: str,
+        *,
+        timeout_s: Duration | None = None,
+        consumer: str | None = None,
+        partition_key: Key | None = None,
+    ) -> JobInfo[Result]: ...
+    @overload
+    def wait(
+        self,
+        client: AsyncClient,
+        job_id: str,
+        *,
+        timeout_s: Duration | None = None,
+        consumer: str | None = None,
+        partition_key: Key | None = None,
+    ) -> Coroutine[Any, Any, JobInfo[Result]]: ...
+    def wait(
+        self,
+        client: Client | AsyncClient,
+        job_id: str,
+        *,
+        timeout_s: Duration | None = None,
+        consumer: str | None = None,
+        partition_key: Key | None = None,
+    ) -> JobInfo[Result] | Coroutine[Any, Any, JobInfo[Result]]:
+        """Works like `Client.wait`, with the queue's result type. A job that forwards has no result of its own."""
+        return _checked_client(client).wait(
+            self.name,
+            job_id,
+            timeout_s=timeout_s,
+            consumer=consumer,
+            result_type=self.result_type,
+            partition_key=partition_key,
+        )
+
+    @overload
+    def flow_progress(
+        self,
+        client: Client,
+        job_id: str,
+        *,
+        final_queue: Queue[Any, FinalResult] | None = None,
+        partition_key: Key | None = None,
+        consumer: str | None = None,
+        wait_ms: Duration = 0,
+    ) -> FlowProgress[FinalResult]: ...
+    @overload
+    def flow_progress(
+        self,
+        client: AsyncClient,
+        job_id: str,
+        *,
+        final_queue: Queue[Any, FinalResult] | None = None,
+        partition_key: Key | None = None,
+        consumer: str | None = None,
+        wait_ms: Duration = 0,
+    ) -> Coroutine[Any, Any, FlowProgress[FinalResult]]: ...
+    def flow_progress(
+        self,
+        client: Client | AsyncClient,
+        job_id: str,
+        *,
+        final_queue: Queue[Any, FinalResult] | None = None,
+        partition_key: Key | None = None,
+        consumer: str | None = None,
+        wait_ms: Duration = 0,
+    ) -> FlowProgress[FinalResult] | Coroutine[Any, Any, FlowProgress[FinalResult]]:
+        """Works like `Client.flow_progress`, for a flow whose first job is in this queue.
+
+        `final_queue` is the queue of the flow's final job, and gives the flow's `result` its type.
+        """
+        return _checked_client(client).flow_progress(
+            self.name,
+            job_id,
+            partition_key=partition_key,
+            consumer=consumer,
+            result_type=None if final_queue is None else final_queue.result_type,
+            wait_ms=wait_ms,
+        )
+
+    def outbox_insert(
+        self, message: Body, *, schema: str | None = "falconq", **options: Unpack[MessageOptions]
+    ) -> Insert:
+        """Returns the SQLAlchemy statement that adds the message to the outbox, as `outbox.insert` does.
+
+        It can't see the topic, so a queue with a result type asks for a day unless it has a `keep_outcome_ms`.
+        """
+        from falconq_cluster import outbox  # noqa: PLC0415 (it imports the client)
+
+        return outbox.insert(self.name, self._keeping_result(self._new(message, options)), schema=schema)
+
+    def outbox_row(self, message: Body, **options: Unpack[MessageOptions]) -> tuple[str, str]:
+        """Like `outbox_insert`, but returns the columns `topic` and `body` for any cursor, as `outbox.row` does."""
+        from falconq_cluster import outbox  # noqa: PLC0415
+
+        return outbox.row(self.name, self._keeping_result(self._new(message, options)))
+
+    def _new(self, message: Body, options: Mapping[str, Any]) -> NewMessage:
+        """Returns the message with the call's options, and else with the queue's keys and defaults."""
+        try:
+            self._check(message)
+        except Misfit as error:
+            text = f"queue {self.name} takes messages of the type {name_of(self.message_type)}, and this is none"
+            raise TypeError(f"{text}: {error}") from None
+        given = _given(options, MessageOptions)
+        defaults = {option: each for option, each in self._defaults.items() if _REPLACED_BY.get(option) not in given}
+        keys = {option: derive(message) for option, derive in self._keys.items() if option not in given}
+        if "headers" in defaults and "headers" in given:
+            given["headers"] = defaults["headers"] | given["headers"]
+        return NewMessage(message, **(defaults | keys | given))
+
+    def _keeping_result(self, new: NewMessage) -> NewMessage:
+        must_ask = self.result_type is not None and new.keep_outcome_ms is None
+        return replace(new, keep_outcome_ms=KEEP_RESULT_MS) if must_ask else new
+
+    def _send(
+        self, client: Client | AsyncClient, messages: list[NewMessage], build: Callable[[list[NewMessage]], Call[T]]
+    ) -> T | Coroutine[Any, Any, T]:
+        """Makes sure of the topic and then publishes, both within the client's timeout."""
+        queues, timeout_s = _checked_client(client)._work_queues, client._timeout_s  # noqa: SLF001
+
+        def call() -> Call[T]:
+            topic = queues.topic(self.name)
+            keeps_outcomes = topic is not None and topic.settings.get("keepOutcomeMs")
+            return build(messages if keeps_outcomes else list(map(self._keeping_result, messages)))
+
+        def ask(each: Call[Any], timeout_s: float) -> Any:
+            return client.within(timeout_s).ask(each)
+
+        async def send_async(client: AsyncClient) -> T:
+            if queues.is_known(self.name):
+                return await client.ask(call())
+            deadline = time.monotonic() + timeout_s
+            await queues.ensure_async(self.name, ask, deadline)
+            return await client.within(left_s(deadline)).ask(call())
+
+        if isinstance(client, AsyncClient):
+            return send_async(client)
+        if queues.is_known(self.name):
+            return client.ask(call())
+        deadline = time.monotonic() + timeout_s
+        queues.ensure(self.name, ask, deadline)
+        return client.within(left_s(deadline)).ask(call())
+
+
+def _given(options: Mapping[str, Any], known: Any) -> dict[str, Any]:
+    """Returns the options that are not None. Raises: TypeError for one that the `TypedDict` `known` lacks."""
+    for name in options:
+        if name not in known.__optional_keys__:
+            raise TypeError(f"{name} is no option here; these are: {', '.join(sorted(known.__optional_keys__))}")
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def _checked_client(client: Client | AsyncClient) -> Client | AsyncClient:
+    if not isinstance(client, Client | AsyncClient):
+        raise TypeError(f"the first argument must be a Client or an AsyncClient, not {type(client).__name__}")
+    return client
