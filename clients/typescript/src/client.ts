@@ -55,10 +55,20 @@ import type {
 } from "./types.js";
 import type { Reply } from "./verdict.js";
 import { isProblem } from "./verdict.js";
+import { OF_QUEUE, WORK_QUEUES, WorkQueues } from "./work-queues.js";
 import { queueOfHandler } from "./worker/callers.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
-import type { Forwarded, Handler, PullExtras, Pulled, Queue, Settings, Source, WorkerOptions } from "./worker/types.js";
+import type {
+  Forwarded,
+  Handler,
+  PullExtras,
+  Pulled,
+  Settings,
+  Source,
+  Subscription,
+  WorkerOptions,
+} from "./worker/types.js";
 import { Worker } from "./worker/worker.js";
 
 export type { ClientOptions };
@@ -90,6 +100,8 @@ const FRESH = { consistency: "linearizable" };
 
 /** A client of one cluster. It holds no resources, so it needs no closing, and a whole program can share it. */
 export class Client {
+  /** @internal */
+  declare readonly [WORK_QUEUES]: WorkQueues;
   readonly #transport: Transport;
   readonly #longPolls = new Bound(LONG_POLLS_MAX);
   readonly #keepsIntegers: boolean;
@@ -103,6 +115,7 @@ export class Client {
     this.#keepsIntegers = largeIntegers === "bigint";
     this.#warnsOfRounding = options.largeIntegers === undefined;
     this.#transport = new Transport(urls, inMilliseconds(options) as ClientOptions);
+    Object.defineProperty(this, WORK_QUEUES, { value: new WorkQueues(this.#transport) });
   }
 
   /** Publishes a JSON value exactly once. The message is on the disks of a majority when this resolves. */
@@ -236,6 +249,7 @@ export class Client {
     const source: Source<T> = {
       topic,
       consumer,
+      ensureQueue: OF_QUEUE in options ? (call) => this[WORK_QUEUES].ensure(topic, call) : undefined,
       findConsumer: (call) => findConsumer(this.#transport, topic, call),
       queueOf: (found) => this.#queue(topic, found, headers),
     };
@@ -558,7 +572,7 @@ export class Client {
     await this.#delete(schedulePath(topic, name), "schedule_not_found", options);
   }
 
-  #queue<T>(topic: string, consumer: string, headers: Record<string, string>): Queue<T> {
+  #queue<T>(topic: string, consumer: string, headers: Record<string, string>): Subscription<T> {
     const transport = this.#transport;
     const path = consumerPath(topic, consumer);
     const read = async (path: string, call: CallOptions) =>
@@ -570,7 +584,10 @@ export class Client {
       timeoutMs: transport.timeoutMs,
       pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, ...OF_WORKER, headers }),
       settle: (settlement, call) => this.#settle(settlement, { ...call, ...OF_WORKER, path: `${path}/ack`, headers }),
-      forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, { ...call, ...OF_WORKER }),
+      forward: async (id, forwarded, call) => {
+        for (const name of forwarded.queues ?? []) await this[WORK_QUEUES].ensure(name, { ...call, ...OF_WORKER });
+        return await this.#forward(path, [id], forwarded, { ...call, ...OF_WORKER });
+      },
       readSteps: (id, page) => this.steps(topic, id, { ...page, max: RESULTS_PER_PAGE, of: "awaited" }),
       settleTargets: () =>
         transport

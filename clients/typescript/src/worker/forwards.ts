@@ -23,7 +23,7 @@ import type { Delivery, Logger } from "../types.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
 import { RejectMessage } from "./outcomes.js";
-import type { Forwarded, Queue } from "./types.js";
+import type { Forwarded, Subscription } from "./types.js";
 
 /** The pause between a line's probes doubles from the first time to the usual one, whatever `Retry-After` says. */
 const PROBE_MS = { first: 50, usual: 500, most: 4000 };
@@ -126,7 +126,7 @@ class Line {
 }
 
 export class Forwards {
-  readonly #queue: Queue;
+  readonly #queue: Subscription;
   readonly #leases: Leases;
   readonly #logger: Required<Logger>;
   readonly #forwards = new Map<Lease, Sending>();
@@ -135,7 +135,7 @@ export class Forwards {
   readonly #timeoutMs: number;
   #asideSize = 0;
 
-  constructor(queue: Queue, leases: Leases, logger: Required<Logger>, isDrain: boolean) {
+  constructor(queue: Subscription, leases: Leases, logger: Required<Logger>, isDrain: boolean) {
     this.#timeoutMs = isDrain ? queue.timeoutMs : Number.POSITIVE_INFINITY;
     this.#queue = queue;
     this.#leases = leases;

@@ -10,7 +10,7 @@ import { clearInterval, performance, setInterval } from "../clock.js";
 import { type LeaseTable, STATE, sharedMemory } from "./lease.js";
 import { PROGRESS_MS } from "./progress.js";
 import { builtin, process, type Thread } from "./runtime.js";
-import type { Options, Queue } from "./types.js";
+import type { Options, Subscription } from "./types.js";
 
 const BEAT_MS = 100;
 
@@ -175,14 +175,14 @@ let guardCount = 0;
 
 export class Guard {
   readonly #id = ++guardCount;
-  readonly #queue: Queue;
+  readonly #queue: Subscription;
   readonly #options: Options;
   readonly #exitAfterMs: number;
   readonly #beat = new Float64Array(sharedMemory(8));
   #beating: ReturnType<typeof setInterval> | undefined;
 
   /** With `mayExit`, a handler that blocks for `stopTimeoutMs` beyond its time limit ends the process. */
-  constructor(queue: Queue, options: Options, mayExit: boolean) {
+  constructor(queue: Subscription, options: Options, mayExit: boolean) {
     this.#queue = queue;
     this.#options = options;
     this.#exitAfterMs = mayExit ? options.stopTimeoutMs : Number.POSITIVE_INFINITY;

@@ -25,7 +25,7 @@ import {
   withoutTracebacks,
 } from "./outcomes.js";
 import { Progress } from "./progress.js";
-import type { Options, Queue, SettleOptions } from "./types.js";
+import type { Options, SettleOptions, Subscription } from "./types.js";
 
 /** The number of leases that one request can take or settle. */
 export const LEASES_MAX = 400;
@@ -65,7 +65,7 @@ export interface CarriedAcks {
 export class Leases {
   /** How long outcomes wait for a pull that carries them. */
   lingerMs = 0;
-  readonly #queue: Queue;
+  readonly #queue: Subscription;
   #leaseMs = 0;
   #intervalMs = 0;
   readonly #logger: Logger;
@@ -95,7 +95,7 @@ export class Leases {
   #extending: Promise<void> | undefined;
   #settling: Promise<void> | undefined;
 
-  constructor(queue: Queue, { leaseMs, logger }: Options, guard: Guard) {
+  constructor(queue: Subscription, { leaseMs, logger }: Options, guard: Guard) {
     this.#queue = queue;
     this.#logger = logger;
     this.#guard = guard;

@@ -1,5 +1,5 @@
 /**
- * Finds the consumer of a worker that names none, before its first pull.
+ * Finds the consumer of a worker that names none, and creates the topic of a `Queue`, before the first pull.
  *
  * The worker waits while its topic is missing. A pull would create the default consumer beside the one that comes with
  * the topic, as that of an SQS queue or of a declaration does.
@@ -18,6 +18,27 @@ const LOOK_MS = 500;
 const LOOKS_FOR_CONSUMER = 6;
 /** The first lookup is short, so that a wrong address is logged soon. */
 const TIMEOUT_MS = { first: 2000, later: 10_000 };
+
+/** For the worker of a `Queue`, tries until the cluster responds, and warns if the topic is no work queue then. */
+export async function ensureQueue(
+  { topic: name, ensureQueue }: Source,
+  { logger, signal }: { logger: Logger; signal: AbortSignal },
+): Promise<void> {
+  for (let timeoutMs = TIMEOUT_MS.first; ensureQueue && !signal.aborted; timeoutMs = TIMEOUT_MS.later) {
+    try {
+      const { topic } = await ensureQueue({ timeoutMs, signal });
+      const advice = `Run \`falconq topic set ${name} workQueue=true\`.`;
+      if (topic && !topic.workQueue)
+        logger.warn(`The topic ${name} is no work queue, so it may drop unfinished jobs. ${advice}`);
+      return;
+    } catch (error) {
+      if (signal.aborted) return;
+      if (!isTransient(error)) throw error;
+      logger.warn(`The topic ${name} could not be looked up, and that will be retried: ${describe(error)}`);
+      await sleep(PAUSE_MS, signal);
+    }
+  }
+}
 
 /** Returns nothing if the signal is aborted first, or if a drain finds no topic. */
 export async function consumerOf(

@@ -62,6 +62,9 @@ export class RejectMessage extends Error {
   override name = "RejectMessage";
 }
 
+/** The rejection of a message that does not fit its queue's schema. No handler has chosen it, so it is logged. */
+export class Misfit extends RejectMessage {}
+
 /** A handler throws this to fail, and to choose when its message is redelivered. A `cause` is stored as the error. */
 export class RetryLater extends Error {
   static {

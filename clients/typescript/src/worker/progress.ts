@@ -13,7 +13,7 @@ import { sleep } from "../waiting.js";
 import type { Lease } from "./lease.js";
 import { Cancelled } from "./outcomes.js";
 import { unfollowed } from "./stacks.js";
-import type { Queue } from "./types.js";
+import type { Subscription } from "./types.js";
 
 /** This is the default of the nodes' setting `progress_bytes_max`. */
 const BYTES_MAX = 1024;
@@ -33,7 +33,7 @@ export function progressText(value: unknown): string {
 }
 
 export class Progress {
-  readonly #queue: Queue;
+  readonly #queue: Subscription;
   readonly #logger: Logger;
   readonly #signal: AbortSignal;
   /** The latest value of each lease, until a node has responded to it. */
@@ -43,7 +43,7 @@ export class Progress {
   #pausedUntil = 0;
   #hasWarned = false;
 
-  constructor(queue: Queue, logger: Logger, signal: AbortSignal) {
+  constructor(queue: Subscription, logger: Logger, signal: AbortSignal) {
     this.#queue = queue;
     this.#logger = logger;
     this.#signal = signal;

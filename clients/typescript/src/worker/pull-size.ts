@@ -2,7 +2,7 @@
 
 import { performance } from "../clock.js";
 import { LEASES_MAX } from "./leases.js";
-import type { Queue, Settings } from "./types.js";
+import type { Settings, Subscription } from "./types.js";
 
 /** A worker leases ahead what it will start within this time. */
 export const AHEAD_MS = 20;
@@ -22,7 +22,7 @@ const BYTES_MAX = 2 ** 30;
 const QUICK_MS = 50;
 
 export class LeaseAhead {
-  readonly #queue: Queue;
+  readonly #queue: Subscription;
   readonly #concurrency: number;
   readonly #signal: AbortSignal;
   #endedCount = 0;
@@ -35,7 +35,7 @@ export class LeaseAhead {
   #suspectCount = SUSPECT_COUNT;
   #askedAt = Number.NEGATIVE_INFINITY;
 
-  constructor(queue: Queue, concurrency: number, signal: AbortSignal) {
+  constructor(queue: Subscription, concurrency: number, signal: AbortSignal) {
     this.#queue = queue;
     this.#concurrency = concurrency;
     this.#signal = signal;

@@ -13,15 +13,15 @@ import { describe, FalconQError, isTransient } from "../errors.js";
 import { newPullId } from "../transport.js";
 import { nextTurn, sleep, waitAtMost } from "../waiting.js";
 import { forgetCallers } from "./callers.js";
+import { Dispatcher, type Leased } from "./dispatcher.js";
 import { RefusedJobs } from "./draining.js";
 import { Forwards } from "./forwards.js";
 import { Guard } from "./guard.js";
-import { Handlers, type Leased } from "./handlers.js";
 import type { Lease } from "./lease.js";
 import { LEASES_MAX, Leases, PAUSE_MS } from "./leases.js";
 import { AHEAD_MS, ByteBudget, LeaseAhead } from "./pull-size.js";
 import { Suspects } from "./suspects.js";
-import type { Handler, Options, Pulled, Queue } from "./types.js";
+import type { Handler, Options, Pulled, Subscription } from "./types.js";
 
 /** How long a handler may clean up after a stop has aborted its signal. */
 const CLEANUP_MS = 2000;
@@ -46,7 +46,7 @@ const runs = new Set<{ readonly isBusy: boolean }>();
 let isolation: Promise<void> | undefined;
 
 export class Run<T> {
-  readonly #queue: Queue<T>;
+  readonly #queue: Subscription<T>;
   readonly #options: Options;
   readonly #isDrain: boolean;
   readonly #leases: Leases;
@@ -54,7 +54,7 @@ export class Run<T> {
   readonly #ahead: LeaseAhead;
   #budget: ByteBudget;
   readonly #suspects: Suspects;
-  readonly #handlers: Handlers<T>;
+  readonly #dispatcher: Dispatcher<T>;
   readonly #stopped = new AbortController();
   /** This ends the requests other than those for outcomes and extensions. */
   readonly #abandoned = new AbortController();
@@ -69,7 +69,7 @@ export class Run<T> {
 
   /** With `mayExit`, the worker owns its process, and ends it if a handler blocks it for good. */
   constructor(
-    queue: Queue<T>,
+    queue: Subscription<T>,
     handler: Handler<T>,
     options: Options,
     { isDrain, mayExit }: { isDrain: boolean; mayExit: boolean },
@@ -83,7 +83,7 @@ export class Run<T> {
     this.#budget = new ByteBudget(options.leaseMs);
     this.#suspects = new Suspects(queue);
     const onRoom = () => this.#wake();
-    this.#handlers = new Handlers(handler, {
+    this.#dispatcher = new Dispatcher(handler, {
       name: queue.name,
       options,
       leases: this.#leases,
@@ -98,7 +98,7 @@ export class Run<T> {
 
   /** Whether a job is unfinished, or the cluster has yet to learn an outcome. Jobs that are set aside don't count. */
   get isBusy(): boolean {
-    return this.#handlers.count > 0 || !this.#leases.isSettled;
+    return this.#dispatcher.count > 0 || !this.#leases.isSettled;
   }
 
   /** Works until it is stopped, or as a drain until nothing is left. It returns how many jobs have succeeded. */
@@ -117,15 +117,15 @@ export class Run<T> {
     await this.#finish(pulled);
     runs.delete(this);
     if (runs.size === 0) forgetCallers();
-    logger.info(`The worker of ${name} has stopped. Its handlers succeeded ${this.#handlers.succeededCount} times.`);
+    logger.info(`The worker of ${name} has stopped. Its handlers succeeded ${this.#dispatcher.succeededCount} times.`);
     if (this.#failure) throw this.#failure.error;
-    return this.#handlers.succeededCount;
+    return this.#dispatcher.succeededCount;
   }
 
   stop(): void {
     this.#stopped.abort();
     this.#leases.lingerMs = 0;
-    this.#handlers.stop();
+    this.#dispatcher.stop();
     this.#wake();
   }
 
@@ -135,7 +135,7 @@ export class Run<T> {
     this.#abandoned.abort();
     this.#forwards.abandon();
     this.#leases.releaseAll();
-    this.#handlers.abort(new Error("the worker's process is ending"));
+    this.#dispatcher.abort(new Error("the worker's process is ending"));
     await waitAtMost(SETTLE_MS, this.#leases.settled());
   }
 
@@ -153,7 +153,7 @@ export class Run<T> {
   }
 
   async #idle(): Promise<void> {
-    while (!this.#handlers.isIdle) await this.#handlerEnded();
+    while (!this.#dispatcher.isIdle) await this.#handlerEnded();
   }
 
   /** A pull waits for a missing topic, and retries a wrong address for a long time. This tells of both at once. */
@@ -205,14 +205,14 @@ export class Run<T> {
       const aheadCount = leaseAhead ? this.#ahead.count() : 0;
       // Without leasing ahead, an order or a limit may keep the next job back until an ack has arrived.
       this.#leases.lingerMs = aheadCount > 0 ? AHEAD_MS : 0;
-      const room = concurrency + aheadCount - this.#handlers.count;
+      const room = concurrency + aheadCount - this.#dispatcher.count;
       if (isolation !== undefined && !isDrain) await waitAtMost(PAUSE_MS, isolation);
       else if (room < Math.max(aheadCount / 2, 1) || this.#forwards.isFull) await this.#handlerEnded();
       else if (this.#leases.hasResultBacklog || this.#leases.isPausing)
         await waitAtMost(AHEAD_MS, this.#leases.settled());
       else {
         // Only an empty pull that follows all outcomes shows that nothing is left.
-        const mayBeLast = isDrain && this.#handlers.isIdle;
+        const mayBeLast = isDrain && this.#dispatcher.isIdle;
         if (mayBeLast) await this.#leases.settled();
         const waitMs: number = isDrain && !isRateLimited ? 0 : this.#options.waitMs;
         try {
@@ -220,7 +220,7 @@ export class Run<T> {
           isRateLimited = pulled.isRateLimited;
           if (pulled.deliveries.length === 0 && isDrain && !isRateLimited) {
             if (mayBeLast) return;
-            if (!this.#handlers.isIdle) await waitAtMost(this.#options.waitMs, this.#handlerEnded());
+            if (!this.#dispatcher.isIdle) await waitAtMost(this.#options.waitMs, this.#handlerEnded());
           }
         } catch (error) {
           if (signal.aborted) return;
@@ -230,7 +230,7 @@ export class Run<T> {
         }
       }
       await nextTurn(); // Quick handlers end meanwhile, so that the next pull is a full one.
-      const { lostCount } = this.#handlers;
+      const { lostCount } = this.#dispatcher;
       if (lostCount > concurrency) {
         throw new Error(
           `${lostCount} handlers of ${this.#queue.name} still run after their time limit; restart the process`,
@@ -254,7 +254,7 @@ export class Run<T> {
     };
     const { maxBytes, isQuick } = this.#budget;
     const fields = { ack: hasAcks ? acks.ids : undefined, max, maxBytes, leaseMs: this.#options.leaseMs, waitMs };
-    const isAhead = max + this.#handlers.count > this.#options.concurrency;
+    const isAhead = max + this.#dispatcher.count > this.#options.concurrency;
     const sentAt = performance.now();
     try {
       const { signal } = this.#abandoned;
@@ -268,7 +268,7 @@ export class Run<T> {
       this.#budget.record(pulled.size, performance.now() - sentAt, waitMs);
       if (pulled.deliveries.length > 0) await this.#receive(pulled.deliveries, sentAt + fields.leaseMs, isAhead);
       // The jobs that come after a pause may be of another kind.
-      else if (!hasAcks && this.#handlers.count === 0) this.#ahead.reset();
+      else if (!hasAcks && this.#dispatcher.count === 0) this.#ahead.reset();
       return pulled;
     } finally {
       acks.end();
@@ -284,7 +284,7 @@ export class Run<T> {
     const jobs = deliveries.map((delivery, index) => ({ delivery, lease: held[index] as Lease }));
     const suspect = await this.#suspects.firstOf(deliveries);
     const mayStart = isolation === undefined || this.#isDrain;
-    if (!suspect && mayStart) return this.#handlers.receive(jobs, isAhead);
+    if (!suspect && mayStart) return this.#dispatcher.receive(jobs, isAhead);
     const alone = jobs.find(({ delivery }) => delivery === suspect && mayStart);
     for (const job of jobs) if (job !== alone) this.#leases.release(job.lease);
     if (!alone) return;
@@ -311,13 +311,13 @@ export class Run<T> {
     if (signal.aborted || (isAlone && !(await this.#suspects.announce(job.delivery, signal)))) {
       return this.#leases.release(job.lease);
     }
-    const otherCount = this.#handlers.count;
-    this.#handlers.receive([job], false);
+    const otherCount = this.#dispatcher.count;
+    this.#dispatcher.receive([job], false);
     // A job whose forward waits has run, and other jobs may have to free the room.
-    while (this.#handlers.count > otherCount && !this.#forwards.isWaiting(job.lease) && !signal.aborted) {
+    while (this.#dispatcher.count > otherCount && !this.#forwards.isWaiting(job.lease) && !signal.aborted) {
       await waitAtMost(STOP_LOOK_MS, this.#handlerEnded());
     }
-    if (isAlone && this.#handlers.count > otherCount) await this.#suspects.withdraw(job.delivery);
+    if (isAlone && this.#dispatcher.count > otherCount) await this.#suspects.withdraw(job.delivery);
     this.#suspects.clear(job.delivery);
   }
 
@@ -332,11 +332,11 @@ export class Run<T> {
     const lastPull = waitAtMost(lastPullMs, pulled).then(() => this.#abandoned.abort());
     await waitAtMost(stopTimeoutMs, idle);
     reported.abort();
-    this.#handlers.abort(new Error(`the worker has stopped, and its stopTimeoutMs of ${stopTimeoutMs} is over`));
+    this.#dispatcher.abort(new Error(`the worker has stopped, and its stopTimeoutMs of ${stopTimeoutMs} is over`));
     await Promise.all([lastPull, waitAtMost(CLEANUP_MS, idle)]);
-    const running = this.#handlers.describeRunning();
+    const running = this.#dispatcher.describeRunning();
     if (running) logger.warn(`The worker of ${this.#queue.name} releases jobs whose handlers still run: ${running}.`);
-    this.#handlers.abandon();
+    this.#dispatcher.abandon();
     this.#forwards.abandon();
     this.#leases.releaseAll();
     await this.#leases.close(Math.min(Math.max(endsAt - performance.now(), SETTLE_MS), this.#queue.timeoutMs));
@@ -345,7 +345,7 @@ export class Run<T> {
   async #reportUntil(signal: AbortSignal): Promise<void> {
     await sleep(REPORT_MS.first, signal);
     while (!signal.aborted) {
-      const running = this.#handlers.describeRunning() || this.#forwards.describe();
+      const running = this.#dispatcher.describeRunning() || this.#forwards.describe();
       if (running)
         this.#options.logger.warn(`The worker of ${this.#queue.name} is stopping, and waits for ${running}.`);
       await sleep(REPORT_MS.later, signal);

@@ -11,29 +11,43 @@ interface Stoppable {
   releaseAll(): Promise<void>;
 }
 
-/** Whichever worker ends the process first releases the jobs of all. */
-const listening = new Set<Stoppable>();
+/** The workers with their signals, and when each got its first. They share one listener, as Node.js warns of eleven. */
+const listening = new Map<Stoppable, { signals: ReadonlySet<string>; firstAt?: number }>();
 
-/** Returns the function that removes the listeners. */
+/** Returns the function that ends the listening. */
 export function stopOnSignals(signals: readonly string[], worker: Stoppable): () => void {
   if (signals.length === 0) return () => {};
   const host = process;
-  const numbers = builtin("os")?.constants.signals ?? {};
-  if (!host || !Array.isArray(signals) || signals.some((name) => !numbers[name])) {
+  if (!host || !Array.isArray(signals) || signals.some((name) => !numberOf(name))) {
     throw new TypeError('signals must be an array of signals of this runtime, such as ["SIGINT", "SIGTERM"]');
   }
-  let firstAt: number | undefined;
-  const listener = (name: string) => {
-    firstAt ??= performance.now();
-    worker.stop();
-    if (performance.now() - firstAt < ECHO_MS) return;
-    const released = Promise.all([...listening].map((each) => each.releaseAll()));
-    void released.then(() => host.exit(128 + (numbers[name] ?? 0)));
-  };
-  for (const name of signals) host.on(name, listener);
-  listening.add(worker);
+  const own = new Set<string>(signals);
+  for (const name of own) if (!isAwaited(name)) host.on(name, onSignal);
+  listening.set(worker, { signals: own });
   return () => {
-    for (const name of signals) host.off(name, listener);
     listening.delete(worker);
+    for (const name of own) if (!isAwaited(name)) host.off(name, onSignal);
   };
+}
+
+function onSignal(name: string): void {
+  const now = performance.now();
+  let isSecond = false;
+  for (const [worker, state] of listening) {
+    if (!state.signals.has(name)) continue;
+    state.firstAt ??= now;
+    isSecond ||= now - state.firstAt >= ECHO_MS;
+    worker.stop();
+  }
+  if (!isSecond) return;
+  const released = Promise.all([...listening.keys()].map((each) => each.releaseAll()));
+  void released.then(() => process?.exit(128 + numberOf(name)));
+}
+
+function isAwaited(name: string): boolean {
+  return [...listening.values()].some(({ signals }) => signals.has(name));
+}
+
+function numberOf(name: string): number {
+  return builtin("os")?.constants.signals[name] ?? 0;
 }

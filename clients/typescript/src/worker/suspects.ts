@@ -11,7 +11,7 @@ import { FalconQError } from "../errors.js";
 import type { Delivery } from "../types.js";
 import { orderingKey } from "./lease.js";
 import { SETTINGS_MS, suspectCount } from "./pull-size.js";
-import type { Queue } from "./types.js";
+import type { Subscription } from "./types.js";
 
 /** The jobs of a pull wait for their lookups at most this long. */
 const LOOKUP_MS = 1000;
@@ -26,14 +26,14 @@ export class Suspects {
   /** Whether the cluster is too old to mark suspects, or did not tell its version when it was asked. */
   mustGuess = false;
   #askVersionAt = Number.NEGATIVE_INFINITY;
-  readonly #queue: Queue;
+  readonly #queue: Subscription;
   /** The topic's `maxDeliveries`. It is 0 if there is none, and undefined until it is known. */
   #deliveriesMax: number | undefined;
   #readAt = Number.NEGATIVE_INFINITY;
   /** The jobs that have run alone here and done no harm. One that is postponed would otherwise do so forever. */
   #cleared: string[] = [];
 
-  constructor(queue: Queue) {
+  constructor(queue: Subscription) {
     this.#queue = queue;
   }
 

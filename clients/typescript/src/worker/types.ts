@@ -12,6 +12,7 @@ import type {
   Settled,
   Settlement,
 } from "../types.js";
+import type { Ensured, OF_QUEUE } from "../work-queues.js";
 
 export interface Job<T = unknown> extends Delivery<T> {
   /**
@@ -30,6 +31,7 @@ export interface Job<T = unknown> extends Delivery<T> {
    * Each is an object, as in `publishBatch`: `job.forward("receipts", [{ message: receipt }])`.
    * Nothing is sent until the handler returns, so this is not awaited. If the handler throws, nothing is published.
    * If the target has no room or the cluster is down, the job waits, and its try does not fail.
+   * A job that forwards has no result of its own.
    */
   forward(to: string, messages: readonly NewMessage[], options?: ForwardOptions): void;
   /**
@@ -59,6 +61,8 @@ export interface Forwarded {
   to: string;
   texts: string[];
   final?: { to: string; text: string } | undefined;
+  /** The topics among these that belong to a `Queue`, and must exist before the forward. */
+  queues?: Set<string>;
 }
 
 export interface ForwardOptions {
@@ -66,6 +70,8 @@ export interface ForwardOptions {
   keepKey?: boolean;
   /** Whether messages without a priority get that of the job. The target must have that level. */
   keepPriority?: boolean;
+  /** @internal */
+  [OF_QUEUE]?: true;
 }
 
 /**
@@ -98,6 +104,11 @@ export interface WorkerOptions {
 export interface RunOptions {
   /** The first of these signals, such as SIGTERM, stops the worker. A second releases its jobs and ends the process. */
   signals?: readonly string[];
+  /**
+   * Aborting this ends the run or drain as `stop` does, but the worker can be started again. The call then resolves.
+   * `AbortSignal.timeout(ms)` gives a drain a deadline, after which running handlers still get `stopTimeoutMs`.
+   */
+  signal?: AbortSignal | undefined;
 }
 
 /** The options with their defaults. Without a time limit, `timeLimitMs` is infinite. */
@@ -136,13 +147,15 @@ export interface Source<T = unknown> {
   topic: string;
   /** Without this, each run finds the topic's only consumer. */
   consumer: string | undefined;
+  /** Creates the topic if it is missing. Only the worker of a `Queue` has this. */
+  ensureQueue: ((options: CallOptions) => Promise<Ensured>) | undefined;
   /** Returns nothing if the topic has no consumer yet. */
   findConsumer(options: CallOptions): Promise<string | undefined>;
-  queueOf(consumer: string): Queue<T>;
+  queueOf(consumer: string): Subscription<T>;
 }
 
 /** One consumer of one topic. */
-export interface Queue<T = unknown> {
+export interface Subscription<T = unknown> {
   topic: string;
   /** The topic and the consumer, for the log. */
   name: string;

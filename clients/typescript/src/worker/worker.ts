@@ -2,9 +2,9 @@
 
 import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
-import { inRange } from "../waiting.js";
+import { inRange, onAbort } from "../waiting.js";
 import { unlessInHandler } from "./callers.js";
-import { consumerOf, noConsumer } from "./naming.js";
+import { consumerOf, ensureQueue, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
 import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
@@ -19,11 +19,14 @@ const STANDARD_ERROR: Logger = {
 };
 
 export class Worker<T = unknown> {
+  /** The name of the worker's topic. */
+  readonly topic: string;
   readonly #source: Source<T>;
   readonly #handler: Handler<T>;
   readonly #options: Options;
-  readonly #stopped = new AbortController();
-  #isWorking = false;
+  #isStopped = false;
+  /** This ends the run or drain in progress, if there is one. */
+  #working: AbortController | undefined;
   #run: Run<T> | undefined;
   /** This resolves when the latest run or drain has ended, even if that has failed. */
   #ended: Promise<void> = Promise.resolve();
@@ -38,6 +41,7 @@ export class Worker<T = unknown> {
     if (options.name !== undefined && !(typeof options.name === "string" && options.name.length <= NAME_CHARS_MAX)) {
       throw new TypeError(`name must be a string of at most ${NAME_CHARS_MAX} characters`);
     }
+    this.topic = source.topic;
     this.#source = source;
     this.#handler = handler;
     this.#options = {
@@ -55,7 +59,10 @@ export class Worker<T = unknown> {
 
   /** Works until it is stopped. It rejects, after a clean stop, for an error that a retry can't fix. */
   run(options: RunOptions = {}): Promise<void> {
-    this.#running ??= this.#work(false, options).then(() => {});
+    // After a stop or the abort of a `signal`, a run is another one.
+    this.#running ??= this.#work(false, options).then(() => {
+      this.#running = undefined;
+    });
     return this.#running;
   }
 
@@ -76,30 +83,39 @@ export class Worker<T = unknown> {
    * task that a handler has given to a scheduler such as p-limit, or it waits for `stopTimeoutMs`.
    */
   stop(): Promise<void> {
-    this.#stopped.abort();
-    this.#run?.stop();
+    this.#isStopped = true;
+    this.#working?.abort();
     return unlessInHandler(this.#ended, this.#options.logger);
   }
 
-  async #work(isDrain: boolean, { signals = [] }: RunOptions): Promise<number> {
-    if (this.#isWorking) throw new Error("the worker is already at work; wait for its run or drain to end");
-    if (this.#stopped.signal.aborted) return 0;
+  async #work(isDrain: boolean, { signals = [], signal }: RunOptions): Promise<number> {
+    if (this.#working) throw new Error("the worker is already at work; wait for its run or drain to end");
+    if (this.#isStopped) {
+      const advice = "Create another one, or end a run or drain with its option signal instead of stop.";
+      this.#options.logger.warn(`The worker of ${this.topic} does not start, because it was stopped. ${advice}`);
+    }
+    if (this.#isStopped || signal?.aborted) return 0;
     const stop = () => void this.stop();
     const removeListeners = stopOnSignals(signals, { stop, releaseAll: async () => await this.#run?.releaseAll() });
-    this.#isWorking = true;
-    const working = this.#findAndWork(isDrain, signals.length > 0).finally(() => {
+    const ending = new AbortController();
+    ending.signal.addEventListener("abort", () => this.#run?.stop());
+    const forgetSignal = onAbort(signal, () => ending.abort());
+    this.#working = ending;
+    const working = this.#findAndWork(isDrain, signals.length > 0, ending.signal).finally(() => {
       removeListeners();
-      this.#isWorking = false;
+      forgetSignal();
+      this.#working = undefined;
       this.#run = undefined;
     });
     this.#ended = Promise.allSettled([working]).then(() => {});
     return await working;
   }
 
-  async #findAndWork(isDrain: boolean, mayExit: boolean): Promise<number> {
+  async #findAndWork(isDrain: boolean, mayExit: boolean, signal: AbortSignal): Promise<number> {
     const source = this.#source;
-    const { signal } = this.#stopped;
-    const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger: this.#options.logger, signal }));
+    const { logger } = this.#options;
+    if (source.ensureQueue) await ensureQueue(source, { logger, signal });
+    const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger, signal }));
     if (consumer === undefined || signal.aborted) return 0;
     this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
     try {

@@ -9,6 +9,7 @@
  */
 
 import { clearTimeout, performance, setTimeout } from "../clock.js";
+import { describe } from "../errors.js";
 import type { Delivery, Settlement } from "../types.js";
 import { DELAY_MS_MAX } from "../waiting.js";
 import { callAs } from "./callers.js";
@@ -21,6 +22,7 @@ import {
   isAbort,
   isDeliberate,
   isRetry,
+  Misfit,
   outcomeOfError,
   outcomeOfResult,
   Postpone,
@@ -75,7 +77,7 @@ export interface Surroundings {
   onRoom(): void;
 }
 
-export class Handlers<T> {
+export class Dispatcher<T> {
   succeededCount = 0;
   /** The handlers that are beyond their time limit and have not ended. */
   lostCount = 0;
@@ -299,7 +301,7 @@ export class Handlers<T> {
         const what = `The drain of ${name} can't forward message ${delivery.id}`;
         options.logger.warn(`${what}, and postpones it, which costs no try: ${error.message}`);
       } else if (leases.finish(lease, outcomeOfError(lease.id, rejectionIfHopeless(error)))) {
-        options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded.`, error);
+        options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded. ${describe(error)}`, error);
       }
       return false;
     } finally {
@@ -330,7 +332,10 @@ export class Handlers<T> {
   #logFailure(delivery: Delivery<T>, error: unknown): void {
     const { name, options, suspects } = this.#around;
     const text = `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`;
-    if (!isDeliberate(error)) options.logger.error(text, error);
+    // The text has the error too, because loggers such as pino drop a second argument.
+    if (!isDeliberate(error)) options.logger.error(`${text} ${describe(error)}`, error);
+    else if (error instanceof Misfit)
+      options.logger.error(`Message ${delivery.id} of ${name} becomes a dead letter: ${error.message}`, error);
     else if (isRetry(error) && suspects.isLast(delivery)) options.logger.warn(text);
   }
 

@@ -1,0 +1,88 @@
+/** Collects the handlers of queues without a client, and makes ordinary workers of them. */
+
+import type { Client } from "./client.js";
+import type { WithUnits } from "./durations.js";
+import type { Queue } from "./queue.js";
+import { type StandardSchema, validValue } from "./schema.js";
+import { OF_QUEUE } from "./work-queues.js";
+import { Misfit } from "./worker/outcomes.js";
+import type { Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
+import type { Worker } from "./worker/worker.js";
+
+/** The options of the worker for one queue. */
+export interface HandlerOptions extends WorkerOptions {
+  /** The name of the consumer. The default is the topic's only one. */
+  consumer?: string;
+}
+
+/** The handlers that run in one process. It needs no client until they run. */
+export class Handlers {
+  readonly #options: WithUnits<HandlerOptions>;
+  readonly #entries = new Map<string, { handler: Handler; options: WithUnits<HandlerOptions> }>();
+
+  /** The options apply to the worker of each queue. */
+  constructor(options: WithUnits<HandlerOptions> = {}) {
+    this.#options = options;
+  }
+
+  /** Registers the queue's handler, and returns it. These options replace those of the collection. */
+  on<Message, Result, MessageInput, ResultInput>(
+    queue: Queue<Message, Result, MessageInput, ResultInput>,
+    handler: (job: Job<Message>) => ResultInput | Promise<ResultInput>,
+    options: WithUnits<HandlerOptions> = {},
+  ): (job: Job<Message>) => ResultInput | Promise<ResultInput> {
+    if (typeof queue?.forward !== "function" || typeof handler !== "function") {
+      throw new TypeError("handlers.on takes a Queue and a function, as in handlers.on(emails, async (job) => {})");
+    }
+    if (this.#entries.has(queue.name)) {
+      throw new Error(`queue ${queue.name} has a handler already, and a job has only one`);
+    }
+    const checking = queue.messageSchema ? validating(queue.messageSchema, handler as Handler) : (handler as Handler);
+    this.#entries.set(queue.name, { handler: checking, options: { ...this.#options, ...options } });
+    return handler;
+  }
+
+  /** Returns a new worker for each queue, in the order of their handlers. It throws if there is none. */
+  workers(client: Client): Worker[] {
+    if (this.#entries.size === 0) {
+      throw new Error("there are no handlers; import the modules that register them with handlers.on(...)");
+    }
+    return Array.from(this.#entries, ([name, { handler, options }]) => {
+      const { consumer, ...others } = { ...options, [OF_QUEUE]: true };
+      return consumer === undefined
+        ? client.worker(name, handler, others)
+        : client.worker(name, consumer, handler, others);
+    });
+  }
+
+  /** Runs all workers until a signal stops them. If one fails, all stop, and this rejects with its error. */
+  async run(client: Client, options: RunOptions = {}): Promise<void> {
+    const workers = this.workers(client);
+    const runs = workers.map((each) => each.run(options));
+    try {
+      await Promise.all(runs);
+    } finally {
+      await Promise.all(workers.map((each) => each.stop()));
+    }
+  }
+
+  /** Drains the workers in turn until none has had a successful job, and returns how many have succeeded. */
+  async drain(client: Client, { signal }: Pick<RunOptions, "signal"> = {}): Promise<number> {
+    const workers = this.workers(client);
+    let total = 0;
+    for (let before = -1; total > before; ) {
+      before = total;
+      for (const worker of workers) total += await worker.drain({ signal });
+    }
+    return total;
+  }
+}
+
+/** A message that does not fit can never succeed, so it becomes a dead letter at once. */
+function validating(schema: StandardSchema, handler: Handler): Handler {
+  const errorOf = (reason: string) => new Misfit(`the message does not fit its schema: ${reason}`);
+  return async (job) => {
+    job.message = validValue(await schema["~standard"].validate(job.message), errorOf);
+    return await handler(job);
+  };
+}

@@ -1,0 +1,249 @@
+/** A kind of job as one typed thing. Its methods make the same requests as the calls by name. */
+
+import type { Client } from "./client.js";
+import { type Duration, inMilliseconds, type WithUnits } from "./durations.js";
+import { segment } from "./encoding.js";
+import { NoResult } from "./jobs.js";
+import { toJson, withExactIntegers } from "./json.js";
+import { type OutboxOptions, type OutboxRow, outboxRow } from "./outbox.js";
+import { isSchema, type StandardSchema, type Validation, validValue } from "./schema.js";
+import type { BatchOptions, FlowProgress, JobInfo, JobOptions, NewMessage, Published } from "./types.js";
+import { type Ensured, OF_QUEUE, WORK_QUEUES } from "./work-queues.js";
+import type { ForwardOptions, Job } from "./worker/types.js";
+
+/** A queue with a result schema keeps its outcomes for a day, unless somebody says for how long. */
+const KEEP_RESULT_MS = 86_400_000;
+const DEFAULTS = ["priority", "headers", "delayMs", "ttlMs", "keepOutcomeMs", "ifWaiting", "replaceWithinMs"] as const;
+const KEYS = ["partitionKey", "uniqueKey"] as const;
+const OPTIONS: readonly string[] = [...DEFAULTS, ...KEYS];
+
+/** The defaults of a queue's messages, and the functions that derive their keys. */
+export interface QueueOptions<Message> extends Pick<OutboxOptions, (typeof DEFAULTS)[number]> {
+  /** Returns whose message this is, such as a customer's id. */
+  partitionKey?: (message: Message) => string | number | bigint | null | undefined;
+  /** Returns the key of which only one job waits at a time. */
+  uniqueKey?: (message: Message) => string | number | bigint | null | undefined;
+}
+
+/** The options that each call of a queue may give its messages. */
+export interface QueueMessageOptions extends Pick<OutboxOptions, keyof QueueOptions<unknown> | "dueAt" | "expiresAt"> {}
+
+/** Types don't exist at run time, so a queue whose result has no schema must say that its outcomes are kept. */
+// biome-ignore lint/suspicious/noConfusingVoidType: a handler without a result returns void
+type OptionsWithoutResultSchema<Message, Result> = [Result] extends [void]
+  ? [options?: QueueOptions<Message>]
+  : [options: QueueOptions<Message> & { keepOutcomeMs: Duration }];
+
+/**
+ * A kind of job: the name of its topic, the types of its messages and results, and its default options.
+ *
+ * It has no connection, so any module may import it. Its first publish, forward or worker creates a missing topic as a
+ * work queue, if the token may. `MessageInput` and `ResultInput` are what publishers and the handler give to schemas
+ * that convert their input.
+ */
+export class Queue<in out Message, in out Result = void, in out MessageInput = Message, in out ResultInput = Result> {
+  /** The name of the topic, for the calls that take a name. */
+  readonly name: string;
+  /** The schema of its messages, if it has one. */
+  readonly messageSchema: StandardSchema<MessageInput, Message> | undefined;
+  /** The schema of what its handler returns, if it has one. */
+  readonly resultSchema: StandardSchema<ResultInput, Result> | undefined;
+  readonly #options: QueueOptions<MessageInput>;
+
+  /**
+   * With types alone, as in `new Queue<Build>("apps")`, nothing is checked at run time. With a result type, the queue
+   * needs `keepOutcomeMs`, which may be 0 to leave the time to the topic.
+   */
+  constructor(name: string, ...options: OptionsWithoutResultSchema<MessageInput, Result>);
+  /** With a schema, a message that does not fit throws at its publisher, and becomes a dead letter at a worker. */
+  constructor(
+    name: string,
+    messageSchema: StandardSchema<MessageInput, Message>,
+    ...options: OptionsWithoutResultSchema<MessageInput, Result>
+  );
+  /** With a result schema, outcomes are kept for a day, unless the call, the queue or the topic names a time. */
+  constructor(
+    name: string,
+    messageSchema: StandardSchema<MessageInput, Message>,
+    resultSchema: StandardSchema<ResultInput, Result>,
+    options?: QueueOptions<MessageInput>,
+  );
+  constructor(name: string, ...given: unknown[]) {
+    const nextSchema = () => (isSchema(given[0]) ? given.shift() : undefined);
+    this.name = segment(name);
+    this.messageSchema = nextSchema() as typeof this.messageSchema;
+    this.resultSchema = nextSchema() as typeof this.resultSchema;
+    const [options = {}] = given;
+    if (given.length > 1 || typeof options !== "object" || Object.keys(options ?? {}).some(isNoOption)) {
+      throw new TypeError(`a queue takes Standard Schemas, and then these options: ${OPTIONS.join(", ")}`);
+    }
+    this.#options = inMilliseconds({ ...options });
+    for (const key of KEYS) {
+      if (!["function", "undefined"].includes(typeof this.#options[key])) {
+        throw new TypeError(`a queue's ${key} must be a function of the message, such as (message) => message.id`);
+      }
+    }
+  }
+
+  /** Works like `Client.publish`. Options replace the queue's defaults and keys, and `headers` add to its own. */
+  async publish(
+    client: Client,
+    message: MessageInput,
+    {
+      idempotencyKey,
+      timeoutMs,
+      signal,
+      ...options
+    }: QueueMessageOptions & WithUnits<Omit<BatchOptions, "atomic">> = {},
+  ): Promise<Published> {
+    const { message: copy, ...fields } = await this.#checked(message, options);
+    const ensured = await workQueuesOf(client).ensure(this.name, { timeoutMs, signal });
+    const call = { idempotencyKey, signal, timeoutMs: ensured.timeoutMs };
+    return await client.publish(this.name, copy, { ...this.#keepingResult(fields, ensured), ...call });
+  }
+
+  /** Works like `Client.publishBatch`. Each message gets the options. */
+  async publishBatch(
+    client: Client,
+    messages: readonly MessageInput[],
+    { idempotencyKey, atomic, timeoutMs, signal, ...options }: QueueMessageOptions & WithUnits<BatchOptions> = {},
+  ): Promise<Published[]> {
+    const checked = await Promise.all(listed(messages).map((each) => this.#checked(each, options)));
+    const ensured = await workQueuesOf(client).ensure(this.name, { timeoutMs, signal });
+    const ready = checked.map((each) => this.#keepingResult(each, ensured));
+    return await client.publishBatch(this.name, ready, {
+      idempotencyKey,
+      atomic,
+      signal,
+      timeoutMs: ensured.timeoutMs,
+    });
+  }
+
+  /** Has the running `job` forward steps to this queue, as `Job.forward` does. That job then has no result. */
+  forward(
+    job: Job,
+    messages: readonly MessageInput[],
+    { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
+  ): void {
+    const steps = listed(messages).map((each) => this.#checkedAtOnce(each, options));
+    job.forward(this.name, steps, { keepKey, keepPriority, [OF_QUEUE]: true });
+  }
+
+  /** Gives the running `job` a final job in this queue, as `Job.setFinalJob` does. */
+  setFinalJob(
+    job: Job,
+    message: MessageInput,
+    { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
+  ): void {
+    job.setFinalJob(this.name, this.#checkedAtOnce(message, options), { keepKey, keepPriority, [OF_QUEUE]: true });
+  }
+
+  /** Works like `Client.wait`, with the queue's result type. A job that forwards has no result of its own. */
+  async wait(client: Client, id: string, options?: WithUnits<JobOptions>): Promise<JobInfo<Result>> {
+    const job = await client.wait<Result>(this.name, id, options);
+    for (const each of [job, ...job.consumers]) if (each.hasResult) await parseResult(each, this.resultSchema, job);
+    return job;
+  }
+
+  /**
+   * Works like `Client.flowProgress`, for a flow whose first job is in this queue.
+   * `finalQueue` is the queue of the flow's final job, and gives the flow's `result` its type.
+   */
+  async flowProgress<FinalResult = unknown>(
+    client: Client,
+    id: string,
+    {
+      finalQueue,
+      ...options
+    }: WithUnits<JobOptions> & { finalQueue?: { resultSchema: StandardSchema<unknown, FinalResult> | undefined } } = {},
+  ): Promise<FlowProgress<FinalResult>> {
+    const flow = await client.flowProgress<FinalResult>(this.name, id, options);
+    if ("result" in flow) await parseResult(flow, finalQueue?.resultSchema, null);
+    return flow;
+  }
+
+  /**
+   * Returns the outbox's row for this message, as the function `outboxRow` does.
+   * It can't see the topic, so a queue with a result schema asks for a day unless it has a `keepOutcomeMs`.
+   */
+  outboxRow(message: MessageInput, options: QueueMessageOptions = {}): OutboxRow {
+    const { message: copy, ...fields } = this.#checkedAtOnce(message, options);
+    return outboxRow(this.name, copy, this.#keepingResult(fields));
+  }
+
+  async #checked(message: MessageInput, options: QueueMessageOptions): Promise<NewMessage> {
+    const copy = asReceived(message);
+    const validation = this.#validate(message);
+    // Unless the schema makes it wait, the keys are derived before the caller can change the message.
+    this.#refuseIfInvalid(validation instanceof Promise ? await validation : validation);
+    return { ...this.#fields(message, options), message: copy };
+  }
+
+  /** A schema that validates asynchronously can't be awaited here, so only the worker checks such a message. */
+  #checkedAtOnce(message: MessageInput, options: QueueMessageOptions): NewMessage {
+    const validation = this.#validate(message);
+    if (validation instanceof Promise) validation.catch(() => {});
+    else this.#refuseIfInvalid(validation);
+    return { ...this.#fields(message, options), message };
+  }
+
+  /** The schema sees the message as a worker will, where a `Date` has become a string. */
+  #validate(message: MessageInput): Validation<Message> | Promise<Validation<Message>> | undefined {
+    if (message === undefined) throw new TypeError("the message is undefined, which JSON can't carry");
+    return this.messageSchema?.["~standard"].validate(asReceived(message));
+  }
+
+  #refuseIfInvalid(validation: Validation<Message> | undefined): void {
+    const text = `the message does not fit the schema of queue ${this.name}`;
+    if (validation) validValue(validation, (reason) => new TypeError(`${text}: ${reason}`));
+  }
+
+  /** Returns the call's options, and else the queue's keys and defaults. */
+  #fields(message: MessageInput, options: QueueMessageOptions): Omit<NewMessage, "message"> {
+    const given = Object.fromEntries(Object.entries(options).filter(([, value]) => value != null));
+    const fields: Record<string, unknown> = { ...this.#options, ...given };
+    for (const key of KEYS) fields[key] = given[key] ?? this.#options[key]?.(message) ?? undefined;
+    // A message can't have both of a pair, so the call's time replaces the queue's duration.
+    if (given.dueAt) fields.delayMs = given.delayMs;
+    if (given.expiresAt) fields.ttlMs = given.ttlMs;
+    if (given.headers) fields.headers = { ...this.#options.headers, ...given.headers };
+    return fields;
+  }
+
+  #keepingResult<T extends Omit<NewMessage, "message">>(fields: T, ensured?: Ensured): T {
+    const mustAsk = this.resultSchema && fields.keepOutcomeMs == null && !ensured?.topic?.keepOutcomeMs;
+    return mustAsk ? { ...fields, keepOutcomeMs: KEEP_RESULT_MS } : fields;
+  }
+}
+
+function isNoOption(name: string): boolean {
+  return !OPTIONS.includes(name);
+}
+
+function listed<T>(messages: readonly T[]): T[] {
+  if (!Array.isArray(messages)) throw new TypeError("messages must be an array; put a single one in square brackets");
+  return Array.from(messages);
+}
+
+function asReceived(message: unknown): unknown {
+  const text = toJson({ message });
+  return (withExactIntegers(JSON.parse(text), text) as NewMessage).message;
+}
+
+function workQueuesOf(client: Client): Client[typeof WORK_QUEUES] {
+  const queues = client?.[WORK_QUEUES];
+  if (!queues) throw new TypeError("the first argument must be a Client");
+  return queues;
+}
+
+/** Replaces the `result` by what the schema makes of it. */
+async function parseResult(
+  holder: { result?: unknown },
+  schema: StandardSchema | undefined,
+  job: JobInfo | null,
+): Promise<void> {
+  if (!schema) return;
+  const errorOf = (reason: string) => new NoResult(`the result does not fit its schema: ${reason}`, job);
+  const value = validValue(await schema["~standard"].validate(holder.result), errorOf);
+  Object.defineProperty(holder, "result", { value });
+}
