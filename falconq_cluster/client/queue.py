@@ -138,7 +138,7 @@ class Queue(Generic[Body, Result]):
         Raises: TypeError if the message is not of the queue's type, as every method that takes a message does.
         """
         return self._send(
-            client,
+            _checked_client(client),
             [self._new(message, options)],
             lambda ready: of_messages.publish(self.name, ready[0], idempotency_key=idempotency_key),
         )
@@ -174,7 +174,7 @@ class Queue(Generic[Body, Result]):
     ) -> list[Published | ProblemError] | Coroutine[Any, Any, list[Published | ProblemError]]:
         """Works like `Client.publish_batch`, so a refused message's result is its error. Each gets the options."""
         return self._send(
-            client,
+            _checked_client(client),
             [self._new(each, options) for each in listed(messages, "messages", of_messages=True)],
             lambda ready: of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key),
         )
@@ -333,7 +333,7 @@ class Queue(Generic[Body, Result]):
         self, client: Client | AsyncClient, messages: list[NewMessage], build: Callable[[list[NewMessage]], Call[T]]
     ) -> T | Coroutine[Any, Any, T]:
         """Makes sure of the topic and then publishes, both within the client's timeout."""
-        queues, timeout_s = _checked_client(client)._work_queues, client._timeout_s  # noqa: SLF001
+        queues, timeout_s = client._work_queues, client._timeout_s  # noqa: SLF001
 
         def call() -> Call[T]:
             topic = queues.topic(self.name)

@@ -1,0 +1,140 @@
+// The cases of TypeScript's typed queues. The arguments are the URL of an empty node, and the name of a case.
+import assert from "node:assert/strict";
+import { Client, Handlers, NoResult, Queue, Unreachable } from "falconq-cluster";
+import { z } from "zod";
+
+const [url, name] = process.argv.slice(2);
+const client = new Client(url);
+const lines = [];
+/** Like pino, it drops a second argument. */
+const logger = { warn: (text) => lines.push(`warn: ${text}`), error: (text) => lines.push(`error: ${text}`) };
+const handlers = new Handlers({ logger });
+const Build = z.object({ number: z.number(), branch: z.string().default("main") });
+const BUILDS = new Queue("apps", Build, z.coerce.date(), { partitionKey: (build) => build.number });
+const DAY_MS = 86_400_000;
+
+const cases = {
+  async a_queue_is_a_work_queue_that_keeps_its_results() {
+    const seen = [];
+    handlers.on(BUILDS, (job) => (seen.push([job.message, job.partitionKey]), new Date(0)));
+    const { id } = await BUILDS.publish(client, { number: 17 });
+    assert.equal((await client.topic("apps")).workQueue, true);
+    assert.equal(await handlers.drain(client), 1);
+    assert.deepEqual(seen, [[{ number: 17, branch: "main" }, "17"]]);
+    const job = await BUILDS.wait(client, id);
+    assert.deepEqual([job.result, job.keepOutcomeMs, lines], [new Date(0), DAY_MS, []]);
+    await assert.rejects(new Queue("apps", Build, z.number()).wait(client, id), NoResult);
+  },
+
+  async an_existing_topic_decides_and_stays_as_it_is() {
+    const { version } = await client.putTopic("apps", { keepOutcomeMs: 5000 });
+    const kept = async (options) =>
+      (await client.job("apps", (await BUILDS.publish(client, { number: 1 }, options)).id)).keepOutcomeMs;
+    assert.deepEqual([await kept(), await kept({ keepOutcomeMs: "7s" })], [5000, 7000]);
+    handlers.on(BUILDS, () => 0, { consumer: "builder" });
+    await handlers.drain(client);
+    assert.match(lines[0], /^warn: The topic apps is no work queue/);
+    assert.equal((await client.topic("apps")).version, version);
+    assert.equal((await client.consumer("apps")).consumer, "builder");
+  },
+
+  async a_message_that_does_not_fit_is_refused_or_logged() {
+    await assert.rejects(BUILDS.publish(client, { number: "x" }), /TypeError: .*queue apps: number: /);
+    await assert.rejects(BUILDS.publishBatch(client, [{ number: 1 }, {}]), TypeError);
+    assert.throws(() => BUILDS.outboxRow({}), TypeError);
+    await assert.rejects(new Queue("apps", z.date()).publish(client, new Date()), TypeError);
+    await assert.rejects(new Queue("apps", z.string().refine(async () => false)).publish(client, ""), TypeError);
+    await assert.rejects(client.topic("apps"), { code: "topic_not_found" });
+    for (const wrong of [[{ partitionKey: "a" }], [{ colour: 1 }], [Date], [{ delayMs: "soon" }], [undefined, Build]])
+      assert.throws(() => new Queue("apps", ...wrong), TypeError);
+
+    handlers.on(BUILDS, () => assert.fail());
+    await handlers.drain(client);
+    const { id } = await client.publish("apps", { number: "x" });
+    assert.equal(await handlers.drain(client), 0);
+    const { status, reason } = await client.job("apps", id);
+    assert.equal(status, "dead");
+    assert.deepEqual(lines, [`error: Message ${id} of apps/default becomes a dead letter: ${reason}`]);
+  },
+
+  async a_call_replaces_the_defaults() {
+    const options = { delayMs: "1h", headers: { a: "1" }, uniqueKey: (each) => each, ifWaiting: "replace" };
+    const queue = new Queue("apps", options);
+    const row = (given) => JSON.parse(queue.outboxRow(7, given).body);
+    const usual = { message: 7, delayMs: 3_600_000, headers: { a: "1" }, uniqueKey: "7", ifWaiting: "replace" };
+    assert.deepEqual(row({ delayMs: undefined }), usual);
+    const dueAt = "2030-01-01T00:00:00Z";
+    const { delayMs, ...others } = { ...usual, dueAt, uniqueKey: "k", headers: { a: "1", b: "2" } };
+    assert.deepEqual(row({ dueAt, uniqueKey: "k", headers: { b: "2" } }), others);
+    assert.equal(JSON.parse(BUILDS.outboxRow({ number: 1 }).body).keepOutcomeMs, DAY_MS);
+  },
+
+  async a_flow_creates_its_queues_and_has_a_typed_result() {
+    const [first, steps] = [new Queue("texts", { keepOutcomeMs: "1h" }), new Queue("texts.words")];
+    const final = new Queue("texts.ends", z.null(), z.coerce.date());
+    handlers.on(first, (job) => {
+      steps.forward(job, job.message);
+      final.setFinalJob(job, null);
+    });
+    handlers.on(steps, () => {});
+    handlers.on(final, () => new Date(5));
+    const { id } = await first.publish(client, ["to", "be"]);
+    let flow;
+    do {
+      await handlers.drain(client);
+      flow = await first.flowProgress(client, id, { finalQueue: final });
+    } while (!flow.ended);
+    assert.deepEqual([flow.succeeded, flow.result, lines], [4, new Date(5), []]);
+  },
+
+  async a_burst_stores_every_message_as_it_was_at_the_call() {
+    const [queue, message] = [new Queue("apps"), {}];
+    await Promise.all(Array.from({ length: 300 }, (_, at) => queue.publish(client, Object.assign(message, { at }))));
+    const seen = new Set();
+    handlers.on(queue, (job) => void seen.add(job.message.at));
+    await handlers.drain(client);
+    assert.equal(seen.size, 300);
+    const nobody = new Client("http://127.0.0.1:1", { timeoutMs: 100 });
+    await Promise.all([1, 2].map((each) => assert.rejects(queue.publish(nobody, each), Unreachable)));
+  },
+
+  async the_text_of_a_failure_has_its_error() {
+    handlers.on(BUILDS, () => Promise.reject(new RangeError("no such branch")));
+    await BUILDS.publish(client, { number: 1 });
+    await handlers.drain(client);
+    assert.match(lines[0], /^error: The handler of apps\/default failed .* RangeError: no such branch$/);
+  },
+
+  async a_signal_ends_one_drain_or_run_and_a_stopped_worker_warns() {
+    await client.publishBatch("apps", [1, 2, 3].map((message) => ({ message })));
+    let ending;
+    const worker = client.worker("apps", () => ending.abort(), { concurrency: 1, leaseAhead: false, logger });
+    const next = () => ({ signal: (ending = new AbortController()).signal });
+    assert.equal(await worker.drain({ signal: AbortSignal.abort() }), 0);
+    assert.equal(await worker.drain(next()), 1);
+    await worker.run(next());
+    await worker.run(next());
+    assert.deepEqual([await worker.drain(), lines], [0, []]);
+    await worker.stop();
+    await Promise.all([worker.run(), worker.drain()]);
+    assert.equal(lines.filter((line) => line.includes("does not start, because it was stopped")).length, 2);
+  },
+
+  async many_workers_share_one_listener() {
+    for (let at = 0; at < 12; at++) handlers.on(new Queue(`apps${at}`), () => {});
+    const running = handlers.run(client, { signals: ["SIGTERM"] });
+    assert.equal(process.listenerCount("SIGTERM"), 1);
+    process.kill(process.pid, "SIGTERM");
+    await running;
+    assert.equal(process.listenerCount("SIGTERM"), 0);
+  },
+
+  async a_worker_that_fails_stops_the_others() {
+    for (const consumer of ["a", "b"]) await client.putConsumer("apps", consumer);
+    handlers.on(new Queue("others"), () => {});
+    handlers.on(BUILDS, () => 0);
+    await assert.rejects(handlers.run(client), { code: "bad_request" });
+  },
+};
+
+await cases[name]();

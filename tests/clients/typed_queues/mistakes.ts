@@ -1,0 +1,17 @@
+// Each line that ends with a comment has a mistake, which the compiler must report.
+import { type Client, type Job, Queue } from "falconq-cluster";
+import * as s from "./service.js";
+
+export async function mistakes(client: Client, job: Job<s.Import>, other: s.Reindex) {
+  await s.WELCOM.publish(client, { userId: 1 }); // A mistyped name.
+  await s.WELCOME.publish(client, other); // Another queue's message.
+  await s.WELCOME.publish(client, { userid: 1 }); // A wrong field for a schema.
+  await s.REINDEX.publish(client, { documentId: "1" }); // A wrong field for a type.
+  s.WELCOME.outboxRow(other); // Another queue's message in the outbox.
+  s.WELCOME.outboxRow({ userId: 1 }, { partitionkey: "a" }); // A misspelt option.
+  s.ROWS.forward(job, [{ userId: 1 }]); // Another queue's message in a forward.
+  s.handlers.on(s.WELCOME, s.reindex); // A handler on the wrong queue.
+  s.handlers.on(s.IMPORTS, s.summarize); // A handler with the wrong result.
+  Math.abs((await s.THUMBNAILS.wait(client, "1.0")).result); // The wrong type of result.
+  new Queue<string, string>("results"); // Results that nothing would keep.
+}

@@ -1,0 +1,101 @@
+"""A correct program, in which no type checker may find anything. It is only checked, and never run."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal, TypedDict, assert_type
+
+import msgspec
+from pydantic import BaseModel
+from sqlalchemy.orm import Session
+
+from falconq_cluster.client import AsyncClient, Client, Handlers, Job, ProblemError, Published, Queue
+from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
+
+
+class Welcome(BaseModel):
+    user_id: int
+
+
+@dataclass
+class Reindex:
+    document_id: int
+
+
+class Thumbnail(TypedDict):
+    photo: str
+
+
+class Import(msgspec.Struct):
+    rows: list[str]
+
+
+@dataclass
+class Export:
+    kind: Literal["export"] = "export"
+
+
+@dataclass
+class Digest:
+    kind: Literal["digest"] = "digest"
+
+
+WELCOME = Queue("welcome", Welcome, partition_key=lambda message: message.user_id)
+REINDEX = Queue("reindex", Reindex, unique_key=lambda message: message.document_id, delay_ms="3s")
+THUMBNAILS = Queue("thumbnails", Thumbnail, str)
+IMPORTS = Queue("imports", Import, keep_outcome_ms="1d")
+ROWS = Queue("rows", str, int)
+SUMMARIES = Queue("summaries", Import, list[int])
+REPORTS: Queue[Export | Digest] = Queue("reports", Export | Digest)
+handlers = Handlers(time_limit_s=30)
+
+
+@handlers.middleware
+def passing(job: Job, handle: Callable[[Job], object]) -> None:
+    handle(job)
+
+
+@handlers.on(REINDEX, concurrency=1)
+async def reindex(job: Job[Reindex]) -> None:
+    print(job.message.document_id)
+
+
+@handlers.on(THUMBNAILS)
+async def thumbnail(job: Job[Thumbnail]) -> str:
+    return job.message["photo"]
+
+
+@handlers.on(IMPORTS)
+def split(job: Job[Import]) -> None:
+    ROWS.forward(job, job.message.rows, keep_key=True)
+    SUMMARIES.set_final_job(job, job.message)
+
+
+@handlers.on(SUMMARIES)
+def summarize(job: Job[Import]) -> list[int]:
+    return list(job.step_results(ROWS.result_type))
+
+
+@handlers.on(REPORTS)
+def report(job: Job[Export | Digest]) -> None:
+    print(job.message.kind)
+
+
+def blocking(client: Client, session: Session) -> None:
+    published = THUMBNAILS.publish(client, {"photo": "cat"}, priority="high")
+    assert_type(THUMBNAILS.wait(client, published.id).result, str)
+    assert_type(REPORTS.publish_batch(client, [Export(), Digest()]), list[Published | ProblemError])
+    assert_type(IMPORTS.flow_progress(client, "1.0", final_queue=SUMMARIES).result, list[int])
+    assert_type(IMPORTS.flow_progress(client, "1.0").ended, bool)
+    assert_type(handlers.drain(client), int)
+    assert_type(summarize(make_job(Import([]))), list[int])
+    assert_type(asyncio.run(thumbnail(make_job({"photo": "cat"}, queue=THUMBNAILS))), str)
+    session.execute(WELCOME.outbox_insert(Welcome(user_id=1), delay_ms="1h"))
+    drain_flow(client, IMPORTS, "1.0", handlers)
+
+
+async def awaiting(client: AsyncClient) -> None:
+    published = await WELCOME.publish(client, Welcome(user_id=1), idempotency_key=1)
+    assert_type((await THUMBNAILS.wait(client, published.id)).result, str)
+    await drain_flow_async(client, IMPORTS, "1.0", handlers)
+    await asyncio.create_task(handlers.run(client))

@@ -1,0 +1,39 @@
+// A correct program, in which the compiler may find nothing. It is only checked, and never run.
+import { type Client, Handlers, type Job, Queue } from "falconq-cluster";
+import { z } from "zod";
+
+export interface Reindex {
+  documentId: number;
+}
+export const Import = z.object({ rows: z.array(z.string()), day: z.coerce.date<string>().optional() });
+export type Import = z.infer<typeof Import>;
+
+export const WELCOME = new Queue("welcome", z.object({ userId: z.number() }), { partitionKey: (each) => each.userId });
+export const REINDEX = new Queue<Reindex>("reindex", { uniqueKey: (each) => each.documentId, delayMs: "3s" });
+export const THUMBNAILS = new Queue<{ photo: string }, string>("thumbnails", { keepOutcomeMs: "1h" });
+export const IMPORTS = new Queue("imports", Import, { keepOutcomeMs: "1d" });
+export const ROWS = new Queue<string>("rows");
+export const SUMMARIES = new Queue("summaries", Import, z.array(z.number()));
+export const handlers = new Handlers({ timeLimitMs: "30s" });
+
+export const reindex = handlers.on(REINDEX, async (job) => console.log(job.message.documentId), { concurrency: 1 });
+export const summarize = async (job: Job<Import>) => [job.message.rows.length];
+handlers.on(SUMMARIES, summarize);
+handlers.on(THUMBNAILS, (job) => job.message.photo);
+handlers.on(IMPORTS, (job) => {
+  console.log(job.message.day?.getFullYear());
+  ROWS.forward(job, job.message.rows, { keepKey: true });
+  SUMMARIES.setFinalJob(job, { rows: [], day: "2027-01-04" });
+});
+
+export async function publish(client: Client): Promise<[string, number[] | undefined, string | undefined]> {
+  const { id } = await THUMBNAILS.publish(client, { photo: "cat" }, { priority: "high", timeoutMs: "5s" });
+  await WELCOME.publishBatch(client, [{ userId: 1 }], { atomic: true });
+  console.log(WELCOME.outboxRow({ userId: 1 }, { delayMs: "1h" }).body);
+  await handlers.run(client, { signals: ["SIGTERM"] });
+  return [
+    (await THUMBNAILS.wait(client, id)).result,
+    (await IMPORTS.flowProgress(client, id, { finalQueue: SUMMARIES })).result,
+    (await IMPORTS.flowProgress(client, id, { finalQueue: THUMBNAILS })).result,
+  ];
+}

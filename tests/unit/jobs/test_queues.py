@@ -1,0 +1,267 @@
+"""A `Queue` is a typed work queue, and `Handlers` become ordinary workers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, Generic, Literal, TypedDict, TypeVar
+from uuid import UUID
+
+import msgspec
+import pytest
+from pydantic import BaseModel
+
+from falconq_cluster import outbox
+from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Queue, Unreachable
+from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
+from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tests.unit.jobs.memory_node import memory_node
+
+T = TypeVar("T")
+DAY_MS = 86_400_000
+
+
+class Build(BaseModel):
+    number: int
+
+
+class Release(BaseModel):
+    number: int
+    notes: str = ""
+
+
+class Box(BaseModel, Generic[T]):
+    content: T
+
+
+@dataclass
+class Export:
+    account: int
+    kind: Literal["export"] = "export"
+
+
+@dataclass
+class Digest:
+    kind: Literal["digest"] = "digest"
+
+
+class Photo(TypedDict):
+    name: str
+
+
+class Point(msgspec.Struct):
+    x: int
+
+
+BUILDS = Queue("apps", Build, UUID, partition_key=lambda build: build.number)
+TEXTS = Queue("texts", str, keep_outcome_ms="1h")
+WORDS = Queue("texts.words", str, int, priority="high")
+SUMS = Queue("texts.sums", Build, Point)
+
+
+def handling(queue, handler, **options):
+    handlers = Handlers()
+    handlers.on(queue, **options)(handler)
+    return handlers
+
+
+def complaints(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+def split(job: Job[str]) -> None:
+    WORDS.forward(job, job.message.split())
+    SUMS.set_final_job(job, Build(number=0))
+
+
+def counting():
+    handlers = handling(TEXTS, split)
+    handlers.on(WORDS)(lambda job: len(job.message))
+
+    @handlers.on(SUMS)
+    async def add(job: Job[Build]) -> Point:
+        return Point(sum([each async for each in job.step_results_async(int)]))
+
+    return handlers
+
+
+def test_a_queue_is_a_work_queue_that_keeps_its_results(client, caplog):
+    published = BUILDS.publish(client, Build(number=17))
+    assert client.topic("apps").settings["workQueue"]
+    assert handling(BUILDS, lambda job: UUID(int=job.message.number)).drain(client) == 1
+    job = BUILDS.wait(client, published.id, partition_key=17)
+    assert (job.result, job.keep_outcome_ms, complaints(caplog)) == (UUID(int=17), DAY_MS, [])
+
+
+@pytest.mark.parametrize("consumer", [None, "builder"])
+def test_a_worker_creates_its_missing_queue(client, consumer, caplog):
+    assert handling(BUILDS, print, consumer=consumer).drain(client) == 0
+    assert client.topic("apps").settings["workQueue"]
+    assert (client.consumer("apps").consumer, complaints(caplog)) == (consumer or "default", [])
+
+
+def test_an_existing_topic_decides_and_stays_as_it_is(client, caplog):
+    before = client.put_topic("apps", {"keepOutcomeMs": 5000})
+    ids = [BUILDS.publish(client, Build(number=1), keep_outcome_ms=each).id for each in (None, "7s")]
+    assert [client.job("apps", each).keep_outcome_ms for each in ids] == [5000, 7000]
+    [worker] = handling(BUILDS, lambda _: None).workers(client)
+    assert (worker.topic, worker.drain()) == ("apps", 2)
+    [warning] = complaints(caplog)
+    assert "no work queue" in warning
+    assert client.topic("apps").version == before.version
+
+
+def test_a_token_that_may_not_create_the_topic_still_publishes_and_works(caplog):
+    secret = "the-admin-token-of-this-test"
+    with memory_node(admin_token=secret) as url, Client(url, token=secret) as admin:
+        tokens = [admin.create_token(role, [f"{role}:apps"]).token for role in ("publish", "consume")]
+        with Client(url, token=tokens[0]) as web, Client(url, token=tokens[1]) as builder:
+            handlers = handling(BUILDS, lambda _: UUID(int=1))
+            assert handlers.drain(builder) == 0
+            assert "may not create it" in complaints(caplog)[0]
+            published = BUILDS.publish(web, Build(number=1))
+            assert handlers.drain(builder) == 1
+            assert BUILDS.wait(web, published.id).result == UUID(int=1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "right", "wrong"),
+    [
+        (Build, Build(number=1), Release(number=1)),
+        (Build, Build(number=1), {"number": 1}),
+        (Export | Digest, Digest(), Build(number=1)),
+        (Photo, {"name": "cat"}, {"nam": "cat"}),
+        (Point, Point(1), Export(1)),
+        (Box[int], Box[int](content=1), Box(content="x")),
+        (list[Build], [Build(number=1)], Build(number=1)),
+        (UUID, UUID(int=1), 1),
+        (bytes, b"\0", 1),
+        (Build | None, None, Release(number=1)),
+    ],
+)
+def test_a_queue_takes_only_its_type_and_stores_the_bytes_of_a_publish_by_name(client, kind, right, wrong):
+    queue, seen = Queue("apps", kind), []
+    for call in (
+        lambda: queue.publish(client, wrong),
+        lambda: queue.publish_batch(client, [right, wrong]),
+        lambda: queue.forward(make_job(1), [wrong]),
+        lambda: queue.set_final_job(make_job(1), wrong),
+        lambda: queue.outbox_row(wrong),
+        lambda: queue.outbox_insert(wrong),
+    ):
+        with pytest.raises(TypeError, match="queue apps takes"):
+            call()
+    queue.publish(client, right)
+    queue.publish_batch(client, [right])
+    client.publish("apps", right)
+    assert handling(queue, seen.append).drain(client) == 3
+    assert [(job.message, job.raw) for job in seen] == [(right, seen[0].raw)] * 3
+
+
+def test_a_queue_of_any_type_takes_a_model():
+    assert Queue("apps", Any).outbox_row(Build(number=1)) == outbox.row("apps", {"number": 1})
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_message_that_does_not_fit_is_logged_without_its_content(client, caplog, is_batch):
+    published = client.publish("t", {"number": "secret"})
+    worker = client.worker("t", message_type=Build)
+    (worker.batch_handler if is_batch else worker.handler)(print)
+    assert worker.drain() == 0
+    [record] = [each for each in caplog.records if each.levelno == logging.ERROR]
+    assert f"{published.id} of topic t becomes a dead letter: the message is not a valid Build" in record.getMessage()
+    assert "secret" not in caplog.text
+
+
+def test_a_call_replaces_the_defaults():
+    queue = Queue("apps", int, unique_key=str, delay_ms="1h", headers={"a": "1"}, if_waiting="replace")
+    usual = {"message": 7, "uniqueKey": "7", "headers": {"a": "1"}, "ifWaiting": "replace"}
+    assert json.loads(queue.outbox_row(7, delay_ms=None)[1]) == usual | {"delayMs": 3_600_000}
+    _, body = queue.outbox_row(7, due_at=datetime(2030, 1, 1, tzinfo=UTC), unique_key="k", headers={"b": "2"})
+    changed = {"dueAt": "2030-01-01T00:00:00.000Z", "uniqueKey": "k", "headers": {"a": "1", "b": "2"}}
+    assert json.loads(body) == usual | changed
+    assert json.loads(BUILDS.outbox_row(Build(number=1))[1])["keepOutcomeMs"] == DAY_MS
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        (lambda: Queue("apps", int, partition_key="acme"), "must be a function"),
+        (lambda: Queue("apps", int, max_deliveries=3), "no option"),
+        (lambda: Queue("apps", int, delay_ms="soon"), "soon"),
+        (lambda: Queue("apps", Client), "can't be decoded"),
+        (lambda: TEXTS.publish("text", Client()), "must be a Client"),
+        (lambda: TEXTS.publish_batch(Client(), "text"), "must be a list"),
+        (lambda: Handlers(time_limit=1), "time_limit"),
+        (lambda: Handlers().on("apps"), "takes a Queue"),
+        (lambda: Handlers().workers(Client()), "no handlers"),
+        (lambda: handling(TEXTS, print).on(TEXTS)(repr), "has a handler already"),
+        (lambda: drain_flow(Client(), "t", "1.0", AsyncClient().worker("t")), "drain_flow_async"),
+    ],
+)
+def test_a_mistake_is_explained(mistake, text):
+    with pytest.raises((TypeError, ValueError), match=text):
+        mistake()
+
+
+def test_a_flow_creates_its_queues_and_has_a_typed_result(client, caplog):
+    published = TEXTS.publish(client, "to be or not")
+    assert drain_flow(client, TEXTS, published.id, counting()).succeeded == 6
+    assert TEXTS.flow_progress(client, published.id, final_queue=SUMS).result == Point(9)
+    assert complaints(caplog) == []
+
+
+async def test_a_flow_runs_with_an_async_client(url):
+    async with AsyncClient(url) as client:
+        [published] = await TEXTS.publish_batch(client, ["to be"])
+        assert (await drain_flow_async(client, "texts", published.id, *counting().workers(client))).ended
+        assert (await TEXTS.flow_progress(client, published.id, final_queue=SUMS)).result == Point(4)
+
+
+def test_a_handler_is_tested_without_a_node():
+    split(job := make_job("to be", queue=TEXTS))
+    assert (job.forwarded, job.final_job) == (("texts.words", ["to", "be"]), ("texts.sums", Build(number=0)))
+    assert make_job(Build(number=3), queue=BUILDS).partition_key == "3"
+
+
+async def test_a_burst_looks_the_topic_up_once(url, monkeypatch):
+    methods, ask = [], AsyncClient.ask
+    monkeypatch.setattr(AsyncClient, "ask", lambda client, call: methods.append(call.method) or ask(client, call))
+    async with AsyncClient(url) as client:
+        await asyncio.gather(*(TEXTS.publish(client, str(each)) for each in range(200)))
+        assert methods == ["GET", "PUT", *["POST"] * 200]
+
+
+async def test_publishers_that_race_all_find_the_queue(url):
+    clients = [AsyncClient(url) for _ in range(5)]
+    await asyncio.gather(*(TEXTS.publish(each, "text") for each in clients))
+    assert all(each._work_queues.topic("texts").settings["workQueue"] for each in clients)
+    await asyncio.gather(*(each.close() for each in clients))
+
+
+async def test_without_a_cluster_each_publish_learns_that_nothing_was_sent():
+    async with AsyncClient("http://127.0.0.1:1", timeout_s=0.1) as client:
+        errors = await asyncio.gather(*(TEXTS.publish(client, "text") for _ in range(3)), return_exceptions=True)
+    assert list(map(type, errors)) == [Unreachable] * 3
+
+
+async def test_handlers_run_with_their_middleware_until_their_task_is_cancelled(url):
+    handlers = Handlers(wait_ms=50)
+
+    @handlers.middleware
+    async def double(job, handle):
+        return 2 * await handle(job)
+
+    @handlers.on(WORDS)
+    async def measure(job: Job[str]) -> int:
+        return len(job.message)
+
+    async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client:
+        running = asyncio.create_task(handlers.run(client))
+        assert (await WORDS.wait(client, (await WORDS.publish(client, "four")).id)).result == 8
+        running.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await running
