@@ -66,12 +66,12 @@ def test_the_image_builds_from_wheels_and_its_node_runs_the_job_of_the_readme_af
     falconq, (port,) = build_as_the_image(python, tmp_path), free_ports(1)
     readme = re.sub(r"localhost:808\d", f"127.0.0.1:{port}", (ROOT / "README.md").read_text())
     (tmp_path / "builder.py").write_text(FENCED.findall(readme)[0][1])
-    work, publish = re.findall(r"^ {4}\.venv/bin/falconq (.*)", readme, re.MULTILINE)
+    (url, work), (_, publish) = re.findall(r"^ {4}(FALCONQ_URL=\S+)? ?\.venv/bin/falconq (.*)", readme, re.MULTILINE)
     serve = [falconq, "serve", "--data-dir", tmp_path / "data", "--http-address", f"127.0.0.1:{port}"]
     with (log := tmp_path / "log").open("wb") as output, subprocess.Popen(serve, stdout=output, stderr=output) as node:
         try:
             wait_for(f"the node is ready; see {log}", lambda: call("GET", port, "/readyz").status == 200)
-            with running(["env", f"--chdir={tmp_path}", str(falconq), *work.split()], output=output):
+            with running(["env", f"--chdir={tmp_path}", url, str(falconq), *work.split()], output=output):
                 wait_for("the worker has started", lambda: call("GET", port, "/v1/topics/apps").status == 200)
                 node.send_signal(signal.SIGSTOP)
                 time.sleep(2 * PAUSE_MS / 1000)

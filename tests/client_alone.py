@@ -108,12 +108,10 @@ def test_it_has_two_dependencies_and_runs_the_worker_of_the_readme(source, url, 
     python = install(tmp_path / "venv", f"falconq-cluster-client @ {source(tmp_path / 'source')}")
     listed = subprocess.check_output([tool("uv"), "pip", "list", "--format", "json", "--python", python])
     assert {each["name"] for each in json.loads(listed)} == {"falconq-cluster-client", "httptools", "msgspec"}
-    [text] = [each for each in programs(ROOT / "README.md") if ".worker(" in each]
-    for port in (8081, 8082, 8083):
-        text = text.replace(f"http://localhost:{port}", url)
+    [text] = [each for each in programs(ROOT / "README.md") if "Handlers(" in each]
     (tmp_path / "builder.py").write_text(text)
-    command = ["env", f"--chdir={tmp_path}", str(python.with_name("falconq")), "worker", "builder:worker"]
-    with running(command), Client(url) as client:
+    command = [str(python.with_name("falconq")), "worker", "builder:handlers"]
+    with running(["env", f"--chdir={tmp_path}", f"FALCONQ_URL={url}", *command]), Client(url) as client:
         published = client.publish("apps", {"build": 17}, keep_outcome_ms=60_000)
         assert client.wait("apps", published.id, timeout_s=DEADLINE_SECONDS).result == "app-17.tar.gz"
 

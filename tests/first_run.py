@@ -115,9 +115,9 @@ def follow_readme(home: Path, port: int) -> None:
     """Runs the README's commands word for word, but for the ports."""
     text = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", README)
     program, of_curl, _, of_aws = (block for _, block in FENCED.findall(text))
-    work, publish = re.findall(r"^ {4}(\.venv/bin/falconq .*)", text, re.MULTILINE)
+    work, publish = re.findall(r"^ {4}((?:FALCONQ_URL=\S+ )?\.venv/bin/falconq .*)", text, re.MULTILINE)
     (home / "builder.py").write_text(program)
-    with until_ctrl_c(home, home / "worker.log", *work.split()):
+    with until_ctrl_c(home, home / "worker.log", "env", *work.split()):
         result = output_of(home, "bash", "-ec", f"{publish} --url http://localhost:{port}")
     assert f"prints the job's result, `{result.strip()}`" in text
     assert '"status":"message committed"' in output_of(home, "bash", "-ec", STRICT_CURL + of_curl)

@@ -88,14 +88,14 @@ def test_the_tests_of_the_tutorial_pass_in_their_folder(tutorial, system):
 
 
 def test_the_tests_of_the_testing_page_pass_also_under_xdist_and_leave_nothing(wheel, tmp_path):
-    conftest, example, results, more, roles, install = programs(ROOT / "docs/guides/testing.md")[:6]
+    conftest, example, more, roles, install = programs(ROOT / "docs/guides/testing.md")[:5]
     (tmp_path / "conftest.py").write_text(conftest)
-    (tmp_path / "test_page.py").write_text(example + results + more + roles)
+    (tmp_path / "test_page.py").write_text(example + more + roles)
     (temporary := tmp_path / "temporary").mkdir()
     environment = activated(wheel.parent, wheel)
     for setup, flags in ((install, ""), ("pip install pytest-xdist\n", "-n 2")):
         command = f"{setup}TMPDIR={temporary} pytest -q -W error --basetemp=base {flags}"
-        assert "10 passed" in shell(command, tmp_path, environment)
+        assert "8 passed" in shell(command, tmp_path, environment)
         assert not list(temporary.iterdir())
 
 

@@ -14,7 +14,7 @@ spec:
       containers:
         - name: worker
           image: registry.example/team/builder:1 # It has builder.py in its working directory.
-          command: [falconq, worker, "builder:worker", --health-address, "0.0.0.0:8000"]
+          command: [falconq, worker, "builder:handlers", --health-address, "0.0.0.0:8000"]
           env:
             - {name: FALCONQ_URL, value: "https://falconq.falconq:8080"}
             - {name: FALCONQ_CA_FILE, value: /etc/falconq/ca.crt}

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from uuid import uuid4
 
 import pytest
-from billing import bill, workers
+from billing import bill, handlers
 from fastapi.testclient import TestClient
 from models import ORDERS, Order
 from web import app
@@ -40,7 +40,7 @@ def test_the_total_is_the_sum_of_the_prices() -> None:
 def test_an_order_that_is_sent_twice_gets_one_invoice(web: TestClient, billing: Client) -> None:
     job = place(web, TEA)
     assert place(web, TEA) == job
-    assert drain_flow(billing, ORDERS, job, *workers(billing)).succeeded == 4
+    assert drain_flow(billing, ORDERS, job, handlers).succeeded == 4
     assert web.get(f"/jobs/{job}").json()["invoice"]["total_cents"] == 830
 
 
@@ -50,7 +50,7 @@ def test_another_order_with_the_same_id_is_refused(web: TestClient) -> None:
 
 
 def test_only_its_customer_sees_and_cancels_an_order(web: TestClient, billing: Client) -> None:
-    job, (orders, items, invoices) = place(web, TEA), workers(billing)
+    job, (orders, items, invoices) = place(web, TEA), handlers.workers(billing)
     orders.drain()
     for method in ("GET", "DELETE"):
         assert web.request(method, f"/jobs/{job}", headers={"Customer": "globex"}).status_code == 404
@@ -61,6 +61,6 @@ def test_only_its_customer_sees_and_cancels_an_order(web: TestClient, billing: C
 
 def test_the_invoice_names_the_items_that_have_failed(web: TestClient, billing: Client) -> None:
     job = place(web, Order(id=uuid4(), items=["tea", "soup", "cake"]))
-    assert drain_flow(billing, ORDERS, job, *workers(billing)).dead == 1
+    assert drain_flow(billing, ORDERS, job, handlers).dead == 1
     invoice = web.get(f"/jobs/{job}").json()["invoice"]
     assert (invoice["total_cents"], invoice["failures"]) == (830, {"2": "soup has no price"})

@@ -3,6 +3,7 @@ topics:
     workQueue: true
     retention: 1GiB
     fairness: key
+    dedupeWindowMs: 1d
     autoCreateConsumers: false
     consumers:
       billing: {}

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from fastapi import Depends, FastAPI, Header, Request, Response
 from fastapi.responses import JSONResponse
-from models import ORDERS, Invoice, Order
+from models import INVOICES, ORDERS, Order
 
 from falconq_cluster.client import AsyncClient, ProblemError
 from falconq_cluster.client.errors import BadRequest, KeyReused, MessageNotFound
@@ -15,39 +15,37 @@ from falconq_cluster.client.errors import BadRequest, KeyReused, MessageNotFound
 @asynccontextmanager
 async def lifespan(_app: FastAPI) -> AsyncIterator[dict[str, AsyncClient]]:
     async with AsyncClient.from_env(timeout_s=5) as client:
-        yield {"queue": client}
+        yield {"client": client}
 
 
-def queue_of(request: Request) -> AsyncClient:
-    queue: AsyncClient = request.state.queue
-    return queue
+def client_of(request: Request) -> AsyncClient:
+    client: AsyncClient = request.state.client
+    return client
 
 
 app = FastAPI(lifespan=lifespan)
-Queue = Annotated[AsyncClient, Depends(queue_of)]
+SharedClient = Annotated[AsyncClient, Depends(client_of)]
 Customer = Annotated[str, Header(min_length=1)]  # A real shop takes the customer from its session.
 
 
 @app.post("/orders", status_code=202)
-async def place_order(order: Order, customer: Customer, queue: Queue, response: Response) -> dict[str, bool]:
-    published = await queue.publish(
-        ORDERS, order, partition_key=customer, idempotency_key=order.id, keep_outcome_ms="1d"
-    )
+async def place_order(order: Order, customer: Customer, client: SharedClient, response: Response) -> dict[str, bool]:
+    published = await ORDERS.publish(client, order, partition_key=customer, idempotency_key=order.id)
     response.headers["Location"] = f"/jobs/{published.id}"
     return {"duplicate": published.duplicate}
 
 
 @app.get("/jobs/{job_id}")
-async def show_order(job_id: str, customer: Customer, queue: Queue) -> dict[str, object]:
-    flow = await queue.flow_progress(ORDERS, job_id, partition_key=customer, result_type=Invoice)
+async def show_order(job_id: str, customer: Customer, client: SharedClient) -> dict[str, object]:
+    flow = await ORDERS.flow_progress(client, job_id, final_queue=INVOICES, partition_key=customer)
     if flow.flow_status == "succeeded":
         return {"status": flow.flow_status, "invoice": flow.result}
     return {"status": flow.flow_status, "done": flow.succeeded + flow.failed, "total": flow.total}
 
 
 @app.delete("/jobs/{job_id}")
-async def cancel_order(job_id: str, customer: Customer, queue: Queue) -> dict[str, str]:
-    return {"status": (await queue.cancel_flow(ORDERS, job_id, partition_key=customer)).flow_status}
+async def cancel_order(job_id: str, customer: Customer, client: SharedClient) -> dict[str, str]:
+    return {"status": (await client.cancel_flow(ORDERS.name, job_id, partition_key=customer)).flow_status}
 
 
 @app.exception_handler(ProblemError)

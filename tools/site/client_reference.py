@@ -124,7 +124,7 @@ def page() -> str:
     classes = {
         each for each in (*exported, *results, DeadLetterPage) if each not in internal and each.__name__[0] != "_"
     }
-    first = [client.Worker, client.Job, client.Message, client.Client]
+    first = [client.Queue, client.Handlers, client.Worker, client.Job, client.Message, client.Client]
     common = (f"- `{kind}`: `{'`, `'.join(names.split())}`\n" for kind, names in COMMON_ARGUMENTS.items())
     parts = [HEAD, "".join(common)]
     for each in first:
@@ -136,9 +136,8 @@ def page() -> str:
     for each in sorted(classes - set(first), key=lambda each: each.__name__):
         parts += _class(each, classes)
     parts += ["## Testing\n", "Import these from [`falconq_cluster.testing`](../guides/testing.md).\n"]
-    parts += _function("make_job", testing.make_job)
-    parts += _function("as_result", testing.as_result)
-    parts += _function("drain_outbox", testing.drain_outbox)
+    for name in ("make_job", "as_result", "drain_flow", "drain_flow_async", "drain_outbox"):
+        parts += _function(name, getattr(testing, name))
     return "\n".join(parts)
 
 
@@ -156,7 +155,7 @@ def _class(kind: type, documented: set[type]) -> Iterator[str]:
         yield f"It extends {_link(base)}.\n"
         owners = [each for each in owners if each not in base.__mro__]
     is_raised_by_users = issubclass(kind, Exception) and not issubclass(kind, client.JobError)
-    is_built_by_users = kind in (client.Client, client.Spread) or is_raised_by_users
+    is_built_by_users = kind in (client.Client, client.Handlers, client.Queue, client.Spread) or is_raised_by_users
     if is_built_by_users and any("__init__" in vars(owner) for owner in owners):
         yield from _function(kind.__name__, kind.__init__, has_heading=False)
     rows = [row for owner in owners for row in _fields(owner)]
@@ -214,10 +213,12 @@ def _function(name: str, function: Any, *, has_heading: bool = True) -> Iterator
     signature = inspect.signature(function)
     parameters = []
     for each in signature.parameters.values():
-        if each.kind is each.KEYWORD_ONLY and "*" not in parameters:
+        if each.kind is each.KEYWORD_ONLY and not any(text.startswith("*") for text in parameters):
             parameters.append("*")
         if each.kind is each.VAR_KEYWORD:
             parameters.append("**options")  # The docstring says whose options they are.
+        elif each.kind is each.VAR_POSITIONAL:
+            parameters.append(f"*{_parameter(each)}")
         elif each.name != "self":
             parameters.append(_parameter(each))
     short = name.rpartition(".")[2]

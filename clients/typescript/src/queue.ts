@@ -17,7 +17,7 @@ const DEFAULTS = ["priority", "headers", "delayMs", "ttlMs", "keepOutcomeMs", "i
 const KEYS = ["partitionKey", "uniqueKey"] as const;
 const OPTIONS: readonly string[] = [...DEFAULTS, ...KEYS];
 
-/** The defaults of a queue's messages, and the functions that derive their keys. */
+/** The defaults of a queue's messages, and the functions that derive their keys. Durations take units too. */
 export interface QueueOptions<Message> extends Pick<OutboxOptions, (typeof DEFAULTS)[number]> {
   /** Returns whose message this is, such as a customer's id. */
   partitionKey?: (message: Message) => string | number | bigint | null | undefined;
@@ -25,7 +25,7 @@ export interface QueueOptions<Message> extends Pick<OutboxOptions, (typeof DEFAU
   uniqueKey?: (message: Message) => string | number | bigint | null | undefined;
 }
 
-/** The options that each call of a queue may give its messages. */
+/** The options that each call of a queue may give its messages. Durations take units too. */
 export interface QueueMessageOptions extends Pick<OutboxOptions, keyof QueueOptions<unknown> | "dueAt" | "expiresAt"> {}
 
 /** Types don't exist at run time, so a queue whose result has no schema must say that its outcomes are kept. */

@@ -12,7 +12,7 @@ import typer
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.client import Client
+from falconq_cluster.client import Client, Queue
 from falconq_cluster.supervisor.command import parser
 from tests.clients.workers.harness import children_of
 from tests.cluster.support.probes import status
@@ -21,8 +21,8 @@ from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 APP = """
-import os, threading
-from falconq_cluster.client import AsyncClient, Client
+import contextvars, os, threading
+from falconq_cluster.client import AsyncClient, Client, Handlers, Queue
 
 TOPIC = os.environ["TOPIC"]
 billing = Client.from_env().worker(TOPIC, "billing", concurrency=1, wait_ms=100, stop_s=3600)
@@ -41,6 +41,18 @@ async def mail():
         print(f"mailed {job.message}\\n", end="", flush=True)
 
     return worker
+
+handlers, nobody, session = Handlers(wait_ms=100), Handlers(), contextvars.ContextVar("session")
+handlers.on(Queue(f"{TOPIC}.plain", int, int))(lambda job: job.message + 1)
+
+@handlers.on(Queue(f"{TOPIC}.async", int, str))
+async def greet(job):
+    return session.get()
+
+async def opened():
+    session.set("open")
+    yield handlers
+    print("closed", flush=True)
 """
 _numbers = itertools.count()
 
@@ -175,8 +187,23 @@ def test_a_refused_worker_stops_the_others_and_ends_the_command(start, printed, 
     assert "Traceback" not in printed("falconq: ")
 
 
+def test_handlers_of_both_kinds_run_once_with_what_their_function_has_opened(start, printed, client, topic):
+    process = start("app:handlers", "app:opened")
+    for queue, result in ((Queue(f"{topic}.plain", int, int), 2), (Queue(f"{topic}.async", int, str), "open")):
+        assert queue.wait(client, queue.publish(client, 1).id, timeout_s=DEADLINE_SECONDS).result == result
+    process.terminate()
+    assert process.wait(DEADLINE_SECONDS) == 0
+    assert printed("closed").count("has started with concurrency") == 2
+
+
 @pytest.mark.parametrize(
-    ("name", "advice"), [("ap:billing", "no module ap"), ("app:biling", "are billing"), ("app:bill", "not its handler")]
+    ("name", "advice"),
+    [
+        ("ap:billing", "no module ap"),
+        ("app:biling", "are billing"),
+        ("app:bill", "not its handler"),
+        ("app:nobody", "no handlers"),
+    ],
 )
 def test_a_name_that_is_not_a_worker_gets_a_helpful_error(start, printed, name, advice):
     assert start(name).wait(DEADLINE_SECONDS) == 2

@@ -25,6 +25,7 @@ from types import ModuleType
 from unittest import mock
 
 from falconq_cluster.client import Client, Worker
+from tests.clients.tools import modules_with
 from tests.clients.typescript import compile_programs, install, need_tools
 from tests.clients.ways import running
 from tests.cluster.support.harness import Cluster
@@ -150,5 +151,6 @@ class Reader:
         texts = [text for page in PAGES for language, text in fenced(page, self.cluster) if language == "ts"]
         programs = {f"example{number}": text for number, text in enumerate(texts)}
         project = install(self.folder)
+        (project / "node_modules/zod").symlink_to(modules_with("zod") / "zod")
         compile_programs(project, programs)
         return {text: project / f"{name}.js" for name, text in programs.items()}

@@ -34,14 +34,17 @@ def test_the_invoice_of_ten_thousand_items_names_the_two_hundred_bad_ones_throug
         ExitStack() as stack,
     ):
         client.apply(SHOP / "topics.yaml")
-        for worker in billing.workers(client):
+        for worker in billing.handlers.workers(client):
             (thread := threading.Thread(target=worker.run)).start()
             stack.callback(thread.join)
             stack.callback(worker.stop)
-        first = client.publish(billing.ORDERS, order, partition_key="acme", keep_outcome_ms="1d").id
+        first = billing.ORDERS.publish(client, order, partition_key="acme").id
+        # A repeated order must be recognised for as long as its job is known.
+        window_ms = client.topic(billing.ORDERS.name).settings["dedupeWindowMs"]
+        assert window_ms >= client.job(billing.ORDERS.name, first).keep_outcome_ms
 
         def flow():
-            return client.flow_progress(billing.ORDERS, first, partition_key="acme", result_type=billing.Invoice)
+            return billing.ORDERS.flow_progress(client, first, final_queue=billing.INVOICES, partition_key="acme")
 
         wait_for("some items have died", lambda: flow().dead > 10)
         nodes[client.cluster().leader].kill()

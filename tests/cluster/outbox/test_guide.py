@@ -50,7 +50,8 @@ def blocks(language):
     return [text for kind, text in BLOCKS if kind == language]
 
 
-SQLALCHEMY, DJANGO, PYTEST = blocks("python")
+QUEUE, *EXAMPLES, PYTEST = blocks("python")
+SQLALCHEMY, DJANGO = (QUEUE + each for each in EXAMPLES)
 SCHEMA, GRANTS, REPAIR = blocks("sql")
 
 
@@ -198,7 +199,7 @@ def test_the_shop_runs_from_the_outbox_with_the_topics_and_tokens_of_the_page_ab
                 web.unique_job("shop.orders", "order-17")
             with (
                 program("relay", "outbox"),
-                program("billing", "worker", "billing:workers", "--app-dir", str(DOCS.parent / "examples/shop")),
+                program("billing", "worker", "billing:handlers", "--app-dir", str(DOCS.parent / "examples/shop")),
             ):
                 wait_for("the outbox is empty", lambda: not database.execute("SELECT FROM falconq_outbox").rowcount)
                 job_id = web.unique_job("shop.orders", "order-17").id

@@ -22,7 +22,7 @@ import pytest
 from falconq_cluster.client import Client, Worker
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.nginx import nginx
-from tests.cluster.support.pages import DOCS, FENCED, fenced, run, with_ports
+from tests.cluster.support.pages import DOCS, FENCED, fenced, run
 from tests.cluster.support.processes import node_environment
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.cluster.walk.monitoring import QUEUE, RULES, Monitoring
@@ -73,7 +73,7 @@ class Walk:
 
     @asynccontextmanager
     async def readme_worker(self):
-        _, *arguments = block(README, "falconq worker").splitlines()[0].split()
+        _url, _, *arguments = block(README, "falconq worker").splitlines()[0].split()
         environment = node_environment({}) | self.variables("builder")
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "falconq_cluster", *arguments, cwd=self.folder, env=environment
@@ -156,7 +156,7 @@ class Walk:
 
 
 async def test_the_readme_s_queue_stays_one_queue_through_the_guides(cluster, tmp_path):
-    (tmp_path / "builder.py").write_text(FENCED.search(with_ports(README, cluster))[2])
+    (tmp_path / "builder.py").write_text(FENCED.search(README)[2])
     nodes = [node.url for node in cluster.nodes.values()]
     walk = Walk(tmp_path, cluster, Monitoring(nodes[0], nodes))
     await walk.readme()
@@ -210,7 +210,7 @@ async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy
     trusted = f"proxy_ssl_trusted_certificate {tmp_path}/certs/ca.crt;"
     locations = locations.replace("proxy_pass http://falconq;", TLS_TO_NODES + trusted)
     with nginx(tmp_path, [], locations, http=upstream) as url:
-        (tmp_path / "builder.py").write_text(block(page, "@worker.handler"))
+        (tmp_path / "builder.py").write_text(FENCED.search(README)[2])
         walk = Walk(tmp_path, cluster, Monitoring(url, urls, tmp_path), has_tokens=True)
         await walk.readme()
         async with walk.readme_worker():
