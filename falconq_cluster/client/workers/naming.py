@@ -62,7 +62,7 @@ async def find_consumer(state: RunState) -> str | None:
 
 
 async def _ensure_queue(state: RunState, timeout_s: float) -> None:
-    """Tries until the cluster responds, and warns unless the topic is a work queue then. A drain tries only once."""
+    """Tries until the cluster responds, or once in a drain. Unless the topic is a work queue then, it warns once."""
     name = state.source.topic
     while True:
         try:
@@ -74,10 +74,13 @@ async def _ensure_queue(state: RunState, timeout_s: float) -> None:
             log.warning("Topic %s could not be looked up, and that will be retried: %s", name, error)
             await asyncio.sleep(PAUSE_S)
     if (topic := state.work_queues.topic(name)) is None:
-        text = "Topic %s was not found at %s, and this worker may not create it. Declare it in your topic file."
-        log.warning(text, name, state.plan.cluster)
+        text = "Topic %s was not found, and this worker may not create it. Declare %s in your topic file."
     elif not topic.settings.get("workQueue"):
         text = "Topic %s is no work queue, so it may drop unfinished jobs. Run `falconq topic set %s workQueue=true`."
+    else:
+        return
+    if text not in state.plan.warnings:
+        state.plan.warnings.add(text)
         log.warning(text, name, name)
 
 

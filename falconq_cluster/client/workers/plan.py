@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
@@ -51,6 +51,8 @@ class Plan:
     """The transport of `ask`, from which a supervisor learns how to reach the cluster."""
     is_of_queue: bool = False
     """Whether the topic is that of a `Queue`, so that each run first creates it if it is missing."""
+    warnings: set[str] = field(default_factory=set)
+    """The warnings about that topic which an earlier run has logged."""
 
 
 class RunState:

@@ -33,7 +33,7 @@ const cases = {
     assert.deepEqual([await kept(), await kept({ keepOutcomeMs: "7s" })], [5000, 7000]);
     handlers.on(BUILDS, () => 0, { consumer: "builder" });
     await handlers.drain(client);
-    assert.match(lines[0], /^warn: The topic apps is no work queue/);
+    assert.match(lines.join("\n"), /^warn: The topic apps is no work queue.*$/);
     assert.equal((await client.topic("apps")).version, version);
     assert.equal((await client.consumer("apps")).consumer, "builder");
   },

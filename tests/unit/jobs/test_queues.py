@@ -108,7 +108,7 @@ def test_an_existing_topic_decides_and_stays_as_it_is(client, caplog):
     ids = [BUILDS.publish(client, Build(number=1), keep_outcome_ms=each).id for each in (None, "7s")]
     assert [client.job("apps", each).keep_outcome_ms for each in ids] == [5000, 7000]
     [worker] = handling(BUILDS, lambda _: None).workers(client)
-    assert (worker.topic, worker.drain()) == ("apps", 2)
+    assert (worker.topic, worker.drain(), worker.drain()) == ("apps", 2, 0)
     [warning] = complaints(caplog)
     assert "no work queue" in warning
     assert client.topic("apps").version == before.version

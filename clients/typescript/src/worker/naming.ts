@@ -7,7 +7,7 @@
 
 import { describe, FalconQError, isTransient } from "../errors.js";
 import { DEFAULT_CONSUMER, hasCode } from "../only-consumer.js";
-import type { Logger } from "../types.js";
+import type { Logger, Topic } from "../types.js";
 import { sleep } from "../waiting.js";
 import { PAUSE_MS } from "./leases.js";
 import type { Source } from "./types.js";
@@ -19,25 +19,22 @@ const LOOKS_FOR_CONSUMER = 6;
 /** The first lookup is short, so that a wrong address is logged soon. */
 const TIMEOUT_MS = { first: 2000, later: 10_000 };
 
-/** For the worker of a `Queue`, tries until the cluster responds, and warns if the topic is no work queue then. */
+/** For the worker of a `Queue`, tries until the cluster responds, and returns the topic unless it is missing. */
 export async function ensureQueue(
   { topic: name, ensureQueue }: Source,
   { logger, signal }: { logger: Logger; signal: AbortSignal },
-): Promise<void> {
+): Promise<Topic | undefined> {
   for (let timeoutMs = TIMEOUT_MS.first; ensureQueue && !signal.aborted; timeoutMs = TIMEOUT_MS.later) {
     try {
-      const { topic } = await ensureQueue({ timeoutMs, signal });
-      const advice = `Run \`falconq topic set ${name} workQueue=true\`.`;
-      if (topic && !topic.workQueue)
-        logger.warn(`The topic ${name} is no work queue, so it may drop unfinished jobs. ${advice}`);
-      return;
+      return (await ensureQueue({ timeoutMs, signal })).topic;
     } catch (error) {
-      if (signal.aborted) return;
+      if (signal.aborted) break;
       if (!isTransient(error)) throw error;
       logger.warn(`The topic ${name} could not be looked up, and that will be retried: ${describe(error)}`);
       await sleep(PAUSE_MS, signal);
     }
   }
+  return undefined;
 }
 
 /** Returns nothing if the signal is aborted first, or if a drain finds no topic. */

@@ -25,6 +25,7 @@ export class Worker<T = unknown> {
   readonly #handler: Handler<T>;
   readonly #options: Options;
   #isStopped = false;
+  #hasWarnedOfTopic = false;
   /** This ends the run or drain in progress, if there is one. */
   #working: AbortController | undefined;
   #run: Run<T> | undefined;
@@ -114,7 +115,12 @@ export class Worker<T = unknown> {
   async #findAndWork(isDrain: boolean, mayExit: boolean, signal: AbortSignal): Promise<number> {
     const source = this.#source;
     const { logger } = this.#options;
-    if (source.ensureQueue) await ensureQueue(source, { logger, signal });
+    const topic = source.ensureQueue && (await ensureQueue(source, { logger, signal }));
+    if (topic && !topic.workQueue && !this.#hasWarnedOfTopic) {
+      const advice = `Run \`falconq topic set ${this.topic} workQueue=true\`.`;
+      logger.warn(`The topic ${this.topic} is no work queue, so it may drop unfinished jobs. ${advice}`);
+      this.#hasWarnedOfTopic = true;
+    }
     const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger, signal }));
     if (consumer === undefined || signal.aborted) return 0;
     this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
