@@ -36,6 +36,8 @@ def test_the_manuals_programs_pass_a_strict_type_check(tutorial, tmp_path):  # n
                 (shop / f"{page.stem.replace('-', '_')}_{number}.py").write_text(text)
     (shop / "mypy.ini").write_text(
         "[mypy]\n[mypy-asgiref.*,django.*,flask.*,psycopg.*,sentry_sdk.*,sqlalchemy.*]\nignore_missing_imports = true\n"
+        # This page defines one model twice, with two libraries that are not installed here.
+        "[mypy-guide_outbox]\ndisable_error_code = misc, no-redef\n"
     )
     (shop / "mistakes.py").write_text(
         "from billing import bill\nfrom falconq_cluster.client import Client\n"

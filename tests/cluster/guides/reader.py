@@ -148,7 +148,8 @@ class Reader:
     @cached_property
     def _compiled(self):
         """Maps the TypeScript of all pages to its JavaScript. It is compiled together, beside the installed package."""
-        texts = [text for page in PAGES for language, text in fenced(page, self.cluster) if language == "ts"]
+        pages = [page for page in PAGES if page != "guides/outbox.md"]  # Its own test compiles it, with Drizzle.
+        texts = [text for page in pages for language, text in fenced(page, self.cluster) if language == "ts"]
         programs = {f"example{number}": text for number, text in enumerate(texts)}
         project = install(self.folder)
         (project / "node_modules/zod").symlink_to(modules_with("zod") / "zod")
