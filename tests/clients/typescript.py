@@ -19,7 +19,7 @@ OFFLINE = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--si
 
 def need_tools() -> None:
     """Leaves the test out unless the client can be packed and programs can be compiled."""
-    modules_with("typescript", "@types/node", "zod")
+    modules_with("typescript", "@types/node")
     need("npm")
 
 

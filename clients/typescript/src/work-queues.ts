@@ -54,7 +54,7 @@ export class WorkQueues {
     this.#entries.set(name, entry);
     if (performance.now() >= entry.until) {
       signal?.throwIfAborted();
-      if (!entry.turn.tryTake() && !(await entry.turn.wait(deadline, signal))) {
+      if (!entry.turn.tryTake(name) && !(await entry.turn.wait(name, deadline, signal))) {
         signal?.throwIfAborted();
         throw new Unreachable(`topic ${name} could not be looked up in time, so nothing was sent to it`);
       }
@@ -65,7 +65,7 @@ export class WorkQueues {
           entry.until = performance.now() + (entry.topic ? VALID_MS.known : VALID_MS.unknown);
         }
       } finally {
-        entry.turn.release();
+        entry.turn.release(name);
       }
     }
     return { topic: entry.topic, timeoutMs: timeLeft() };
