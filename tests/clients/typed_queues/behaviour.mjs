@@ -99,7 +99,7 @@ const cases = {
   },
 
   async the_text_of_a_failure_has_its_error() {
-    handlers.on(BUILDS, () => Promise.reject(new RangeError("no such branch")));
+    handlers.on(BUILDS, () => Promise.reject(new RangeError("no such\nbranch")));
     await BUILDS.publish(client, { number: 1 });
     await handlers.drain(client);
     assert.match(lines[0], /^error: The handler of apps\/default failed .* RangeError: no such branch$/);

@@ -19,6 +19,7 @@ import { jobOf, type StepReader } from "./job.js";
 import { type Lease, orderingKey } from "./lease.js";
 import type { Leases } from "./leases.js";
 import {
+  asLine,
   isAbort,
   isDeliberate,
   isRetry,
@@ -301,7 +302,10 @@ export class Dispatcher<T> {
         const what = `The drain of ${name} can't forward message ${delivery.id}`;
         options.logger.warn(`${what}, and postpones it, which costs no try: ${error.message}`);
       } else if (leases.finish(lease, outcomeOfError(lease.id, rejectionIfHopeless(error)))) {
-        options.logger.error(`Message ${delivery.id} of ${name} could not be forwarded. ${describe(error)}`, error);
+        options.logger.error(
+          `Message ${delivery.id} of ${name} could not be forwarded. ${asLine(describe(error))}`,
+          error,
+        );
       }
       return false;
     } finally {
@@ -333,9 +337,9 @@ export class Dispatcher<T> {
     const { name, options, suspects } = this.#around;
     const text = `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`;
     // The text has the error too, because loggers such as pino drop a second argument.
-    if (!isDeliberate(error)) options.logger.error(`${text} ${describe(error)}`, error);
+    if (!isDeliberate(error)) options.logger.error(`${text} ${asLine(describe(error))}`, error);
     else if (error instanceof Misfit)
-      options.logger.error(`Message ${delivery.id} of ${name} becomes a dead letter: ${error.message}`, error);
+      options.logger.error(`Message ${delivery.id} of ${name} becomes a dead letter: ${asLine(error.message)}`, error);
     else if (isRetry(error) && suspects.isLast(delivery)) options.logger.warn(text);
   }
 

@@ -251,3 +251,8 @@ function validDelay(delayMs: number): number {
   }
   throw new TypeError(`a delay must be a number of milliseconds or a text such as "30s", not ${delayMs}`);
 }
+
+/** Returns an error's text for the log, on one line and no longer than a reason. */
+export function asLine(text: string): string {
+  return (validReason(text) ?? "").replace(/\p{Cc}+/gu, " ");
+}
