@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.cluster.walk.installation import block, page
+from tests.cluster.support.pages import FENCED
 from tests.history import LAST_RELEASE, ROOT, export
 
 SCRIPTS = Path(__file__).with_name("cluster")
@@ -43,7 +43,7 @@ def build(*, is_short: bool) -> None:
     if not is_short:
         subprocess.run([SCRIPTS / "build.sh", "judge", "test"], check=True)
         with tempfile.TemporaryDirectory() as source:
-            Path(source, "builder.py").write_text(block(page("production.md"), "def build("))
+            Path(source, "builder.py").write_text(FENCED.search((ROOT / "README.md").read_text())[2])
             subprocess.run([SCRIPTS / "build.sh", "app", "test", source], check=True)
         with tempfile.TemporaryDirectory() as source:
             subprocess.run([SCRIPTS / "build.sh", "node", "last", export(LAST_RELEASE, Path(source))], check=True)

@@ -62,6 +62,9 @@ export class RejectMessage extends Error {
   override name = "RejectMessage";
 }
 
+/** The rejection of a message that does not fit its queue's schema. No handler has chosen it, so it is logged. */
+export class Misfit extends RejectMessage {}
+
 /** A handler throws this to fail, and to choose when its message is redelivered. A `cause` is stored as the error. */
 export class RetryLater extends Error {
   static {
@@ -247,4 +250,9 @@ function validDelay(delayMs: number): number {
     return Math.round(Math.min(Math.max(delayMs, 0), DELAY_MS_MAX));
   }
   throw new TypeError(`a delay must be a number of milliseconds or a text such as "30s", not ${delayMs}`);
+}
+
+/** Returns an error's text for the log, on one line and no longer than a reason. */
+export function asLine(text: string): string {
+  return (validReason(text) ?? "").replace(/\p{Cc}+/gu, " ");
 }
