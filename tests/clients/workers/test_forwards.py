@@ -314,7 +314,8 @@ def test_jobs_that_wait_for_room_in_their_own_topic_let_those_behind_them_free_i
 def test_a_worker_stops_pulling_when_the_jobs_that_wait_for_its_own_topic_fill_their_memory(stage):
     link = stage.link()
     link.forward_refusal = refusal("disk_low", 429)
-    stage.publish(["spawn", [stage.topic, 10, 1_000_000]], count=12)
+    # A worker with quicker handlers leases a job ahead, which it starts although it has stopped pulling.
+    stage.publish(["sleep", 50], ["spawn", [stage.topic, 10, 1_000_000]], count=12)
     worker = stage.start(leaseMs=LEASE_MS, concurrency=1, program={"url": link.url})
     worker.wait_for_starts(7)  # Seven times ten megabytes are the first to exceed 64 MiB.
     wait_for_extensions(worker, link, 3)
