@@ -20,7 +20,7 @@ import pytest
 from packaging.utils import canonicalize_name
 
 from tests import readme_job
-from tests.cluster.guides.reader import STRICT_CURL, with_local_aws
+from tests.cluster.guides.reader import SQS_URL, STRICT_CURL, with_local_aws
 from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, curl, ports_in_a_row
 from tests.cluster.support.pages import FENCED
 from tests.cluster.support.processes import LIKE_MACOS
@@ -34,6 +34,12 @@ INSTALL_SECONDS = 600
 PINS = ROOT / "deploy/docker/requirements.txt"
 MACS = ("aarch64-apple-darwin", "x86_64-apple-darwin")
 README = (ROOT / "README.md").read_text()
+OF_AWS = f"""
+aws --endpoint-url {SQS_URL} sqs create-queue --queue-name inbox
+aws --endpoint-url {SQS_URL} sqs send-message --queue-url inbox --message-body hello
+aws --endpoint-url {SQS_URL} sqs receive-message --queue-url inbox
+"""
+"""The README says that SQS clients work with these nodes."""
 ALL_HELP = """
 import json, typer
 from typer.testing import CliRunner
@@ -107,14 +113,16 @@ def make_run(home: Path, *variables: str) -> Iterator[tuple[subprocess.Popen[byt
 def follow_readme(home: Path, port: int) -> None:
     """Runs the README's commands word for word, but for the ports."""
     text = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", README)
-    program, of_curl, _, of_aws = (block for _, block in FENCED.findall(text))
+    program, of_curl, _ = (block for _, block in FENCED.findall(text))
     work, publish = re.findall(r"^ {4}((?:FALCONQ_URL=\S+ )?\.venv/bin/falconq .*)", text, re.MULTILINE)
     (home / "builder.py").write_text(program)
+    printed = output_of(home, ".venv/bin/python", "builder.py").strip()
+    assert f"`.venv/bin/python builder.py` prints `{printed}`" in text
     with until_ctrl_c(home, home / "worker.log", "env", *work.split()):
         result = output_of(home, "bash", "-ec", f"{publish} --url http://localhost:{port}")
     assert f"prints the job's result, `{result.strip()}`" in text
     assert '"status":"message committed"' in output_of(home, "bash", "-ec", STRICT_CURL + of_curl)
-    aws = with_local_aws(of_aws, f"http://127.0.0.1:{port + 2 * NODES}")
+    aws = with_local_aws(OF_AWS, f"http://127.0.0.1:{port + 2 * NODES}")
     assert '"Body": "hello"' in output_of(home, "bash", "-ec", aws)
 
 

@@ -56,9 +56,9 @@ def run_job(falconq: Path, port: int, folder: Path, worker: Path | None = None) 
     readme = (ROOT / "README.md").read_text()
     readme = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", readme)
     (folder / "builder.py").write_text(re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)[0])
-    work, publish = map(shlex.split, re.findall(r"^ {4}\.venv/bin/falconq (.*)", readme, re.MULTILINE))
-    with until_ctrl_c([worker or falconq, *work], folder):
-        command = [falconq, *publish, "--url", f"http://localhost:{port}"]
+    (url, work), (_, publish) = re.findall(r"^ {4}(FALCONQ_URL=\S+ )?\.venv/bin/falconq (.*)", readme, re.MULTILINE)
+    with until_ctrl_c(["env", url.strip(), worker or falconq, *shlex.split(work)], folder):
+        command = [falconq, *shlex.split(publish), "--url", f"http://localhost:{port}"]
         result = subprocess.check_output(command, cwd=folder, text=True, timeout=WAIT_SECONDS).strip()
     assert f"prints the job's result, `{result}`" in readme, result
     return result
