@@ -1,11 +1,11 @@
-# Instead of deploy/production/autoscaler.yaml: by how long the oldest message has waited, which Prometheus knows.
+# Instead of scaledobject.yaml: by how long the oldest message has waited, which Prometheus knows.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
-  name: builder
+  name: billing
 spec:
   scaleTargetRef:
-    name: builder
+    name: billing
   minReplicaCount: 1 # The age grows only while somebody works too slowly.
   maxReplicaCount: 20
   triggers:
@@ -16,7 +16,7 @@ spec:
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
         query: >-
-          clamp_max(max(falconq_consumer_oldest_age_seconds{topic="apps"}), 60)
-          and max(falconq_consumer_is_rate_limited{topic="apps"} + falconq_consumer_is_waiting_for_room{topic="apps"}) > 0
-          or max(falconq_consumer_oldest_age_seconds{topic="apps"})
+          clamp_max(max(falconq_consumer_oldest_age_seconds{topic="orders"}), 60)
+          and max(falconq_consumer_is_rate_limited{topic="orders"} + falconq_consumer_is_waiting_for_room{topic="orders"}) > 0
+          or max(falconq_consumer_oldest_age_seconds{topic="orders"})
         threshold: "60"

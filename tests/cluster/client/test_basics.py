@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -14,18 +15,24 @@ from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from itertools import islice
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 import pytest
+import yaml
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import AsyncClient, Client, Message, NewMessage, ProblemError, RejectMessage, RetryLater
 from falconq_cluster.client.answers import Published
 from falconq_cluster.client.errors import ConsumerNotFound, LeaseLost, MessageNotFound, UnknownPriority
+from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+
+WORKERS = Path(__file__).parents[3] / "k8s/examples/workers"
 
 
 @pytest.fixture(scope="module")
@@ -278,6 +285,38 @@ def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_print_json(ur
     assert '"first"' in CliRunner().invoke(app, ["dlq", "list", "letters"], env={"FALCONQ_URL": url}).stdout
     assert answer("consumer", "delete", "letters", "reader", "--yes") == {"deleted": "reader"}
     assert answer("topic", "delete", "letters", "--yes") == {"deleted": "letters"}
+
+
+async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_count_their_messages(
+    client: AsyncClient, url: str
+) -> None:
+    await client.publish("orders", {"order": 1})
+    scaled = yaml.safe_load((WORKERS / "scaledobject.yaml").read_text())
+    counts = []
+    for trigger in scaled["spec"]["triggers"]:
+        answer = await asyncio.to_thread(urlopen, url + urlsplit(trigger["metadata"]["url"]).path)
+        found: object = json.load(answer)
+        for name in trigger["metadata"]["valueLocation"].split("."):
+            assert isinstance(found, dict)
+            found = found[name]
+        counts.append(found)
+    assert counts == [1]
+
+    [container] = yaml.safe_load((WORKERS / "plain/deployment.yaml").read_text())["spec"]["template"]["spec"][
+        "containers"
+    ]
+    here = {"falconq": "falconq_cluster", "/worker": WORKERS / "plain", "0.0.0.0:8000": f"127.0.0.1:{free_ports(1)[0]}"}
+    command = (sys.executable, "-B", "-m", *(here.get(word, word) for word in container["command"]))
+    worker = await asyncio.create_subprocess_exec(*command, stdout=PIPE, env={**os.environ, "FALCONQ_URL": url})
+    try:
+        assert worker.stdout is not None
+        assert await asyncio.wait_for(worker.stdout.readline(), DEADLINE_SECONDS) == b"billing {'order': 1}\n"
+        worker.terminate()
+        assert await asyncio.wait_for(worker.wait(), DEADLINE_SECONDS) == 0
+    finally:
+        if worker.returncode is None:
+            worker.kill()
+            await worker.wait()
 
 
 async def test_bytes_round_trip_unchanged(client: AsyncClient) -> None:
