@@ -15,3 +15,11 @@ settings:
     levels: [low, normal, high]
     defaultPriority: normal
     keepOutcomeMs: 1d
+
+# Prometheus, the workers and their autoscaler need these tokens. The roles in tokens.yaml take precedence.
+tokens:
+  declared:
+    web: {roles: ["publish:apps"]}
+    builder: {roles: ["consume:apps"]}
+    autoscaler: {roles: [metrics]}
+    metrics: {roles: [metrics]}

@@ -78,3 +78,11 @@ def test_the_manifests_use_secrets_that_the_chart_creates_and_the_page_copies(to
     resources = template(values | {"monitoring": {"enabled": False}}, existing=[])  # The stand-in has no operator.
     for name in copied:
         only(resources, "Secret", f"falconq-{name}-token")
+
+
+def test_an_install_without_the_file_of_tokens_still_creates_those_of_the_workers_and_prometheus():
+    values = yaml.safe_load((FILES / "values.yaml").read_text())
+    resources = template(values | {"monitoring": {"enabled": False}}, existing=[])
+    for name in ("web", "builder", "autoscaler", "metrics"):
+        only(resources, "Secret", f"falconq-{name}-token")
+        assert values["tokens"]["declared"][name] == VALUES["tokens"]["declared"][name]
