@@ -16,7 +16,7 @@ import pytest
 from falconq_cluster import __version__
 from falconq_cluster.client.errors import ProblemError
 from tests.cluster.support.waiting import wait_for
-from tests.cluster.walk.installation import block, blocks, page
+from tests.cluster.walk.installation import ROOT, block, blocks, page
 from tests.history import LAST_RELEASE, export
 
 pytestmark = pytest.mark.needs("curl", "setpriv", "tar")
@@ -168,3 +168,18 @@ def test_every_procedure_works_on_the_production_installation(installation, tmp_
     judge(installation)
     if count == 1:
         grow_to_three(installation)
+
+
+def test_the_private_copy_leaves_later_files_readable_for_the_users_of_the_services(installation):
+    """With one node, the same shell goes on to install /opt/falconq, which the user falconq must be able to run."""
+    installation.shell(f"umask 022\n{block(page('production.md'), 'cp -R')}mkdir ~/later", ROOT)
+    assert (installation.folder / "later").stat().st_mode & 0o777 == 0o755
+
+
+@pytest.mark.parametrize("folder", [".", "deploy/production"])
+def test_git_ignores_the_secrets_if_they_are_created_in_the_checkout(installation, tmp_path, folder):
+    secrets = ["admin-token", "cluster-secret", "certs/ca.key", "backup.token"]
+    (tmp_path / "checkout").mkdir()
+    shutil.copy(ROOT / folder / ".gitignore", tmp_path / "checkout")
+    ignored = installation.shell(f"git init -q; git check-ignore {' '.join(secrets)}", tmp_path / "checkout")
+    assert ignored.split() == secrets
