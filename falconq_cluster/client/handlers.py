@@ -58,14 +58,14 @@ class Handlers:
     """The handlers that run in one process. It has no client, and `falconq worker` takes one from the environment."""
 
     def __init__(self, **options: Unpack[HandlerOptions]) -> None:
-        """The options are those of `Client.worker`, such as `concurrency` and `time_limit_s`, for each queue."""
+        """The options are those of `Client.worker`. They apply to each queue separately, even `concurrency`."""
         of_workers.worker("", **options)  # Mistakes are raised here, when the module is imported.
         self._options = options
         self._entries: dict[str, _Entry] = {}
         self._middleware: list[Any] = []
 
     def on(self, queue: Queue[Body, Result], **options: Unpack[HandlerOptions]) -> QueueDecorator[Body, Result]:
-        """Returns a decorator that registers the queue's handler. These options replace those of the collection.
+        """Returns a decorator that registers the queue's handler. Each option replaces that of `Handlers(...)`.
 
         Raises: ValueError if the queue has a handler here already.
         """
@@ -129,7 +129,7 @@ class Handlers:
     @overload
     def drain(self, client: AsyncClient) -> Coroutine[Any, Any, int]: ...
     def drain(self, client: Client | AsyncClient) -> int | Coroutine[Any, Any, int]:
-        """Drains the workers in turn until none has had a successful job, and returns how many have succeeded."""
+        """Runs the handlers until no job is due, and returns how many jobs have succeeded."""
         draining = _drain(self.workers(client))
         return draining if isinstance(client, AsyncClient) else asyncio.run(draining)
 

@@ -188,7 +188,7 @@ class Queue(Generic[Body, Result]):
         keep_priority: bool = False,
         **options: Unpack[MessageOptions],
     ) -> None:
-        """Has the running `job` forward steps to this queue, as `Job.forward` does. That job then has no result."""
+        """Works like `Job.forward`: the messages become steps of `job`, which then has no result of its own."""
         given = listed(messages, "messages", of_messages=True)
         steps = [self._new(each, options) for each in given]
         job.forward(self.name, steps, keep_key=keep_key, keep_priority=keep_priority)
@@ -299,7 +299,7 @@ class Queue(Generic[Body, Result]):
     ) -> Insert:
         """Returns the SQLAlchemy statement that adds the message to the outbox, as `outbox.insert` does.
 
-        It can't see the topic, so a queue with a result type asks for a day unless it has a `keep_outcome_ms`.
+        With a result type and no `keep_outcome_ms`, the outcome is kept for a day, whatever the topic's setting.
         """
         from falconq_cluster import outbox  # noqa: PLC0415 (it imports the client)
 
@@ -316,7 +316,9 @@ class Queue(Generic[Body, Result]):
         try:
             self._check(message)
         except Misfit as error:
-            text = f"queue {self.name} takes messages of the type {name_of(self.message_type)}, and this is none"
+            text = (
+                f"queue {self.name} takes messages of the type {name_of(self.message_type)}, and this one does not fit"
+            )
             raise TypeError(f"{text}: {error}") from None
         given = _given(options, MessageOptions)
         defaults = {option: each for option, each in self._defaults.items() if _REPLACED_BY.get(option) not in given}

@@ -60,5 +60,6 @@ def test_tsc_reports_each_mistake_and_nothing_else(project):
 
 @pytest.mark.parametrize("case", CASES)
 def test_in_typescript(project, case):
-    with memory_node() as url:
-        run(project, "node", "behaviour.mjs", url, case)
+    token = "the-admin-token-of-this-test"
+    with memory_node(admin_token=token) as url:
+        run(project, "node", "behaviour.mjs", url, token, case)

@@ -11,6 +11,9 @@ const VISIBLE_ASCII = /^[!-~]+$/;
 /** Returns the name of a topic, consumer or schedule for a path. Escaping is not enough, because proxies resolve `%2F..%2F`. */
 export function segment(name: string): string {
   if (typeof name === "string" && NAME.test(name)) return name;
+  if (typeof name === "object" && name !== null) {
+    throw new TypeError("a name must be a string, not an object; for a queue, pass its name, as in EMAILS.name");
+  }
   throw new TypeError(`${JSON.stringify(name)} is not a valid name; use letters, digits, "_", "." and "-"`);
 }
 

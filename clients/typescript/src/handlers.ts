@@ -20,12 +20,12 @@ export class Handlers {
   readonly #options: WithUnits<HandlerOptions>;
   readonly #entries = new Map<string, { handler: Handler; options: WithUnits<HandlerOptions> }>();
 
-  /** The options apply to the worker of each queue. */
+  /** The options apply to each queue separately, even `concurrency`. */
   constructor(options: WithUnits<HandlerOptions> = {}) {
     this.#options = options;
   }
 
-  /** Registers the queue's handler, and returns it. These options replace those of the collection. */
+  /** Registers the queue's handler, and returns it. Each option replaces that of `new Handlers(...)`. */
   on<Message, Result, MessageInput, ResultInput>(
     queue: Queue<Message, Result, MessageInput, ResultInput>,
     handler: (job: Job<Message>) => ResultInput | Promise<ResultInput>,
@@ -66,7 +66,7 @@ export class Handlers {
     }
   }
 
-  /** Drains the workers in turn until none has had a successful job, and returns how many have succeeded. */
+  /** Runs the handlers until no job is due, and returns how many jobs have succeeded. */
   async drain(client: Client, { signal }: Pick<RunOptions, "signal"> = {}): Promise<number> {
     const workers = this.workers(client);
     let total = 0;

@@ -119,7 +119,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     });
   }
 
-  /** Has the running `job` forward steps to this queue, as `Job.forward` does. That job then has no result. */
+  /** Works like `Job.forward`: the messages become steps of `job`, which then has no result of its own. */
   forward(
     job: Job,
     messages: readonly MessageInput[],
@@ -164,7 +164,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
 
   /**
    * Returns the outbox's row for this message, as the function `outboxRow` does.
-   * It can't see the topic, so a queue with a result schema asks for a day unless it has a `keepOutcomeMs`.
+   * With a result schema and no `keepOutcomeMs`, the outcome is kept for a day, whatever the topic's setting.
    */
   outboxRow(message: MessageInput, options: QueueMessageOptions = {}): OutboxRow {
     const { message: copy, ...fields } = this.#checkedAtOnce(message, options);

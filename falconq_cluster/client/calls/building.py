@@ -49,6 +49,9 @@ def path(*parts: str, **query: object) -> str:
 @lru_cache(maxsize=256)
 def _target(*parts: str) -> str:
     for part in parts:
+        if not isinstance(part, str):
+            advice = "for a queue, pass its name, as in EMAILS.name"
+            raise TypeError(f"a name must be a str, not {type(part).__name__}; {advice}")
         if part in ("", ".", "..") or "/" in part:
             raise BadRequest(f"{quoted(part)} is not a valid name; use letters, digits, '.', '_' and '-'")
     return "/" + "/".join(quote(part, safe=":") for part in parts)

@@ -111,6 +111,7 @@ class Job(Message, Generic[Body], frozen=True):
         cluster is down, the job waits, and its try does not fail. A job that forwards has no result of its own.
         """
         _refuse_copy(self, "forward")
+        _refuse_queue(to, "STEPS.forward(job, messages)")
         given = listed(messages, "messages", of_messages=True)
         before = self.forwarded or Forward(to, [])
         if before.topic != to:
@@ -129,6 +130,7 @@ class Job(Message, Generic[Body], frozen=True):
         latest when the `keep_outcome_ms` of the flow's first job has passed since this job's end.
         """
         _refuse_copy(self, "set_final_job")
+        _refuse_queue(to, "TOTALS.set_final_job(job, message)")
         if (before := self.final_job) is not None:
             raise ValueError(f"job {self.id} already has a final job in {before.topic!r}, and can have only one")
         [self.__dict__["encoded_final"]] = self._encoded([message], keep_key=keep_key, keep_priority=keep_priority)
@@ -315,6 +317,12 @@ def forward_of(job: Job, topic: str, consumer: str) -> Call[Any]:
     messages = b"[%b]" % b",".join(state.get("encoded", ()))
     encoded = None if final is None else (final.topic, state["encoded_final"])
     return forward_encoded(topic, consumer, [job.lease.id], targets_of(job)[0], messages, final=encoded)
+
+
+def _refuse_queue(to: object, example: str) -> None:
+    if not isinstance(to, str):
+        advice = f"with a queue, call its own method, as in {example}"
+        raise TypeError(f"the topic's name must be a str, not {type(to).__name__}; {advice}")
 
 
 def _refuse_copy(job: Job, method: str) -> None:

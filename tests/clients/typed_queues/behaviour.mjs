@@ -1,10 +1,10 @@
-// The cases of TypeScript's typed queues. The arguments are the URL of an empty node, and the name of a case.
+// The cases of TypeScript's typed queues. The arguments are an empty node's URL and admin token, and the name of a case.
 import assert from "node:assert/strict";
 import { Client, Handlers, NoResult, Queue, Unreachable } from "falconq-cluster";
 import { z } from "zod";
 
-const [url, name] = process.argv.slice(2);
-const client = new Client(url);
+const [url, token, name] = process.argv.slice(2);
+const client = new Client(url, { token });
 const lines = [];
 /** Like pino, it drops a second argument. */
 const logger = { warn: (text) => lines.push(`warn: ${text}`), error: (text) => lines.push(`error: ${text}`) };
@@ -36,6 +36,28 @@ const cases = {
     assert.match(lines.join("\n"), /^warn: The topic apps is no work queue.*$/);
     assert.equal((await client.topic("apps")).version, version);
     assert.equal((await client.consumer("apps")).consumer, "builder");
+  },
+
+  async a_worker_that_may_not_create_its_topic_says_what_to_do() {
+    const body = JSON.stringify({ name: "builder", roles: ["consume"] });
+    const headers = { Authorization: `Bearer ${token}`, "Content-Type": "application/json" };
+    const created = await (await fetch(`${url}/v1/tokens`, { method: "POST", headers, body })).json();
+    handlers.on(BUILDS, () => 0);
+    assert.equal(await handlers.drain(new Client(url, { token: created.token })), 0);
+    assert.match(lines.join("\n"), /^warn: The topic apps was not found.* Declare apps in your topic file\.$/);
+  },
+
+  async a_queue_in_place_of_its_name_is_explained() {
+    const advice = /^TypeError: .*EMAILS\.name$/;
+    await assert.rejects(async () => await client.publish(BUILDS, { number: 1 }), advice);
+    await assert.rejects(async () => await client.cancelJobs(BUILDS, ["1.0"]), advice);
+    handlers.on(BUILDS, (job) => {
+      assert.throws(() => job.forward(BUILDS, [{ message: 1 }]), /STEPS\.forward/);
+      assert.throws(() => job.setFinalJob(BUILDS, { message: 1 }), /TOTALS\.setFinalJob/);
+      return 0;
+    });
+    await BUILDS.publish(client, { number: 1 });
+    assert.equal(await handlers.drain(client), 1);
   },
 
   async a_message_that_does_not_fit_is_refused_or_logged() {

@@ -60,6 +60,7 @@ function addForward(
   messages: readonly NewMessage[],
   options?: ForwardOptions,
 ): void {
+  refuseQueue(to, "STEPS.forward(job, messages)");
   const before = lease.forwarded;
   if (before && before.texts.length > 0 && before.to !== to) {
     throw new Error(`job ${delivery.id} is already forwarded to ${before.to}, and can have only one target`);
@@ -71,6 +72,7 @@ function addForward(
 }
 
 function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMessage, options?: ForwardOptions): void {
+  refuseQueue(to, "TOTALS.setFinalJob(job, message)");
   const before = lease.forwarded;
   if (before?.final) {
     throw new Error(`job ${delivery.id} already has a final job in ${before.final.to}, and can have only one`);
@@ -80,6 +82,11 @@ function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMess
   }
   lease.forwarded = { to, texts: [], ...before, final: { to, text: keptTexts(delivery, [message], options).join() } };
   noteQueue(lease.forwarded, to, options);
+}
+
+function refuseQueue(to: unknown, example: string): void {
+  if (typeof to === "string") return;
+  throw new TypeError(`the topic's name must be a string; with a queue, call its own method, as in ${example}`);
 }
 
 function noteQueue(forwarded: Forwarded, to: string, options?: ForwardOptions): void {

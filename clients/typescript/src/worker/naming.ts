@@ -37,13 +37,22 @@ export async function ensureQueue(
   return undefined;
 }
 
+/** Returns what is wrong with the topic that `ensureQueue` has found, or nothing if it is a work queue. */
+export function warningOfQueue(name: string, topic: Topic | undefined): string | undefined {
+  if (!topic) {
+    return `The topic ${name} was not found, and this worker may not create it. Declare ${name} in your topic file.`;
+  }
+  const advice = `Run \`falconq topic set ${name} workQueue=true\`.`;
+  return topic.workQueue ? undefined : `The topic ${name} is no work queue, so it may drop unfinished jobs. ${advice}`;
+}
+
 /** Returns nothing if the signal is aborted first, or if a drain finds no topic. */
 export async function consumerOf(
   source: Source,
   { isDrain, logger, signal }: { isDrain: boolean; logger: Logger; signal: AbortSignal },
 ): Promise<string | undefined> {
   const { topic } = source;
-  let hasWarned = false;
+  let hasWarned = source.ensureQueue !== undefined; // The worker of a queue has a warning of its own.
   let looksLeft = 0;
   for (let timeoutMs = TIMEOUT_MS.first; !signal.aborted; timeoutMs = TIMEOUT_MS.later) {
     try {

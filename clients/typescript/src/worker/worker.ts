@@ -4,7 +4,7 @@ import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { inRange, onAbort } from "../waiting.js";
 import { unlessInHandler } from "./callers.js";
-import { consumerOf, ensureQueue, noConsumer } from "./naming.js";
+import { consumerOf, ensureQueue, noConsumer, warningOfQueue } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
 import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
@@ -25,7 +25,7 @@ export class Worker<T = unknown> {
   readonly #handler: Handler<T>;
   readonly #options: Options;
   #isStopped = false;
-  #hasWarnedOfTopic = false;
+  #lastWarningOfTopic = "";
   /** This ends the run or drain in progress, if there is one. */
   #working: AbortController | undefined;
   #run: Run<T> | undefined;
@@ -116,10 +116,10 @@ export class Worker<T = unknown> {
     const source = this.#source;
     const { logger } = this.#options;
     const topic = source.ensureQueue && (await ensureQueue(source, { logger, signal }));
-    if (topic && !topic.workQueue && !this.#hasWarnedOfTopic) {
-      const advice = `Run \`falconq topic set ${this.topic} workQueue=true\`.`;
-      logger.warn(`The topic ${this.topic} is no work queue, so it may drop unfinished jobs. ${advice}`);
-      this.#hasWarnedOfTopic = true;
+    const warning = source.ensureQueue && !signal.aborted && warningOfQueue(this.topic, topic);
+    if (warning && warning !== this.#lastWarningOfTopic) {
+      logger.warn(warning);
+      this.#lastWarningOfTopic = warning;
     }
     const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger, signal }));
     if (consumer === undefined || signal.aborted) return 0;
