@@ -477,8 +477,8 @@ class _Process:
 
 def broker_limits(settings: Settings) -> BrokerLimits:
     """Raises: ConfigurationError."""
-    capacity, new_topics = capacity_from(settings), topic_defaults_from(settings)
-    return BrokerLimits(**_same_names(settings, BrokerLimits), capacity=capacity, new_topics=new_topics)
+    parsed = {"capacity": capacity_from(settings), "topic_defaults": topic_defaults_from(settings)}
+    return BrokerLimits(**_same_names(settings, BrokerLimits) | parsed)
 
 
 def _same_names(settings: Settings, limits: type) -> dict[str, Any]:

@@ -362,7 +362,7 @@ class Broker:
 
     async def set_topic(self, request: TopicRequest) -> TopicInfo:
         """Creates the topic or updates its settings; the log orders concurrent updates."""
-        defaults, may_create = self._engine.limits.new_topics, request.if_version in (ANY_VERSION, MISSING_VERSION)
+        defaults, may_create = self._engine.limits.topic_defaults, request.if_version in (ANY_VERSION, MISSING_VERSION)
         if defaults is not None and may_create and not (request.is_change or request.topic.endswith(DEAD_SUFFIX)):
             await self.confirm_read(request.deadline_ms)
             if self._engine.topic_row(request.topic) is None:
@@ -397,7 +397,7 @@ class Broker:
         topic = self._engine.views().state.topics.get(name)
         if topic is None:
             limits = self._engine.limits
-            retention = limits.new_topics and limits.new_topics.given.retention
+            retention = limits.topic_defaults and limits.topic_defaults.given.retention
             return TopicBefore(replace(retention, acked=False) if retention else Retention(limits.retention_default_ms))
         is_ordered = any(each.config.ordering for each in topic.consumers.values())
         default_level = level_of(None, topic.config.levels, topic.default_priority)
@@ -410,12 +410,12 @@ class Broker:
     async def _create_here(self, topic: str, deadline_ms: int) -> None:
         """Creates a forward's missing topic in the shard of its source, if the node has `topic_defaults`."""
         engine = self._engine
-        if engine.limits.new_topics is not None and engine.needs_defaults(topic):
+        if engine.limits.topic_defaults is not None and engine.needs_defaults(topic):
             await engine.homes.place_here(topic, deadline_ms)
-            operation = engine.limits.new_topics.creation(topic, engine.views().version)
+            operation = engine.limits.topic_defaults.creation(topic, engine.views().version)
             result = await self._waits.propose(operation, deadline_ms)
-            if engine.needs_defaults(topic):  # Otherwise it exists now, or belongs to another shard.
-                accepted(result, TopicSet)
+            if (error := engine.creation_error(topic, result)) is not None:
+                raise copied(error)
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
         """Deletes the topic and its messages; returns the log index of the deletion."""

@@ -25,7 +25,7 @@ from falconq_cluster.broker.proposals.leaderless import Leaderless
 from falconq_cluster.broker.proposals.outbox import SKIPPED, Outbox
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
-from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter
+from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, error_of
 from falconq_cluster.broker.quotas.rate_limits import TopicLimiters
 from falconq_cluster.broker.reads.freshness import Freshness, IndexWaits
 from falconq_cluster.broker.reads.linearizable import LinearizableReads
@@ -36,6 +36,7 @@ from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
 from falconq_cluster.clock import Alarm, Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.codec import ClientOperation, Header
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
@@ -181,9 +182,17 @@ class BrokerEngine:
 
     def needs_defaults(self, name: str) -> bool:
         """Whether this shard must create the topic with `topic_defaults` before it can append to it."""
-        return (
-            self.limits.new_topics is not None and self.would_create(name) and not misplaced(self.views().state, name)
-        )
+        has_defaults = self.limits.topic_defaults is not None
+        return has_defaults and self.would_create(name) and not misplaced(self.views().state, name)
+
+    def creation_error(self, name: str, proposal: ProposalResult) -> FalconQError | None:
+        """Returns why the topic could not be created with `topic_defaults`, or None if the append may go on.
+
+        A refusal does not matter if another request has created the topic, or if another shard has to.
+        """
+        if self.needs_defaults(name) and isinstance(result := proposal.result, Refused | FalconQError):
+            return error_of(result) if isinstance(result, Refused) else result
+        return None
 
     def topic_config(self, name: str) -> TopicConfig | None:
         """The topic's settings; None when it does not exist here."""

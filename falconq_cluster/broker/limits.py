@@ -27,6 +27,7 @@ from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.commands.codec import OPERATION_BYTES_MAX, Result
 from falconq_cluster.machine.commands.deliver import Leased, Range, SettleItem, SettleKind
 from falconq_cluster.machine.commands.schedules import RunOutcome
+from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.raft.ports import Unfit
 
@@ -109,11 +110,15 @@ class BrokerLimits:
     """Shortest time between two retention scans for messages that are too old or settled."""
     reserve_percent: int = _DEFAULTS.reserve_percent
     auto_create: bool = _DEFAULTS.auto_create
-    new_topics: TopicDefaults | None = None
+    topic_defaults: TopicDefaults | None = None
     """The setting `topic_defaults`, or None if it is empty."""
     capacity: Capacity = field(default_factory=Capacity)
     """The limits on what the cluster stores. This node sends them in its commands, for the machine to enforce."""
     retention_default_ms: int = _DEFAULTS.retention_default_ms
+
+    def new_topic_row(self) -> TopicRow:
+        """Returns the topic that a publish would create, against which a request is checked while it is missing."""
+        return TopicRow(0, 0, TopicConfig()) if self.topic_defaults is None else self.topic_defaults.row()
 
     def no_leader(self, text: str) -> FalconQError:
         """The refusal of a request that found no leader."""

@@ -15,7 +15,7 @@ from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.topics import MISSING_VERSION, SetTopic
 from falconq_cluster.machine.format.rows import TopicRow
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.operations.work_queues import for_work_queue, suits_work_queue
 from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings, with_settings
 
@@ -32,7 +32,7 @@ class TopicDefaults:
     def row(self) -> TopicRow:
         """Returns a topic with these settings, against which a request can be checked before it creates one."""
         row = TopicRow(0, 0, with_settings(TopicConfig(), self.given))
-        row.store_later(TOPIC_DEFAULTS.updated(self.later))
+        row.store_later(LATER_TOPIC_DEFAULTS.updated(self.later))
         return row
 
     def creation(self, topic: str, version: int) -> SetTopic:

@@ -25,13 +25,13 @@ from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.gateway.parsing.schedule_settings import ScheduleBody
 from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE, mean_the_same, retention_of_work_queue
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS
 from falconq_cluster.machine.state.sqs_queues import topic_of
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, REJECT
 from falconq_cluster.machine.versions import WORK_QUEUES_VERSION
 from falconq_cluster.only_consumer import UNNAMED
 
-_HIDDEN_DEFAULTS = {each.name: each.default for each in TOPIC_DEFAULTS.declared().values() if not each.default}
+_HIDDEN_DEFAULTS = {each.name: each.default for each in LATER_TOPIC_DEFAULTS.declared().values() if not each.default}
 
 
 @dataclass(frozen=True, slots=True)

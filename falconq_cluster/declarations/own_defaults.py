@@ -19,7 +19,7 @@ from falconq_cluster.declarations.topic_file import DEPTH_MAX
 from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS
 from falconq_cluster.machine.stored_settings import TopicConfig, with_settings
 
 
@@ -43,7 +43,9 @@ def with_own_defaults(ask: Ask, settings: Mapping[str, Any], defaults: TopicDefa
     if defaults is not None:
         given, later = defaults.fill(given, later)
     config = with_settings(TopicConfig(), given)
-    topic = TopicInfo(topic="", config=config, later=TOPIC_DEFAULTS.updated(later), created_ms=0, version=0, index=0)
+    topic = TopicInfo(
+        topic="", config=config, later=LATER_TOPIC_DEFAULTS.updated(later), created_ms=0, version=0, index=0
+    )
     names = {*running, *(defaults.shown if defaults else ())}
     # A topic without a retention gets the age limit of the node's `retention_default_ms`, which is not known here.
     is_left_alone = "retention" not in running or (running.get("workQueue") and not later.is_work_queue)

@@ -34,7 +34,7 @@ from falconq_cluster.machine.commands.consumers import SetConsumer
 from falconq_cluster.machine.commands.schedules import SetSchedule
 from falconq_cluster.machine.commands.sqs import NO_QUEUE, QueueConfig, SetQueue
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.consumers import manage_consumer
 from falconq_cluster.machine.operations.sqs.queues import manage_queue
@@ -194,7 +194,7 @@ class Rehearsal:
         given, later = _read_known(shown)
         config = with_default_names(name, with_settings(TopicConfig(), given))
         is_dead_letters = shown.get("holdsDeadLetters", False)
-        create_topic(self._tx, name, config, is_dead_letters=is_dead_letters, later=TOPIC_DEFAULTS.updated(later))
+        create_topic(self._tx, name, config, is_dead_letters=is_dead_letters, later=LATER_TOPIC_DEFAULTS.updated(later))
         if shown.get("sqsQueue"):
             queue = self._ask(sqs_queues.queue(name))
             self._store_queue(name, NO_QUEUE, queue_settings.config_of(queue["attributes"], queue[TAGS]))

@@ -141,5 +141,5 @@ class LaterConsumerSettings(LaterSettings, frozen=True):
     key_rate: Annotated[Rate | None, Declared("ratePerKey", RATES_VERSION, NO_RATE)] = None
 
 
-TOPIC_DEFAULTS = LaterTopicSettings.defaults()
+LATER_TOPIC_DEFAULTS = LaterTopicSettings.defaults()
 CONSUMER_DEFAULTS = LaterConsumerSettings.defaults()

@@ -65,7 +65,7 @@ class NodeReport:
     def status(self) -> dict[str, object]:
         """The body of /v1/cluster."""
         raft = self._raft
-        own, new_topics = self._bulletins.own_report(), self._node.engine.limits.new_topics
+        own, topic_defaults = self._bulletins.own_report(), self._node.engine.limits.topic_defaults
         return {
             "clusterID": self._node.replica.cluster.cluster_id or None,
             "node": raft.node_id,
@@ -83,7 +83,7 @@ class NodeReport:
             "ready": not own.reasons,
             "reasons": own.reasons,
             "disk": own.disk,
-            **({} if new_topics is None else {"topicDefaults": new_topics.shown}),
+            **({} if topic_defaults is None else {"topicDefaults": topic_defaults.shown}),
         }
 
     def events(self, limit: int, sees: Callable[[str], bool]) -> list[ClusterEvent]:

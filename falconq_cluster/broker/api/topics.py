@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from falconq_cluster.broker.api.sqs_queues import QueueSummary
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
 
 
@@ -50,7 +50,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Whether its dead-letter topic drops letters for their age or size."""
     fill: float | None = None
     """The used fraction of the topic's fullest limit that refuses publishes, or None without such a limit."""
-    later: LaterTopicSettings = TOPIC_DEFAULTS
+    later: LaterTopicSettings = LATER_TOPIC_DEFAULTS
     queue: QueueSummary | None = None
     """None unless the topic is an SQS queue."""
 

@@ -41,7 +41,6 @@ from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.dedupe import digest_of, digest_of_batch
-from falconq_cluster.machine.stored_settings import TopicConfig
 from falconq_cluster.machine.views.topics import Views
 
 Timing = tuple[int, int, int, int]
@@ -82,7 +81,7 @@ class Planner:
         self.views = views
         self.round_robin = RoundRobin()
         self.gate = Gate()
-        self.new_topic = TopicRow(0, 0, TopicConfig()) if limits.new_topics is None else limits.new_topics.row()
+        self.new_topic = limits.new_topic_row()
         self.plain = _Shape(_UNTIMED, True, None, limits.merge_count_max, limits.merge_bytes_max)
 
 
@@ -126,7 +125,7 @@ class Plan:
             # try. The stored result of that try lists offsets by group, and would not match otherwise.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
         may_create = batch.may_create and planner.limits.auto_create
-        self._may_create = may_create and planner.limits.new_topics is None
+        self._may_create = may_create and planner.limits.topic_defaults is None
         """Whether the append itself may create the topic, which then has the built-in defaults."""
         if topic is None and not may_create:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"

@@ -154,14 +154,12 @@ class Submission:
     def _create_topic(self, indexes: Sequence[int]) -> None:
         """Creates the topic with the node's defaults, and then plans the messages again. Raises: FalconQError."""
         engine, topic = self._engine, self._batch.topic
-        assert engine.limits.new_topics is not None
+        assert engine.limits.topic_defaults is not None
         refusal: FalconQError | None = None
 
         def applied(proposal: ProposalResult) -> None:
             nonlocal refusal
-            # A refusal does not matter if another request has created the topic, or if another shard has to.
-            if engine.needs_defaults(topic) and isinstance(result := proposal.result, Refused | FalconQError):
-                refusal = error_of(result) if isinstance(result, Refused) else result
+            refusal = engine.creation_error(topic, proposal)
             resume(True)
 
         def start(is_fresh: bool) -> None:  # noqa: FBT001
@@ -173,7 +171,7 @@ class Submission:
             else:
                 self._finish(refusal)
 
-        operation = engine.limits.new_topics.creation(topic, engine.views().version)
+        operation = engine.limits.topic_defaults.creation(topic, engine.views().version)
         engine.submit(operation, deadline_ms=self._deadline_ms, done=applied)
         resume = self._planner.gate.join(topic, start)
 

@@ -38,11 +38,10 @@ from falconq_cluster.machine.commands.schedules import (
     SetSchedule,
 )
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
-from falconq_cluster.machine.format.rows import ScheduleRow, TopicRow
+from falconq_cluster.machine.format.rows import ScheduleRow
 from falconq_cluster.machine.operations.homes import is_foreign, misplaced
 from falconq_cluster.machine.state.leases_in_flight import InFlightCount
 from falconq_cluster.machine.state.state import TopicState, new_topic
-from falconq_cluster.machine.stored_settings import TopicConfig
 
 PAGE_BYTES_MAX = 1 << 20
 """A page of schedules ends once their messages have this size."""
@@ -158,8 +157,7 @@ class Schedules:
             now_ms = await self._confirmed_now_ms(deadline_ms)
             if self._engine.would_create(topic) and misplaced(self._engine.views().state, topic) is None:
                 # A schedule that would be refused must not leave a topic behind.
-                row = TopicRow(0, 0, TopicConfig()) if limits.new_topics is None else limits.new_topics.row()
-                future = new_topic(topic, row, InFlightCount())
+                future = new_topic(topic, limits.new_topic_row(), InFlightCount())
                 self._setting(future, name, settings, account, if_version, now_ms=now_ms)
                 await self._create_topic(topic, deadline_ms)
             operation = self._setting(self._topic(topic), name, settings, account, if_version, now_ms=now_ms)

@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from falconq_cluster.machine.commands.base import Operation, TopicRequest
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.stored_settings import Quotas, TopicConfig, TopicSettings
 from falconq_cluster.machine.versions import (
     DEFAULT_PRIORITY_VERSION,
@@ -143,7 +143,7 @@ class TopicSet(msgspec.Struct, frozen=True, tag=True):
     retained_bytes: int = 0
     """Both are totals over all levels and partitions."""
     delayed_count: int = 0
-    later: LaterTopicSettings = TOPIC_DEFAULTS
+    later: LaterTopicSettings = LATER_TOPIC_DEFAULTS
 
 
 class RetentionScan(msgspec.Struct, frozen=True, array_like=True, gc=False):

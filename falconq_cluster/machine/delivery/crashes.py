@@ -21,7 +21,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from falconq_cluster.machine.format.rows import Crashes, InFlightRow
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import CRASHES_VERSION
@@ -93,7 +93,7 @@ def running_alone(topic: TopicState, row: InFlightRow) -> InFlightRow:
     If the lease expires, the job is blamed for a crash. If that would reach `maxCrashes`, this is its last delivery.
     """
     crashes = replace(row.crashes or NO_CRASHES, is_alone=True, is_last_try=is_last_try(row))
-    most = TOPIC_DEFAULTS.crashes_max if topic.later.crashes_max is None else topic.later.crashes_max
+    most = LATER_TOPIC_DEFAULTS.crashes_max if topic.later.crashes_max is None else topic.later.crashes_max
     is_limited = topic.config.deliveries_max > 0 and not topic.is_dead_letters
     is_last_crash = is_limited and 0 < (most or 0) <= crashes.count + 1
     return replace(row, crashes=crashes, is_last=row.is_cancelled or crashes.is_last_try or is_last_crash)

@@ -29,7 +29,7 @@ from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptio
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.later_settings import (
     CONSUMER_DEFAULTS,
-    TOPIC_DEFAULTS,
+    LATER_TOPIC_DEFAULTS,
     LaterConsumerSettings,
     LaterTopicSettings,
 )
@@ -434,7 +434,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
         """All settings that were introduced after cluster version 1, with defaults for those that are not set."""
         fairness = self.fairness
         own = LaterTopicSettings(self.quotas, fairness.policy, fairness.in_flight_per_key_max, self.default_priority)
-        return TOPIC_DEFAULTS.updated(self.later).updated(own)
+        return LATER_TOPIC_DEFAULTS.updated(self.later).updated(own)
 
     def store_later(self, settings: LaterTopicSettings) -> None:
         """Stores all settings from after cluster version 1, each in its own field or, without one, in `later`."""

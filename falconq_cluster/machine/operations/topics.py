@@ -24,7 +24,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.events import TopicChanged, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AdditionRow, DeletionRow, TopicRow
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings, Mistake
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings, Mistake
 from falconq_cluster.machine.operations.homes import not_beside
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.work_queues import (
@@ -88,7 +88,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     given, later = operation.given, operation.later_settings()
     if topic is not None and topic.later.is_work_queue and later.is_work_queue is None:
         given = for_work_queue(given)
-    before = TOPIC_DEFAULTS if topic is None else topic.later_settings
+    before = LATER_TOPIC_DEFAULTS if topic is None else topic.later_settings
     later = before.updated(later)
     config = with_settings(_default(tx, operation.topic) if topic is None else topic.config, given)
     if not suits_work_queue(config):
@@ -237,7 +237,7 @@ def create_topic(
     config: TopicConfig,
     *,
     is_dead_letters: bool = False,
-    later: LaterTopicSettings = TOPIC_DEFAULTS,
+    later: LaterTopicSettings = LATER_TOPIC_DEFAULTS,
 ) -> TopicState:
     """Adds a topic with a new number. The caller has validated name, settings and room."""
     topic = new_topic(name, TopicRow(tx.next_number(), tx.log_time_ms, config), tx.state.held_count)

@@ -141,7 +141,7 @@ def test_a_pull_that_has_acknowledged_proposes_nothing_when_it_looks_again_and_f
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_a_publish_that_races_with_a_change_gives_the_defaults_only_to_a_missing_topic(is_deleted: bool) -> None:
     defaults = TopicDefaults(TopicSettings(lease_ms=5000), LaterTopicSettings(), {})
-    rig = Rig("n1", "n2", limits=BrokerLimits(new_topics=defaults))
+    rig = Rig("n1", "n2", limits=BrokerLimits(topic_defaults=defaults))
     first = SetTopic(0, "t", 0, is_change=False, given=TopicSettings(lease_ms=7000))
     if is_deleted:
         rig.add_topic("t", TopicConfig())

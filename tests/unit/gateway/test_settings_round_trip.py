@@ -24,7 +24,7 @@ from falconq_cluster.machine.commands.consumers import (
     with_consumer_settings,
 )
 from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.stored_settings import (
     AGED,
     LATEST,
@@ -59,7 +59,7 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
     for data in (body, b"{}", b""):
         settings, later = read_settings(data, depth_max=9)
         shown = msgspec.structs.replace(
-            TOPIC_DEFAULTS, default_priority=None, is_work_queue=None, keep_outcome_ms=None, crashes_max=None
+            LATER_TOPIC_DEFAULTS, default_priority=None, is_work_queue=None, keep_outcome_ms=None, crashes_max=None
         )
         assert later == (shown if data == body else LaterTopicSettings())
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from falconq_cluster.machine.later_settings import TOPIC_DEFAULTS, LaterTopicSettings
+from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.versions import WORK_QUEUES_VERSION
 
 
@@ -23,7 +23,7 @@ def test_an_unknown_setting_is_never_ignored():
 
 def test_only_a_value_other_than_the_default_needs_the_version_of_its_setting():
     before = WORK_QUEUES_VERSION - 1
-    assert TOPIC_DEFAULTS.without_defaults(before).since == before
+    assert LATER_TOPIC_DEFAULTS.without_defaults(before).since == before
     assert LaterTopicSettings(keep_outcome_ms=1).without_defaults(before).since == WORK_QUEUES_VERSION
 
 
