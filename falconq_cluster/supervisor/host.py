@@ -102,7 +102,7 @@ class SupervisedHost(Host[Engine]):
 
     def received(self, engine: Engine, source: Source, jobs: Sequence[Job], lease_ids: Sequence[str]) -> None:
         transport = engine.plan.transport
-        current = transport and (transport.credentials.last_token, engine.settings.lease_ms)
+        current = transport and (transport.credentials.last_token, engine.lease_ms)
         if current and current != self._reported.get(engine):
             self._reported[engine] = current
             # Report the new token or lease duration now, because one of these jobs may freeze the process.
@@ -174,13 +174,10 @@ class SupervisedHost(Host[Engine]):
         """Reports the workers' end to the supervisor from this thread, because the main thread may be blocked."""
         if isinstance(error, ProblemError):
             sys.stderr.write(f"falconq: {error.message}\n")
-        has_work = any(engine.dispatcher.watch.given_up or engine.dispatcher.watch.has_work for engine in self.engines)
+        has_work = any(engine.has_given_up_calls or engine.has_abandoned_work for engine in self.engines)
         if has_work:
             flush_output()
-        has_ended_cleanly = not (
-            has_work
-            or any(each.stopping.has_interrupted_jobs or each.dispatcher.runner.running for each in self.engines)
-        )
+        has_ended_cleanly = not (has_work or any(each.has_interrupted_jobs for each in self.engines))
         self._report(exit_code_of(error), must_be_killed=has_work, has_ended_cleanly=has_ended_cleanly)
         if has_work:
             # Give the supervisor or its backstop process time to kill this child, because they also find the
@@ -212,7 +209,7 @@ class SupervisedHost(Host[Engine]):
                 self.jobs_left, self._spent_at = 0, time.monotonic()
         if self._spent_at is None:
             return
-        if not any(engine.dispatcher.is_busy for engine in self.engines):
+        if not any(engine.is_busy for engine in self.engines):
             self.stop()
         elif time.monotonic() - self._spent_at > STOP_S:
             self._pass_waiting_forwards()
@@ -224,35 +221,35 @@ class SupervisedHost(Host[Engine]):
         use up the limit of every later child too.
         """
         now, engines = time.monotonic(), self.engines
-        waiting_count = sum(engine.dispatcher.forwards.no_room_count for engine in engines)
+        waiting_count = sum(engine.no_room_count for engine in engines)
         if waiting_count > self._extra_count:
             self.jobs_left += waiting_count - self._extra_count
             self._extra_count = waiting_count
             for engine in engines:
-                engine.puller.wake()
-        if self.jobs_left or waiting_count < sum(engine.dispatcher.unfinished_count for engine in engines):
+                engine.wake()
+        if self.jobs_left or waiting_count < sum(engine.unfinished_count for engine in engines):
             self._worked_at = now
         elif now - self._worked_at > STOP_S:
             for engine in engines:
-                engine.dispatcher.forwards.release_all()
+                engine.release_forwards()
 
     def _report(
         self, exit_code: int | None = None, *, must_be_killed: bool = False, has_ended_cleanly: bool = False
     ) -> None:
         now, engines = time.monotonic(), self.engines
         is_slow_to_end = self._spent_at is not None and now - self._spent_at > STOP_S
-        verdicts = (each for engine in engines for each in engine.dispatcher.watch.verdicts().items())
+        verdicts = (each for engine in engines for each in engine.verdicts().items())
         report = Report(
             at=now,
             queues=[_queue(engine, source) for engine in engines for source in engine.state.sources],
-            stop_s=float(max(engine.stopping.stop_s for engine in engines)),
+            stop_s=float(max(engine.stop_s for engine in engines)),
             given_up={
                 lease_id: (str(outcome), outcome.traceback) if isinstance(outcome, Failed) else None
                 for lease_id, outcome in islice(verdicts, VERDICTS_MAX)
             },
             is_ready=self._spent_at is None and all(engine.is_ready for engine in engines),
-            is_stopping=any(engine.dispatcher.runner.is_stopped for engine in engines),
-            is_retiring=is_slow_to_end or any(engine.dispatcher.stuck for engine in engines),
+            is_stopping=any(engine.is_stopping for engine in engines),
+            is_retiring=is_slow_to_end or any(engine.is_stuck for engine in engines),
             is_spent=self._spent_at is not None,
             handles_hangup=HANGUP is not None and signal.getsignal(HANGUP) != signal.SIG_DFL,
             exit_code=exit_code,
@@ -285,4 +282,4 @@ def _queue(engine: Engine, source: Source) -> Queue:
             is_direct=transport.homes is not None,
         )
     limit_s = options.time_limit_s and float(options.time_limit_s)
-    return Queue(*source, access, engine.state.header, int(engine.settings.lease_ms), limit_s)
+    return Queue(*source, access, engine.state.header, int(engine.lease_ms), limit_s)

@@ -71,5 +71,5 @@ class _Stop:
 
     def __await__(self) -> Generator[Any, None, None]:
         for engine in self._engines:
-            if not engine.dispatcher.runner.is_in_handler():
+            if not engine.is_in_handler():
                 yield from asyncio.wrap_future(engine.ended).__await__()

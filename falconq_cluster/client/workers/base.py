@@ -122,4 +122,4 @@ async def run_workers(
             worker._engines.remove(engine)
             worker._is_stopped = False
     # ruff: enable[SLF001]
-    return sum(engine.dispatcher.done_count for _, engine in runs)
+    return sum(engine.done_count for _, engine in runs)

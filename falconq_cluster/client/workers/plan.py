@@ -77,7 +77,11 @@ class RunState:
         self.has_finished = False
         """Whether the engine has stopped waiting for handlers, and for their outcomes to be sent."""
         self.has_moved = asyncio.Event()
-        """This is set when a handler ends or leases are settled."""
+        """This is set whenever the condition of a waiting part may have changed. `engine.py` lists those conditions.
+
+        The causes are that jobs end, a pull or a settlement returns, a forward begins to wait, one of the engine's
+        tasks ends, or the run is stopped or aborted. During a stop, it is also set at each look at the handlers.
+        """
         self.loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.copy_context()
         """The context of the callbacks that other threads schedule here, so that they don't see a job's variables."""

@@ -58,7 +58,7 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
 
     def work() -> None:
         try:
-            with PROCESS.running([engine.puller.isolation for engine in engines]):
+            with PROCESS.running([engine.isolation for engine in engines]):
                 error = _run(run_all())
         except BaseException as raised:  # noqa: BLE001 (the application's thread raises it)
             error = raised
@@ -67,7 +67,7 @@ async def run_engines(host: Host[Engine], signals: Iterable[signal.Signals] = ()
         host.run_ended(error)
         ended.set_result(error)
         if numbers and not host.is_supervised:
-            _exit_if_stuck(engines, is_ending=handler.has_come or any(engine.dispatcher.stuck for engine in engines))
+            _exit_if_stuck(engines, is_ending=handler.has_come or any(engine.is_stuck for engine in engines))
 
     with handling(numbers, handler):
         in_context = contextvars.copy_context().run
@@ -102,10 +102,10 @@ def _run(work: Coroutine[Any, Any, T]) -> T:
 
 def _exit_if_stuck(engines: Sequence[Engine], *, is_ending: bool) -> None:
     def has_tasks() -> bool:
-        return any(engine.dispatcher.runner.can_cancel and engine.dispatcher.runner.lost for engine in engines)
+        return any(engine.has_abandoned_tasks for engine in engines)
 
     def has_work() -> bool:
-        return any(engine.dispatcher.watch.has_work for engine in engines)
+        return any(engine.has_abandoned_work for engine in engines)
 
     if has_tasks():
         time.sleep(LAST_CHANCE_S)

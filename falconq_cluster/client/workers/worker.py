@@ -49,7 +49,7 @@ class Worker(BaseWorker[Body]):
         With `wait`, it returns when all is settled. In a handler, which would wait for itself, it returns at once.
         """
         for engine in self._stop():
-            if wait and not engine.dispatcher.runner.is_in_handler():
+            if wait and not engine.is_in_handler():
                 engine.ended.result()
 
     def run(self) -> None:
