@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.dev.http import call
-from falconq_cluster.gateway.http.stalls import PAUSE_MS
+from falconq_cluster.gateway.http.stalls import STALL_MS
 from tests.cluster.support.pages import FENCED, put_program
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import wait_for
@@ -74,7 +74,7 @@ def test_the_image_builds_from_wheels_and_its_node_runs_the_job_of_the_readme_af
             with running(["env", f"--chdir={tmp_path}", url, str(falconq), *work.split()], output=output):
                 wait_for("the worker has started", lambda: call("GET", port, "/v1/topics/apps").status == 200)
                 node.send_signal(signal.SIGSTOP)
-                time.sleep(2 * PAUSE_MS / 1000)
+                time.sleep(2 * STALL_MS / 1000)
                 node.send_signal(signal.SIGCONT)
                 statuses = {call("POST", port, "/v1/topics/t/messages", {"message": n}).status for n in range(20)}
                 result = run("sh", "-c", f"{tool('falconq')} {publish} --url http://127.0.0.1:{port}")

@@ -148,7 +148,7 @@ class Broker:
 
     def entry_times(self, index: int) -> EntryTimes | None:
         """Returns when a recent entry reached each stage, or None if it had no request of this node's clients."""
-        return self._engine.outbox.recent.times_of(index)
+        return self._engine.proposer.recent.times_of(index)
 
     async def publish(
         self, batch: PublishBatch, *, account: Account | None = None, deadline_ms: int, wrap: Wrap | None = None

@@ -22,7 +22,7 @@ from falconq_cluster.broker.limits import BrokerLimits, BrokerMetrics, disk_low
 from falconq_cluster.broker.proposals.batching import cursors_max
 from falconq_cluster.broker.proposals.gathering import Gathering
 from falconq_cluster.broker.proposals.leaderless import Leaderless
-from falconq_cluster.broker.proposals.outbox import SKIPPED, Outbox
+from falconq_cluster.broker.proposals.proposer import SKIPPED, Proposer
 from falconq_cluster.broker.proposals.queue import ProposalQueue, has_header
 from falconq_cluster.broker.proposals.sessions import SessionOpening, is_opening_of
 from falconq_cluster.broker.proposals.waiters import ProposalResult, Waiter, error_of
@@ -98,7 +98,7 @@ class BrokerEngine:
         self.measure_entry: Callable[[Applied], None] | None = None
         """Another callback for every applied entry, with which the node measures how long jobs wait and run."""
         self.metrics = BrokerMetrics() if metrics is None else metrics
-        self.outbox = Outbox(
+        self.proposer = Proposer(
             raft=raft,
             clock=clock,
             limits=limits,
@@ -140,7 +140,7 @@ class BrokerEngine:
         self._rewound_to = self._stuck_at = 0
         self._resend_ms = limits.resend_ms
         self._resend_alarm = Alarm(clock, self._check_progress)
-        self._leaderless = Leaderless(self.outbox, clock, limits)
+        self._leaderless = Leaderless(self.proposer, clock, limits)
         self._gathering = Gathering(clock, self._gathered)
         self._viewed: tuple[Machine, Reader] | None = None
         self.before_commands: list[Callable[[], None]] = []
@@ -233,7 +233,7 @@ class BrokerEngine:
             self.linearizable.stop,
             self.index_waits.stop,
         )
-        for stop in (self._opening.stop, self.upkeep.stop, *waits, self.outbox.stop):
+        for stop in (self._opening.stop, self.upkeep.stop, *waits, self.proposer.stop):
             stop()
 
     def renew_session(self) -> None:
@@ -290,7 +290,7 @@ class BrokerEngine:
             machine = self._state()[0]
             require_version(operation.needed_version, machine.cluster.version, self._raft.awaited_upgrades)
             cursors = cursors_max(operation, machine.state.topics.get(operation.topic))
-        waiter = self.outbox.submit(
+        waiter = self.proposer.submit(
             operation, deadline_ms=deadline_ms, done=done, partitions=cursors, is_promised=is_promised
         )
         if claim is not NEW_WORK and self._state()[0].cluster.version >= UseReserve.since:
@@ -304,17 +304,17 @@ class BrokerEngine:
             raise disk_low(members)
 
     def join(self, waiter: Waiter, size_bytes: int, *, goes_last: bool = False) -> None:
-        """Records that a worker's request was added to an operation, as `Outbox.may_join` has allowed.
+        """Records that a worker's request was added to an operation, as `Proposer.may_join` has allowed.
 
         With `goes_last`, the operation moves behind all others that wait.
         """
-        self.outbox.grow(waiter, size_bytes, goes_last=goes_last)
+        self.proposer.grow(waiter, size_bytes, goes_last=goes_last)
         self._gathering.submitted(is_of_worker=True)
 
     # Creating and sending commands.
 
     def _gathered(self) -> None:
-        if self.outbox.waiting_count:
+        if self.proposer.waiting_count:
             self._turn_soon()
 
     def _turn_soon(self) -> None:
@@ -336,8 +336,8 @@ class BrokerEngine:
             for check in self.before_forwarding:
                 check()
             if self._opening.is_open:
-                for sequence, command in self.outbox.unsent():
-                    self._raft.send(leader, Forward(self.outbox.epoch, sequence, command))
+                for sequence, command in self.proposer.unsent():
+                    self._raft.send(leader, Forward(self.proposer.epoch, sequence, command))
 
     def _batch_waiting(self) -> None:
         for submit_held in self.before_commands:
@@ -346,17 +346,17 @@ class BrokerEngine:
         # Make commands only once this node's session is open, because each command carries the session's number (its
         # epoch). The log time must be known too, because the operations' deadlines are computed from it.
         if self._opening.is_open and self._raft.log_time_ms() > 0 and not self._gathering.pause.is_set:
-            self.outbox.batch_waiting()
+            self.proposer.batch_waiting()
             self._watch_progress()
 
     def _watch_progress(self) -> None:
         """Starts a timer that resends commands if none is applied in time, because a message may be lost silently."""
-        if not self._resend_alarm.is_set and self.outbox.outstanding_count:
-            self._stuck_at = self.outbox.lowest_outstanding
+        if not self._resend_alarm.is_set and self.proposer.outstanding_count:
+            self._stuck_at = self.proposer.lowest_outstanding
             self._resend_alarm.set(self._resend_ms)
 
     def _check_progress(self) -> None:
-        if self.outbox.outstanding_count and self.outbox.lowest_outstanding == self._stuck_at:
+        if self.proposer.outstanding_count and self.proposer.lowest_outstanding == self._stuck_at:
             # Resending at a constant rate would add to a slow leader's load.
             self._resend_ms = min(2 * self._resend_ms, _RESEND_FACTOR_MAX * self._limits.resend_ms)
             self._rewind(self._stuck_at)
@@ -366,7 +366,7 @@ class BrokerEngine:
 
     def _rewind(self, sequence: int) -> None:
         self.metrics.rewind_count += 1
-        self.outbox.rewind(sequence)
+        self.proposer.rewind(sequence)
         self._turn_soon()
 
     # Called by consensus.
@@ -378,8 +378,8 @@ class BrokerEngine:
             return ()
         self._observe_leadership()
         self._batch_waiting()
-        for sequence, command in self.outbox.unsent():
-            self._queue.offer(self._raft.node_id, self.outbox.epoch, sequence, command)
+        for sequence, command in self.proposer.unsent():
+            self._queue.offer(self._raft.node_id, self.proposer.epoch, sequence, command)
         taken = self._queue.take(bytes_max)
         if self._queue.queue_count:
             self._raft.request_step()
@@ -396,7 +396,7 @@ class BrokerEngine:
             if isinstance(event, OriginOpened):
                 self._origin_opened(event)
             elif isinstance(event, TopicChanged):
-                self.outbox.partitions_changed(event.topic)
+                self.proposer.partitions_changed(event.topic)
         if header is None:
             self._observe_leadership()
             # An entry without a header is a new leader's no-op. That leader has dropped what it was sent before, so
@@ -405,9 +405,9 @@ class BrokerEngine:
             self.freshness.leadership_changed()
             self.linearizable.leadership_changed()
             self.upkeep.consider()
-        elif header.origin == self._raft.node_id and header.epoch == self.outbox.epoch and not applied.is_repeat:
+        elif header.origin == self._raft.node_id and header.epoch == self.proposer.epoch and not applied.is_repeat:
             self._report(header.sequence, applied)
-            if self.outbox.waiting_count and not self._gathering.pause.is_set:
+            if self.proposer.waiting_count and not self._gathering.pause.is_set:
                 self._turn_soon()
         if self.measure_entry is not None:
             self.measure_entry(applied)
@@ -425,9 +425,9 @@ class BrokerEngine:
         views = self.views()
         views.readings = {}
         try:
-            if not self.outbox.has_waiting_others:
-                self._gathering.served(self.outbox.workers_count(sequence))
-            self.outbox.applied(sequence, applied.index, applied.results)
+            if not self.proposer.has_waiting_others:
+                self._gathering.served(self.proposer.workers_count(sequence))
+            self.proposer.applied(sequence, applied.index, applied.results)
         finally:
             views.readings = None
 
@@ -435,9 +435,9 @@ class BrokerEngine:
         self._queue.origin_opened(event.node)
         if event.node != self._raft.node_id:
             return
-        self.outbox.epoch_ended()
+        self.proposer.epoch_ended()
         if self._opening.opened(event):
-            self.outbox.begin_epoch(event.epoch)
+            self.proposer.begin_epoch(event.epoch)
             self._rewound_to = 0
             self._turn_soon()
 
@@ -448,7 +448,7 @@ class BrokerEngine:
         self._observe_leadership()
         self._queue.connections_changed()
         self._rewound_to = 0
-        self.outbox.rewind(1)
+        self.proposer.rewind(1)
         self._opening.propose()
         self.freshness.leadership_changed()
         self.linearizable.leadership_changed()
@@ -463,11 +463,11 @@ class BrokerEngine:
 
     def _end_waits(self, unfit: Unfit) -> None:
         """Ends all requests that wait for the leader. Their clients retry elsewhere, so no command is sent again."""
-        if self.outbox.outstanding_count:
-            self.outbox.abandon_epoch(f"this node can no longer serve ({unfit.reason})")
+        if self.proposer.outstanding_count:
+            self.proposer.abandon_epoch(f"this node can no longer serve ({unfit.reason})")
             self._opening.begin()
         refusal = partial(self._limits.turned_away, unfit)
-        self.outbox.refuse_waiting(refusal)
+        self.proposer.refuse_waiting(refusal)
         self.linearizable.refuse_all(refusal)
         self.freshness.stop()
         self.index_waits.stop()
@@ -483,7 +483,7 @@ class BrokerEngine:
                 self._queue.end()
             return
         if self._queue.begin(self._raft.term):
-            self.outbox.rewind(1)
+            self.proposer.rewind(1)
             self._opening.propose()
             for node in self._state()[0].members:
                 self._ask_to_resend(node)
@@ -534,7 +534,7 @@ class BrokerEngine:
 
         This is done once for each number, until the leader or a connection changes.
         """
-        if peer != self._raft.leader or frame.term != self._raft.term or frame.epoch != self.outbox.epoch:
+        if peer != self._raft.leader or frame.term != self._raft.term or frame.epoch != self.proposer.epoch:
             return
         if frame.sequence > self._rewound_to:
             self._rewound_to = frame.sequence
@@ -546,11 +546,11 @@ class BrokerEngine:
             return
         machine = self._state()[0]
         origin = machine.origin(self._raft.node_id)
-        if origin is not None and origin.epoch == self.outbox.epoch:
-            self.outbox.snapshot_skipped(origin.last_sequence)
+        if origin is not None and origin.epoch == self.proposer.epoch:
+            self.proposer.snapshot_skipped(origin.last_sequence)
         else:
-            self.outbox.abandon_epoch(SKIPPED)
-        self.outbox.partitions_changed()
+            self.proposer.abandon_epoch(SKIPPED)
+        self.proposer.partitions_changed()
         self._opening.begin()
         self.index_waits.applied(machine.applied_index)
         self._wake_listeners()

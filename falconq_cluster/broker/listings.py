@@ -13,7 +13,10 @@ _LAST_VERSION_WITHOUT_ENDS = 12
 
 
 def present_end(engine: BrokerEngine) -> int | None:
-    """Returns the end of a list that begins now, or None during an upgrade from a release that knows no ends."""
+    """Returns the end for a list whose first page is read now: the first part of the highest message id so far.
+
+    Returns None during an upgrade from 0.6.0, whose nodes would refuse a page token that carries an end.
+    """
     if engine.views().version <= _LAST_VERSION_WITHOUT_ENDS and engine.raft.awaited_upgrades():
         return None
     return engine.machine.id_index

@@ -28,7 +28,7 @@ from falconq_cluster.gateway.http.connections import ClientConnection, Source
 from falconq_cluster.gateway.http.heads import Head
 from falconq_cluster.gateway.http.origins import Origins
 from falconq_cluster.gateway.http.routing import Request
-from falconq_cluster.gateway.http.stalls import PauseGuard
+from falconq_cluster.gateway.http.stalls import StallGuard
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.ports import Begun, NodeStatus
 from falconq_cluster.gateway.relay.relay import Relay
@@ -58,9 +58,9 @@ class Pipeline:
         origins: Origins,
         metrics: Metrics,
         limits: GatewayLimits,
-        pauses: PauseGuard,
+        stall_guard: StallGuard,
     ) -> None:
-        self._service, self._pauses = service, pauses
+        self._service, self._stall_guard = service, stall_guard
         self._responses, self._node, self._metrics = service.responses, node, metrics
         self._work = service.work
         self._access, self._relay, self._origins, self._limits = access, relay, origins, limits
@@ -183,8 +183,8 @@ class Pipeline:
             raise FalconQError("overloaded", text)
         connection.needs_open_client = operation.has_large_responses and operation.changes
         connection.is_writing = operation.changes
-        if request.started_ns > self._pauses.check_after_ns:
-            self._pauses.check(connection)
+        if request.started_ns > self._stall_guard.check_after_ns:
+            self._stall_guard.check(connection)
         if operation.has_large_responses:
             if connection.needs_open_client and connection.has_client_closed():
                 text = "the client has closed its sending side; keep the connection open while a request takes messages"

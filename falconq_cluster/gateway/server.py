@@ -40,7 +40,7 @@ from falconq_cluster.gateway.http.origins import Origins, PageRules
 from falconq_cluster.gateway.http.request_budget import SMALL_BYTES, RequestBudget
 from falconq_cluster.gateway.http.routing import Request, Router
 from falconq_cluster.gateway.http.sender import Sender
-from falconq_cluster.gateway.http.stalls import PauseGuard
+from falconq_cluster.gateway.http.stalls import StallGuard
 from falconq_cluster.gateway.http.wire import AiohttpRequest, WireResponse, WireStream, encode_response, framing_doubt
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.pipeline import Pipeline
@@ -112,7 +112,7 @@ class Gateway:
             slow_ms=limits.slow_request_ms,
             tracing=tracing,
         )
-        self._pauses = PauseGuard(
+        self._stall_guard = StallGuard(
             clock,
             service.stalls,
             limits.request_timeout_ms,
@@ -120,16 +120,16 @@ class Gateway:
             drop_connections=self._drop_connections,
             renew_session=service.renew_session,
         )
-        service.before_forwarding.append(self._pauses.notice)
+        service.before_forwarding.append(self._stall_guard.notice)
         self._pipeline: Pipeline = Pipeline(
             service=service,
             node=node,
             access=self.access,
-            relay=Relay(shards, self.access, limits, self._recorder.span_of, self._pauses),
+            relay=Relay(shards, self.access, limits, self._recorder.span_of, self._stall_guard),
             origins=self._origins,
             metrics=metrics,
             limits=limits,
-            pauses=self._pauses,
+            stall_guard=self._stall_guard,
         )
         self._sender = Sender(
             budget=service.responses,
@@ -149,7 +149,7 @@ class Gateway:
             gate=LoadGate(clock, units=limits.heavy_requests_max),
             is_draining=lambda: self._pipeline.is_draining,
             advice_to_probes=self._advice_to_probes,
-            stay_awake=self._pauses.stay_awake,
+            stay_awake=self._stall_guard.stay_awake,
         )
         self.router = Router(
             all_routes(
@@ -230,7 +230,7 @@ class Gateway:
         listener = ClientListener(make_protocol, tls, handshake_seconds)
         await listener.open(address.host, address.port)
         self._listeners.append(listener)
-        self._pauses.start()
+        self._stall_guard.start()
         return Address(address.host, listener.port)
 
     def _advice_to_probes(self) -> dict[str, str]:

@@ -51,7 +51,7 @@ class Vitals:
             lags_ms={name: lag_ms for name in raft.members if (lag_ms := raft.lag_ms(name)) is not None},
             sync_us=self._sync.read_us(now_ms),
             loop_delay_us=self._loop_delay.read_us(now_ms),
-            waiting_operations=node.engine.outbox.waiting_count,
+            waiting_operations=node.engine.proposer.waiting_count,
             journal_bytes=node.journal.bytes_on_disk,
             disk=self._disk,
             admin_address=self._admin_address,

@@ -97,8 +97,8 @@ class NodeMetrics:
         for outcome, count in counted.schedule_run_counts.items():
             metrics.schedule_runs(outcome.name.lower()).inc(self._grown(f"runs {outcome.name}", count))
         metrics.dedupe_keys.set(len(self._node.machine.state.dedupe))
-        metrics.waiting.set(self._node.engine.outbox.waiting_count)
-        metrics.outstanding.set(self._node.engine.outbox.outstanding_count)
+        metrics.waiting.set(self._node.engine.proposer.waiting_count)
+        metrics.outstanding.set(self._node.engine.proposer.outstanding_count)
         metrics.polls.set(self._service.polls_count)
         metrics.job_waits.set(self._service.job_waits.count)
 

@@ -71,7 +71,9 @@ def run(
         client = AsyncClient.from_env(timeout_s=timeout_s, max_connections=concurrency)
     except ValueError as error:
         raise UsageError(str(error)) from error
-    running = relay.Relay(database, client.ask, poll_s=poll_ms / 1000, concurrency=concurrency, timeout_s=timeout_s)
+    running = relay.OutboxRelay(
+        database, client.ask, poll_s=poll_ms / 1000, concurrency=concurrency, timeout_s=timeout_s
+    )
     counting = threading.Lock()
 
     def metrics() -> str | None:

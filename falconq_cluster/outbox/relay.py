@@ -107,7 +107,7 @@ class _Pause(NamedTuple):
     is_of_one_topic: bool
 
 
-class Relay:
+class OutboxRelay:
     """Publishes the table's rows until `stop`. `stop`, `is_live` and `is_ready` may be called from any thread."""
 
     def __init__(

@@ -32,7 +32,7 @@ async def _drain(client: Client | AsyncClient, database_url: str | None, timeout
     async def ask(call: Call[None]) -> None:
         await (client.ask(call) if isinstance(client, AsyncClient) else asyncio.to_thread(client.ask, call))
 
-    running = relay.Relay(database, ask, poll_s=POLL_MS / 1000, concurrency=CONCURRENCY, timeout_s=timeout_s)
+    running = relay.OutboxRelay(database, ask, poll_s=POLL_MS / 1000, concurrency=CONCURRENCY, timeout_s=timeout_s)
     published_count, deadline = 0, time.monotonic() + timeout_s
     async with table.Table.open(database, timeout_s + table.WAIT_S) as opened:
         while time.monotonic() < deadline:

@@ -15,7 +15,7 @@ from falconq_cluster.client import errors
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.outbox import command
 from falconq_cluster.outbox.address import connection_string
-from falconq_cluster.outbox.relay import Relay, chains
+from falconq_cluster.outbox.relay import OutboxRelay, chains
 from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
 
 
@@ -49,7 +49,7 @@ async def test_a_row_does_not_overtake_the_failed_row_of_its_key(failure):
     table = AsyncMock(transaction=lambda: nullcontext(enter_result=True))
     table.read.return_value, table.why_rows_are_unseen.return_value = rows, None
     ask = AsyncMock(side_effect=[None, failure, None])
-    await Relay("", ask, poll_s=1, concurrency=8, timeout_s=60).run_round(table)
+    await OutboxRelay("", ask, poll_s=1, concurrency=8, timeout_s=60).run_round(table)
     assert [json.loads(each.args[0].body)["message"] for each in ask.call_args_list] == [0, 1]
     table.delete.assert_awaited_once_with(["key0"])
 

@@ -518,11 +518,11 @@ class Dispatcher:
 
     def _follow_publishes(self) -> None:
         """Proposes the waiting polls that the publishes of the next command will serve, if this node is quiet."""
-        if not self._by_topic or not 0 < self._engine.outbox.waiting_count <= SMALL_COUNT:
+        if not self._by_topic or not 0 < self._engine.proposer.waiting_count <= SMALL_COUNT:
             return
         self._coming = {
             consumer: count
-            for topic, count in self._engine.outbox.due_counts(self._by_topic).items()
+            for topic, count in self._engine.proposer.due_counts(self._by_topic).items()
             if count * len(self._by_topic[topic]) <= SMALL_COUNT
             for consumer in self._by_topic[topic]
             if consumer not in self._outstanding and self._has_no_backlog(consumer)

@@ -72,7 +72,7 @@ class PullPlanner:
             planned.polls.append(poll)
             planned.nonces.append(poll.nonce)
             planned.waiter.read_bytes += planned.message_bytes
-            # Move the shared pull to the end of the outbox, so that it follows the acknowledgement that this worker may
+            # Move the shared pull to the end of the queue, so that it follows the acknowledgement that this worker may
             # just have sent.
             self._engine.join(planned.waiter, LEASE_BYTES, goes_last=True)
         self._planned[poll] = planned
@@ -85,7 +85,7 @@ class PullPlanner:
         if all(each.done is None for each in planned.polls):
             planned.waiter.cancel()
             return self._end(planned) if planned.waiter.is_over else ()
-        if not self._engine.outbox.is_waiting(planned.waiter):
+        if not self._engine.proposer.is_waiting(planned.waiter):
             return ()
         index = planned.polls.index(poll)
         del planned.polls[index], planned.nonces[index], self._planned[poll]
@@ -97,7 +97,7 @@ class PullPlanner:
             return None
         if planned.waiter.read_bytes + planned.message_bytes > self._engine.limits.pull_bytes_max:
             return None
-        return planned if self._engine.outbox.may_join(planned.waiter, poll.request.deadline_ms) else None
+        return planned if self._engine.proposer.may_join(planned.waiter, poll.request.deadline_ms) else None
 
     def _propose(self, key: Hashable | None, poll: Poll) -> _PlannedPull:
         views = self._engine.views()

@@ -131,7 +131,7 @@ class Settler:
         if (
             shared is not None
             and self._has_room(shared, operation, count)
-            and engine.outbox.may_join(shared.waiter, deadline_ms)
+            and engine.proposer.may_join(shared.waiter, deadline_ms)
         ):
             shared.items += items
             if isinstance(operation, SettleWithDetails):

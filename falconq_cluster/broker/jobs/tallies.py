@@ -293,7 +293,8 @@ class Tallies:
             found = starts.get((branch.steps, branch.done_count))
             if found is not None and found.start == walk.stack and found in islice(segments, at + 1, None):
                 later = found
-            # Like steps are read together up to a multiple of `PAGE_SIZE`, so only there can a later walk stop too.
+            # A walk reads neighbouring steps with the same status in one go, but never past a multiple of `PAGE_SIZE`.
+            # A new segment starts only at such a multiple, because a later walk could skip any other position.
             return later is not None or (views.work >= SEGMENT_WORK and not branch.done_count % PAGE_SIZE)
 
         for seen in views.read(walk, until=is_at_end):

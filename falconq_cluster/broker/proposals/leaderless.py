@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals.outbox import Outbox
+from falconq_cluster.broker.proposals.proposer import Proposer
 from falconq_cluster.clock import Alarm, Clock
 
 
 class Leaderless:
-    """Ends the waiting operations of an outbox after `no_leader_wait_ms`."""
+    """Ends the waiting operations of a proposer after `no_leader_wait_ms`."""
 
-    def __init__(self, outbox: Outbox, clock: Clock, limits: BrokerLimits) -> None:
-        self._outbox = outbox
+    def __init__(self, proposer: Proposer, clock: Clock, limits: BrokerLimits) -> None:
+        self._proposer = proposer
         self._limits = limits
         self._alarm = Alarm(clock, self._refuse)
         self.is_too_long = False
@@ -30,4 +30,4 @@ class Leaderless:
     def _refuse(self) -> None:
         self.is_too_long = True
         text = f"there has been no leader for {self._limits.no_leader_wait_ms} ms; nothing was applied"
-        self._outbox.refuse_waiting(lambda: self._limits.no_leader(text))
+        self._proposer.refuse_waiting(lambda: self._limits.no_leader(text))

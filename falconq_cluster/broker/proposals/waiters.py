@@ -113,7 +113,7 @@ class Waiter:
         self.is_of_worker = operation.is_of_worker
         """Whether the operation is a pull or a settlement. This stays true if a shared operation replaces it."""
         self.keeps_route = False
-        """Whether its submitter, and not the outbox, reroutes the operation when the topic gains partitions (P16)."""
+        """Whether its submitter, and not the proposer, reroutes the operation when the topic gains partitions (P16)."""
         self.claim = NEW_WORK
         """How far the operation may go beyond limits on room, as a forward may (machine/room/)."""
         self.read_bytes = 0

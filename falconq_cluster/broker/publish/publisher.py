@@ -32,13 +32,13 @@ class Publisher:
     """Admits the publishes of one node."""
 
     def __init__(self, engine: BrokerEngine) -> None:
-        self._engine, self._outbox = engine, engine.outbox
+        self._engine, self._proposer = engine, engine.proposer
         self._coalescer, self._awaited = Coalescer(engine), AwaitedWrites(engine)
 
     def check_room(self, size: int, account: Account | None = None) -> None:
         """Refuses a request of `size` bytes before it is parsed, if possible. Raises: overloaded, quota_exceeded."""
-        self._outbox.check_wait()
-        self._outbox.check_room(1, size)
+        self._proposer.check_wait()
+        self._proposer.check_room(1, size)
         if account is not None and account.usage is not None:
             account.usage.check_rates()
 
@@ -55,7 +55,7 @@ class Publisher:
 
         Raises: overloaded, quota_exceeded. Nothing is stored or charged then, and `done` is not called.
         """
-        self._outbox.check_wait()
+        self._proposer.check_wait()
         if account is not None and account.usage is not None:
             done = partial(_disclose, account, done)
         if batch.uses_reserve:

@@ -75,7 +75,7 @@ class Submission:
         self._waiters: list[Waiter] = []
         self._misrouted: list[int] = []
         self._unsubmitted_count = 0
-        """The number of planned operations that are not submitted yet. The outbox has reserved places for them."""
+        """The number of planned operations that are not submitted yet. The proposer has reserved places for them."""
         self._outstanding_count = 0
         self._is_step_due = False
         self._keeps_route = False
@@ -95,7 +95,7 @@ class Submission:
     def cancel(self) -> None:
         """Withdraws the operations that are not in a command yet. `done` is never called."""
         self._done = None
-        self._engine.outbox.withdraw(self._unsubmitted_count)
+        self._engine.proposer.withdraw(self._unsubmitted_count)
         self._unsubmitted_count = 0
         for waiter in self._waiters:
             waiter.cancel()
@@ -137,7 +137,7 @@ class Submission:
                 if topic is None and batch.may_create and engine.needs_defaults(batch.topic):
                     self._create_topic(indexes)
                     return
-                engine.outbox.promise(count, sum(map(len, self._records)))
+                engine.proposer.promise(count, sum(map(len, self._records)))
         except FalconQError as error:
             if not self._waiters:
                 self._finish(detached(error))
@@ -146,8 +146,8 @@ class Submission:
             plan.errors, count = dict.fromkeys(indexes, detached(error)), 0
         self._result.errors.update(plan.errors)
         self._plan, self._operations, self._unsubmitted_count = plan, plan.operations(), count
-        # If the topic gains partitions, the outbox can reroute only operations with one message. If the plan has larger
-        # ones, reroute all its operations here instead, so that the messages keep their order.
+        # If the topic gains partitions, the proposer can reroute only operations with one message. If the plan has
+        # larger ones, reroute all its operations here instead, so that the messages keep their order.
         self._keeps_route = plan.has_shared_operations
         self._step()
 
@@ -196,7 +196,7 @@ class Submission:
                     claim=self._batch.claim,
                 )
             except FalconQError as error:
-                self._engine.outbox.withdraw(1)
+                self._engine.proposer.withdraw(1)
                 if error.code.code == "not_ready" and not self._waiters:
                     self._finish(detached(error))
                 self._record(detached(error), 0, indexes)

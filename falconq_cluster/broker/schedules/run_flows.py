@@ -32,8 +32,9 @@ class RunFlows:
         self._runs: dict[Steps, _Run] = {}
 
     def has_ended(self, steps: StepViews, topic: TopicState, row: ScheduleRow) -> bool | None:
-        """Returns None if `steps` has too little work left for an answer. The next call then goes on from there.
+        """Returns whether all steps of the schedule's last run have ended.
 
+        Returns None if `steps` reaches its limit of work before that is known. The next call continues the search.
         A run whose outcome is not kept has no known steps, and counts as ended.
         """
         if not row.options.skips_while_unsettled or row.last_id is None or steps.version < SCHEDULED_FLOWS_VERSION:

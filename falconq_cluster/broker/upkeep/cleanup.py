@@ -68,7 +68,7 @@ class ExpirySweep(Duty):
 
     def _is_due(self, fronts: Fronts, topic: TopicState, consumer: ConsumerState) -> bool:
         state, elapsed_ms = self._state(), self._raft.elapsed_ms()
-        if is_unused(consumer, elapsed_ms) and not state.is_paused(topic.name):
+        if is_unused(consumer, elapsed_ms) and not state.is_fenced(topic.name):
             fronts.cost += len(consumer.cursors) + (len(topic.consumers) if topic.config.retention.acked else 0)
             most = self._limits.capacity.consumers_per_topic_max or self._machine().limits.consumers_per_topic_max
             expiry = Expiry(state, BufferedRows(self._machine().reader), self._raft.log_time_ms(), elapsed_ms, most)

@@ -51,7 +51,10 @@ CHILDREN_KEPT = 10
 COPY, COPY_S = ".end", 300.0
 """The key suffix and the lifetime of the copy that a later try keeps of its final state. See `_write_retry`."""
 BEFORE_RETRY = "_falconq_before_retry"
-"""The attribute of a request with what `read_with_copy` has returned before its retry was sent."""
+"""The name of an attribute that is set on a Celery request just before its retry is sent.
+
+It holds the task's stored state and that state's copy, so that `_write_retry` can tell an old failure from a new one.
+"""
 RANKS = dict.fromkeys(states.READY_STATES, 1) | {states.SUCCESS: 2}
 
 UNFINISHED_MAX = 1000

@@ -57,7 +57,11 @@ SENDER_S = 86_400.0
 QUEUED_S = 14 * 86_400.0
 """How long a chord waits for the end of its first task, unless its expiry is longer. It may have been purged."""
 START_TRIES_MAX = 3
-"""Without this bound, a task would never end if a few requests always take longer than the chord's expiry."""
+"""How often a task tries to give a queued chord its ordinary lifetime.
+
+It tries again if its requests took so long that little of that lifetime is left. With a short expiry and a slow
+cluster that happens every time, so without a limit the task would never end.
+"""
 READ_COUNT_MAX = 256
 KNOWN_RUNS_MAX = 16
 RENEWAL_S_MAX = 3600.0

@@ -26,7 +26,7 @@ from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.gateway.declarations import SHARD, Scope
 from falconq_cluster.gateway.http.access import Access
 from falconq_cluster.gateway.http.routing import Request
-from falconq_cluster.gateway.http.stalls import PauseGuard
+from falconq_cluster.gateway.http.stalls import StallGuard
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.query import Query
 from falconq_cluster.gateway.relay.lists import Lists
@@ -56,7 +56,7 @@ class Relay:
         access: Access,
         limits: GatewayLimits,
         span_of: Callable[[Request], str],
-        pauses: PauseGuard,
+        stall_guard: StallGuard,
     ) -> None:
         """`span_of` returns the `traceparent` of a request's span on this node, or "" if the request is not traced."""
         self._local = local = shards.local
@@ -66,7 +66,7 @@ class Relay:
         self._access = access
         self._limits = limits
         self._span_of = span_of
-        self._sending = Sending(local, peers, limits, pauses)
+        self._sending = Sending(local, peers, limits, stall_guard)
         self._lists = Lists(local, peers, self._sending, shards.work)
         self._routes: dict[str, Pool | bool] = {}
         """Caches the results of `route_of` by topic. It is cleared when the directory changes."""

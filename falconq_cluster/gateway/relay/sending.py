@@ -10,7 +10,7 @@ from falconq_cluster.broker.api.response import Response
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.http.endpoints import Exchange
 from falconq_cluster.gateway.http.routing import Request, WrappedRequest
-from falconq_cluster.gateway.http.stalls import PauseGuard
+from falconq_cluster.gateway.http.stalls import StallGuard
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.parsing.bodies import utf8_body
 from falconq_cluster.gateway.parsing.query import Query
@@ -49,10 +49,10 @@ class _Wait(msgspec.Struct, rename="camel"):
 class Sending:
     """Sends a request that is already authorised to a given shard, or handles it here if that is this node's shard."""
 
-    def __init__(self, local: LocalShard, peers: Peers, limits: GatewayLimits, pauses: PauseGuard) -> None:
+    def __init__(self, local: LocalShard, peers: Peers, limits: GatewayLimits, stall_guard: StallGuard) -> None:
         self._local = local
         self._peers = peers
-        self._pauses = pauses
+        self._stall_guard = stall_guard
         self._long_poll_ms_max = limits.long_poll_ms_max
 
     async def send(self, shard: Shard, request: Request) -> Response:
@@ -77,7 +77,7 @@ class Sending:
             changes=operation.changes,
             wait_ms=self._long_poll_ms_max if wait_ms is None else max(min(wait_ms, self._long_poll_ms_max), 0),
             is_stream=operation.is_stream,
-            check=partial(self._pauses.check, request.connection),
+            check=partial(self._stall_guard.check, request.connection),
         )
         if response.placement == Placement.ELSEWHERE:
             text = f"the request no longer belongs to {shard.name}; nothing was done, so retry"

@@ -108,7 +108,7 @@ class Fronts:
         """The cost of the checks so far. One unit is a look at one consumer or level in memory."""
 
     def need_skipping(self, topic: TopicState, consumer: ConsumerState) -> bool:
-        if self._state.cluster.version < SKIPPING_VERSION or self._state.is_paused(topic.name):
+        if self._state.cluster.version < SKIPPING_VERSION or self._state.is_fenced(topic.name):
             return False
         if consumer.first_expiry is not None and consumer.first_expiry[0] <= self._log_time_ms:
             return True

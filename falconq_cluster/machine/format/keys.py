@@ -49,7 +49,7 @@ REVOKED = _table(0x06, "revoked secret", Owner.SHARD, "digest", rows.RevokedRow,
 DIRECTORY = _table(0x0A, "entry of the directory", Owner.SHARD, "entry_key", rows.DirectoryRow, since=8)
 DIRECTORY_COPY = _table(0x0B, "state of the directory's copy", Owner.SHARD, "", rows.CopyRow, since=8)
 ARRIVAL = _table(0x0C, "expected family", Owner.SHARD, "family", rows.ArrivalRow, since=9)
-PAUSE = _table(0x0D, "pause of a family", Owner.SHARD, "family", rows.PauseRow, since=9)
+FENCE = _table(0x0D, "pause of a family", Owner.SHARD, "family", rows.FenceRow, since=9)
 IMPORTS = _table(0x0E, "state of imports", Owner.SHARD, "", rows.ImportsRow, since=9)
 STAGED = _table(0x0F, "topic that is being copied", Owner.SHARD, "number_in_source:Q", rows.StagedRow, since=10)
 TOPIC = _table(0x10, "topic", Owner.SHARD, "name", rows.TopicRow, since=1)

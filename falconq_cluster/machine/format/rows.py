@@ -48,7 +48,7 @@ DueRetry = tuple[ElapsedMs, int, int]
 ExpiringRetry = tuple[LogTimeMs, int, int]
 """(time at which it expires, partition, offset) of a stored retry."""
 Timer = tuple[ElapsedMs, bytes]
-"""The time and the key hash of a timer."""
+"""(time at which it is due, hash of a partition key) of a timer that ends a key's throttling or deletes its usage."""
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -205,7 +205,7 @@ class ArrivalRow(Row, frozen=True):
     """Families with the same number move together, and the lowest number goes first."""
 
 
-class PauseRow(Row, frozen=True):
+class FenceRow(Row, frozen=True):
     """A family whose topics are in this shard, but accept no requests because the family is moving between shards."""
 
     since_ms: ElapsedMs

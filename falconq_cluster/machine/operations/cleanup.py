@@ -39,7 +39,7 @@ unfinished redrive."""
 
 def is_due(state: State, topic: TopicState, consumer: ConsumerState, elapsed_ms: int) -> bool:
     """Whether an Expire has work for the consumer at this elapsed time, other than deleting it. Reads only."""
-    if state.is_paused(topic.name):
+    if state.is_fenced(topic.name):
         return False
     if consumer.in_flight.has_dead_at(elapsed_ms):
         return True
@@ -75,12 +75,12 @@ def expire(tx: Transaction, operation: Expire) -> None:
     left: list[tuple[str, str]] = []
     for name in operation.consumers[:EXPIRED_MAX]:
         found = _find(tx.state, *name)
-        if found is not None and not tx.state.is_paused(name[0]) and _expire_consumer(tx, *found):
+        if found is not None and not tx.state.is_fenced(name[0]) and _expire_consumer(tx, *found):
             left.append(name)
     redrives: list[str] = []
     for topic_name in operation.redrives[:EXPIRED_MAX]:
         dead_topic = tx.state.topics.get(topic_name)
-        if dead_topic is not None and dead_topic.redrive_left and not tx.state.is_paused(topic_name):
+        if dead_topic is not None and dead_topic.redrive_left and not tx.state.is_fenced(topic_name):
             if dead_topic.sqs is None:
                 redrive_on(tx, dead_topic)
             else:

@@ -18,11 +18,11 @@ from falconq_cluster.machine.format.rows import (
     CursorRow,
     DeletionRow,
     DirectoryRow,
+    FenceRow,
     GenerationsRow,
     ImportsRow,
     OriginRow,
     PartitionRow,
-    PauseRow,
     ScheduleRow,
     StagedRow,
     TokenRow,
@@ -110,8 +110,8 @@ def _read_topics(state: State, topics: dict[int, TopicState], scan: _Scan) -> No
 def _read_moves(reader: Reader, state: State) -> None:
     for key, value in reader.scan(keys.ARRIVAL, keys.prefix_end(keys.ARRIVAL)):
         state.arrivals[key[1:].decode()] = decode_row(value, ArrivalRow)
-    for key, value in reader.scan(keys.PAUSE, keys.prefix_end(keys.PAUSE)):
-        state.pauses[key[1:].decode()] = decode_row(value, PauseRow)
+    for key, value in reader.scan(keys.FENCE, keys.prefix_end(keys.FENCE)):
+        state.fenced[key[1:].decode()] = decode_row(value, FenceRow)
     if (imports := reader.get(keys.IMPORTS)) is not None:
         state.imports = decode_row(imports, ImportsRow)
     for key, value in reader.scan(keys.STAGED, keys.prefix_end(keys.STAGED)):

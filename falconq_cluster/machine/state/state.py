@@ -22,10 +22,10 @@ from falconq_cluster.machine.format.rows import (
     ClusterRow,
     ConsumerRow,
     DeletionRow,
+    FenceRow,
     ImportsRow,
     OriginRow,
     Pause,
-    PauseRow,
     QueueRow,
     ScheduleRow,
     StagedRow,
@@ -300,8 +300,8 @@ class State:
     topics: Named[TopicState] = field(default_factory=Named)
     directory: Directory = field(default_factory=Directory)
     arrivals: Named[ArrivalRow] = field(default_factory=Named)
-    pauses: dict[str, PauseRow] = field(default_factory=dict)
-    """Both `arrivals` and `pauses` are keyed by the family's name."""
+    fenced: dict[str, FenceRow] = field(default_factory=dict)
+    """Both `arrivals` and `fenced` are keyed by the family's name."""
     preloaded: PreloadedLeases | None = field(default=None, compare=False)
     """The leases that were read ahead for the next topic to be loaded in a move to this shard, if it has many."""
     imports: ImportsRow = field(default_factory=ImportsRow)
@@ -355,9 +355,9 @@ class State:
         of_tokens = (token.quotas.stored_bytes for token in self.tokens.values())
         return [most for most in (topic.config.retention.bytes, topic.quotas.stored_bytes, *of_tokens) if most]
 
-    def is_paused(self, topic: str) -> bool:
+    def is_fenced(self, topic: str) -> bool:
         """Whether the topic's family is blocked for a move between shards. No lease or consumer expires then."""
-        return bool(self.pauses) and self.directory.family_of(topic) in self.pauses
+        return bool(self.fenced) and self.directory.family_of(topic) in self.fenced
 
     @property
     def staged_numbers(self) -> Collection[int]:

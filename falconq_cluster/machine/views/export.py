@@ -161,8 +161,8 @@ class Export:
         fences = tuple(state.directory.moving[family] for family in self._families if family in state.directory.moving)
         if len(fences) < len(self._families) or any(fence.shard != state.shard_number for fence in fences):
             return None
-        pauses = (state.pauses.get(family) for family in self._families)
-        paused_ms = tuple(elapsed_ms if each is None else each.since_ms for each in pauses)
+        fenced = (state.fenced.get(family) for family in self._families)
+        paused_ms = tuple(elapsed_ms if each is None else each.since_ms for each in fenced)
         topics: tuple[MovedTopic, ...] = ()
         if not self._stages_topics:
             deletions = self._deletions()

@@ -234,7 +234,11 @@ class _Skimmed(NamedTuple):
     """The steps that have a `NotesRow`, and so may have forwarded further steps."""
 
     def plain(self, status: Status) -> int:
-        """Returns the steps that have forwarded nothing, and have this status or, for `waiting`, no recorded end."""
+        """Returns the bits of the steps that can be counted under this status without looking each one up.
+
+        For `waiting`, those are the steps with no recorded end. For another status, they are the steps that ended with
+        it and have no `NotesRow`, and so have forwarded nothing.
+        """
         return self.open if status == "waiting" else self.ended.get(status, 0) & ~self.noted
 
 

@@ -50,7 +50,7 @@ FRAME_BYTES_MAX = 64 * 1024 * 1024
 """Above the size of a frame with the largest record batch: a longer frame is damaged."""
 DIGEST_BYTES = 16
 
-_OF_SHARDS = (keys.DIRECTORY, keys.DIRECTORY_COPY, keys.ARRIVAL, keys.PAUSE)
+_OF_SHARDS = (keys.DIRECTORY, keys.DIRECTORY_COPY, keys.ARRIVAL, keys.FENCE)
 _FRAME = struct.Struct("<II")
 _ONLY_ON_DISK = (keys.BATCH, keys.DELAYED, keys.PLACED, keys.DEAD_LETTERED, keys.DEDUPE)
 """A machine is loaded without these kinds of pairs, which make up nearly all of a backup."""

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from falconq_cluster.gateway.http.stalls import PAUSE_MS
+from falconq_cluster.gateway.http.stalls import STALL_MS
 from tests.cluster.support.clients import Http, Publishers
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.ledger import Ledger
@@ -26,7 +26,7 @@ async def test_nodes_as_on_macos_warn_and_lose_nothing_through_a_stall_and_the_k
         await publishers.acknowledge(50)
         leader = await cluster.leader()
         leader.pause()
-        await asyncio.sleep(2 * PAUSE_MS / 1000)
+        await asyncio.sleep(2 * STALL_MS / 1000)
         leader.resume()
         await publishers.acknowledge(50)
         leader = await cluster.leader()

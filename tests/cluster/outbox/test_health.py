@@ -155,7 +155,7 @@ async def test_a_relay_that_is_cut_off_leaves_the_lock_to_another_before_it_trie
     monkeypatch.setattr(relaying, "YIELDED_POLLS", 1_000_000)
     insert(database, [outbox.row(f"topic{number}", number) for number in range(5)])
     options = {"poll_s": 0.1, "concurrency": 1, "timeout_s": DEADLINE_SECONDS}
-    cut_off, healthy = (relaying.Relay(url, ask, **options) for ask in (lose, falconq_async_client.ask))
+    cut_off, healthy = (relaying.OutboxRelay(url, ask, **options) for ask in (lose, falconq_async_client.ask))
     async with asyncio.TaskGroup() as relays:
         relays.create_task(cut_off.run())
         await until("it has the lock", lambda: asyncio.sleep(0, bool(tried)))

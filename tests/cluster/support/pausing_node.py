@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals import outbox
+from falconq_cluster.broker.proposals import proposer
 from falconq_cluster.gateway.relay.sending import Sending
 
 
@@ -31,6 +31,8 @@ def pause_before(owner, name, step, topics_of):
 if __name__ == "__main__":
     _, folder, _, _, *sys.argv = sys.argv
     pause_before(BrokerEngine, "submit", "proposing", lambda _, operation: [operation.topic])
-    pause_before(outbox, "batch_operations", "batching", lambda waiters, _: [each.operation.topic for each in waiters])
+    pause_before(
+        proposer, "batch_operations", "batching", lambda waiters, _: [each.operation.topic for each in waiters]
+    )
     pause_before(Sending, "send", "relaying", lambda _, _shard, request: [request.topic])
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

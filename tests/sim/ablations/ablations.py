@@ -497,7 +497,7 @@ UNREACHED: dict[str, str] = {
     "L3": "costs frames; a unit test has its mark",
     "L4": "commands stay below the size that it needs; a unit test has its mark",
     "P3": "as S10; a damaged or torn group is what tests/unit/raft/test_journal_damage.py is about",
-    "P9": "disabled by S17; the origin's side is held by tests/unit/broker/test_outbox.py and test_histories.py",
+    "P9": "disabled by S17; the origin's side is held by tests/unit/broker/test_proposer.py and test_histories.py",
     "P10": "a client that was told 504 expects either; tests/cluster/replication/test_network_partitions.py looks",
     "P12": "costs time, not safety; bounds of each command are held by the tests of its module in tests/unit/machine",
     "P17": "disabled by S18",

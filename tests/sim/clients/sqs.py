@@ -118,7 +118,7 @@ class SqsClients(workload.Workload):
         except StoreClosedError:  # A snapshot is replacing the store.
             operation = self._workload.operation(None)
         if isinstance(operation, LeaseEach):
-            operation = operation.as_pull(1)  # Only a node's outbox makes one of those.
+            operation = operation.as_pull(1)  # Only a node's proposer makes one of those.
         self._submit_to(host, operation, then)
 
     def watching_replay(self):

@@ -218,10 +218,10 @@ def test_waiting_work_is_bounded_in_count_and_bytes(limits: BrokerLimits):
         for _ in range(10):
             cluster["n1"].submit(append('"' + "x" * 40 + '"'))
     assert caught.value.code.code == "overloaded"
-    assert 1 <= cluster["n1"].engine.outbox.waiting_count <= 3
+    assert 1 <= cluster["n1"].engine.proposer.waiting_count <= 3
     cluster.elect("n1")
     cluster.settle()
-    assert cluster["n1"].engine.outbox.waiting_bytes == 0
+    assert cluster["n1"].engine.proposer.waiting_bytes == 0
     assert len(stored(cluster["n1"])) >= 1
 
 
@@ -231,8 +231,8 @@ def test_no_more_commands_are_outstanding_than_the_window_and_what_waits_gathers
     for n in range(6):
         origin.submit(append(f'"{n}"'))
         cluster.clock.run_due()
-    assert origin.engine.outbox.outstanding_count == 2
-    assert origin.engine.outbox.waiting_count == 4
+    assert origin.engine.proposer.outstanding_count == 2
+    assert origin.engine.proposer.waiting_count == 4
     cluster.settle()
     assert [c.sequence for c in commands_of(cluster, "n2")] == [1, 2, 3]
     assert stored(origin) == [f'"{n}"' for n in range(6)]
@@ -243,7 +243,7 @@ def test_outstanding_bytes_are_bounded():
     for _ in range(5):
         cluster["n2"].submit(append('"' + "x" * 600 + '"'))
         cluster.clock.run_due()
-    assert cluster["n2"].engine.outbox.outstanding_count == 2
+    assert cluster["n2"].engine.proposer.outstanding_count == 2
     cluster.settle()
     assert len(stored(cluster["n2"])) == 5
 

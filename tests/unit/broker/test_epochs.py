@@ -23,10 +23,10 @@ def test_the_epoch_is_the_index_of_the_opening_and_sequences_start_at_one():
     for name in ("n1", "n2"):
         origin = cluster["n1"].machine.origin(name)
         assert origin is not None
-        assert cluster[name].engine.outbox.epoch == origin.epoch
+        assert cluster[name].engine.proposer.epoch == origin.epoch
         cluster[name].submit(append(f'"{name}"'))
     cluster.settle()
-    assert [(c.epoch, c.sequence) for c in commands_of(cluster, "n2")] == [(cluster["n2"].engine.outbox.epoch, 1)]
+    assert [(c.epoch, c.sequence) for c in commands_of(cluster, "n2")] == [(cluster["n2"].engine.proposer.epoch, 1)]
 
 
 def test_an_opening_that_is_lost_is_proposed_again():
@@ -150,7 +150,7 @@ def test_a_deadline_that_passes_after_the_jump_ends_the_waiter_and_it_is_not_pro
 def test_a_leader_takes_only_what_a_member_sends_for_itself():
     cluster = settled("n1", "n2", leader="n1")
     broker: BrokerEngine = cluster["n1"].engine
-    epoch = cluster["n2"].engine.outbox.epoch
+    epoch = cluster["n2"].engine.proposer.epoch
     command = encode_command(Command("n2", epoch, 1, [append('"a"')]))
     broker.broker_frame("n3", Forward(epoch, 1, command))
     broker.broker_frame("n2", Forward(epoch, 2, command))
@@ -165,7 +165,7 @@ def test_a_leader_takes_only_what_a_member_sends_for_itself():
 
 def test_a_follower_takes_no_commands():
     cluster = settled("n1", "n2", leader="n1")
-    epoch = cluster["n1"].engine.outbox.epoch
+    epoch = cluster["n1"].engine.proposer.epoch
     cluster["n2"].engine.broker_frame("n1", Forward(epoch, 1, encode_command(Command("n1", epoch, 1, []))))
     assert cluster["n2"].step() == 0
 
@@ -193,7 +193,7 @@ def test_an_answer_that_is_out_of_date_rewinds_nothing_that_matters(change: dict
     cluster["n2"].submit(append('"a"'))
     cluster.clock.run_due()
     sent = len(cluster.links["n2", "n1"])
-    right = {"term": cluster.term, "epoch": cluster["n2"].engine.outbox.epoch, "sequence": 1}
+    right = {"term": cluster.term, "epoch": cluster["n2"].engine.proposer.epoch, "sequence": 1}
     cluster["n2"].engine.broker_frame("n1", Expected(**(right | change)))
     cluster.clock.run_due()
     assert len(cluster.links["n2", "n1"]) == sent

@@ -204,8 +204,8 @@ def test_every_operation_is_applied_at_most_once_in_order_and_its_result_is_exac
     assert len({machine.digest for machine in machines}) == 1
     for node in history.cluster.nodes.values():
         assert node.engine.is_open
-        assert node.engine.outbox.outstanding_count == node.engine.outbox.waiting_count == 0
-        assert node.engine.outbox.waiting_bytes == 0
+        assert node.engine.proposer.outstanding_count == node.engine.proposer.waiting_count == 0
+        assert node.engine.proposer.waiting_bytes == 0
 
 
 def test_a_history_check_sees_a_message_that_is_there_twice():

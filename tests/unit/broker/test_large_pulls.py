@@ -35,7 +35,7 @@ class Heavy(consume_rig.Rig):
 
     @property
     def waiting_count(self) -> int:
-        return self.cluster["n1"].engine.outbox.waiting_count
+        return self.cluster["n1"].engine.proposer.waiting_count
 
 
 def test_large_pulls_are_proposed_as_far_as_one_turn_may_read_and_the_others_follow(monkeypatch: pytest.MonkeyPatch):

@@ -303,7 +303,7 @@ async def test_a_message_may_enter_its_level_while_its_change_is_on_its_way(is_c
     task = asyncio.ensure_future(work)
     for _ in range(3):
         await asyncio.sleep(0)
-    assert cluster["n2"].engine.outbox.waiting_count == 1
+    assert cluster["n2"].engine.proposer.waiting_count == 1
     cluster.advance(1_100)
     assert not task.done()
     assert (await rig.explain(message, "n1")).delivery.state == "ready"
@@ -333,7 +333,7 @@ async def test_a_message_may_have_another_place_since_its_change_was_proposed():
     task = asyncio.ensure_future(rig.cancelling(message, "n2"))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert cluster["n2"].engine.outbox.waiting_count == 1
+    assert cluster["n2"].engine.proposer.waiting_count == 1
     assert (await rig.until_done(rig.changing(message, "n1", priority="high"))).offset == 1
     cluster.cut.clear()
     cluster.reconnect("n2")

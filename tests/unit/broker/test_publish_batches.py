@@ -118,7 +118,7 @@ async def test_stored_messages_are_reported_as_stored_when_the_rerouted_ones_fin
     def refuse(*_: int) -> None:
         raise FalconQError("overloaded", "there is no room")
 
-    monkeypatch.setattr(rig.cluster["n1"].engine.outbox, "promise", refuse)
+    monkeypatch.setattr(rig.cluster["n1"].engine.proposer, "promise", refuse)
     rig.cluster.settle()
     placed, *routed = results[0].each()
     assert (placed.offset, [each.code.code for each in routed]) == (1, ["overloaded"] * 2)
@@ -159,7 +159,7 @@ async def test_a_large_batch_has_a_bounded_number_of_operations_outstanding(monk
     monkeypatch.setattr(submission, "OUTSTANDING_MAX", 100)
     rig = Rig("n1")
     _, results = begin(rig, sequenced(rig, 420))
-    assert rig.cluster["n1"].engine.outbox.waiting_count == 100
+    assert rig.cluster["n1"].engine.proposer.waiting_count == 100
     rig.cluster.settle()
     assert [each.offset for each in results[0].each()] == list(range(420))
     assert stored(rig.cluster["n1"]) == [str(n) for n in range(420)]
@@ -180,13 +180,13 @@ async def test_a_batch_without_room_is_refused_whole_and_one_alone_is_always_tak
 async def test_a_cancelled_batch_is_withdrawn_and_returns_its_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submission, "OUTSTANDING_MAX", 10)
     rig = Rig("n1", limits=BrokerLimits(waiting_operations_max=60))
-    outbox = rig.cluster["n1"].engine.outbox
+    proposer = rig.cluster["n1"].engine.proposer
     pending, results = begin(rig, sequenced(rig, 55))
-    outbox.check_room(5, 0)
+    proposer.check_room(5, 0)
     with pytest.raises(FalconQError):
-        outbox.check_room(6, 0)
+        proposer.check_room(6, 0)
     pending.cancel()
-    outbox.check_room(1000, 0)
+    proposer.check_room(1000, 0)
     rig.cluster.settle()
     assert (stored(rig.cluster["n1"]), results) == ([], [])
 

@@ -146,7 +146,7 @@ def test_a_worker_that_disconnects_before_the_command_takes_no_message(gone):
     assert [worker.got for worker in (*stayed, rig.pull())] == [[str(number)] for number in range(len(stayed) + 1)]
     assert [acknowledge_now(rig, worker) for worker in stayed] == [1] * len(stayed)
     rig.cluster.advance(1)
-    assert (rig.pulls["n2"].responses.reserved_bytes, rig.cluster["n2"].engine.outbox.waiting_bytes) == (0, 0)
+    assert (rig.pulls["n2"].responses.reserved_bytes, rig.cluster["n2"].engine.proposer.waiting_bytes) == (0, 0)
 
 
 def test_a_worker_that_disconnects_after_the_command_costs_the_others_nothing():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from falconq_cluster.broker.proposals import outbox
+from falconq_cluster.broker.proposals import proposer
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused, Unsupported
@@ -33,7 +33,7 @@ def later_of(command: Command, *, topic: str) -> bytes:
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Loopback:
     """Of two members, of which n2 has operations that n1 does not know."""
-    monkeypatch.setattr(outbox, "encode_command", lambda command: later_of(command, topic="later"))
+    monkeypatch.setattr(proposer, "encode_command", lambda command: later_of(command, topic="later"))
     return settled("n1", "n2", leader="n1")
 
 
@@ -82,7 +82,7 @@ def test_all_that_is_in_the_log_is_readable_for_the_leader(cluster: Loopback) ->
     for name in ("n1", "n2"):
         cluster[name].submit(append('"a"', topic="later"))
     cluster.settle()
-    own, other = (cluster[name].engine.outbox.outstanding_count for name in ("n1", "n2"))
+    own, other = (cluster[name].engine.proposer.outstanding_count for name in ("n1", "n2"))
     assert (own, other) == (0, 0)
     commands = commands_of(cluster, "n1") + commands_of(cluster, "n2")
     found = [operation for command in commands for operation in command.operations]
@@ -95,7 +95,7 @@ def test_a_command_that_can_not_be_read_at_all_is_refused_as_a_whole(
 ) -> None:
     cluster = settled("n1", "n2", leader="n1")
     with monkeypatch.context() as patched:
-        patched.setattr(outbox, "encode_command", lambda command: _damaged(encode_command(command), damage))
+        patched.setattr(proposer, "encode_command", lambda command: _damaged(encode_command(command), damage))
         asks = [cluster["n2"].submit(append('"a"', topic=topic)) for topic in "tu"]
         cluster.settle()
     assert [code_of(ask) for ask in asks] == ["operation_unknown"] * 2
@@ -115,7 +115,7 @@ def test_what_is_known_is_appended_as_it_came() -> None:
 
 def test_a_command_of_another_origin_is_not_taken_for_one_that_is_not_known() -> None:
     cluster = settled("n1", "n2", leader="n1")
-    epoch = cluster["n2"].engine.outbox.epoch
+    epoch = cluster["n2"].engine.proposer.epoch
     before = len(cluster.committed)
     foreign = encode_command(Command("n1", epoch, 1, [Tick()]))
     cluster["n1"].engine.broker_frame("n2", Forward(epoch, 1, foreign))

@@ -124,10 +124,10 @@ async def post(rig: Rig, body: bytes) -> tuple[int, str, str]:
 async def test_a_batch_for_which_there_is_no_room_is_refused_whole_before_it_is_read() -> None:
     async with running_gateway() as rig:
         node = rig.service.cluster.lead
-        node.engine.outbox.promise(node.limits.waiting_operations_max, 0)
+        node.engine.proposer.promise(node.limits.waiting_operations_max, 0)
         assert await post(rig, b"this is no batch") == (429, "overloaded", "1")
         assert rig.service.asked_rooms == [0]
-        node.engine.outbox.withdraw(1)
+        node.engine.proposer.withdraw(1)
         assert (await post(rig, b'[{"message": 1}]'))[0] == 200
         assert rig.service.asked_rooms == [0, 0, len(b'[{"message": 1}]')]
         assert await post(rig, b'[{"message": 1}, {"message": 2, "priority": 1}]') == (429, "overloaded", "1")

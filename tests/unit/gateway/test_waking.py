@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from falconq_cluster.gateway.http.stalls import AWAKE_MS, PauseGuard
+from falconq_cluster.gateway.http.stalls import AWAKE_MS, StallGuard
 from falconq_cluster.stalls import PERIOD_MS, StallDetector
 from tests.unit.broker.manual_clock import ManualClock
 
@@ -21,7 +21,7 @@ async def test_only_a_process_that_has_just_stalled_holds_a_probe_back(
 ):
     clock = ManualClock()
     stalls = StallDetector(clock)
-    guard = PauseGuard(clock, stalls, 5000, busy=list, drop_connections=int, renew_session=Mock())
+    guard = StallGuard(clock, stalls, 5000, busy=list, drop_connections=int, renew_session=Mock())
     stalls.start()
     guard.start()
     monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())

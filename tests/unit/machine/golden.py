@@ -108,7 +108,7 @@ ROWS = [
         "019993a0a00592c2c2010203c2930402a09400000000c0",
     ),
     (rows.ArrivalRow(5), "019105"),
-    (rows.PauseRow(7, 3), "01920703"),
+    (rows.FenceRow(7, 3), "01920703"),
     (rows.ImportsRow(9, rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),
     (rows.StagedRow(4, None), "019204c0"),
     (rows.PartitionRow(0, 3, [], (2,)), "01940003909102"),

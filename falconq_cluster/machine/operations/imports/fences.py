@@ -1,12 +1,12 @@
 """Extends the leases of a moving family by the time for which its requests were refused (the fence).
 
-Workers can't settle or extend leases during that time, the *pause*. It begins when the family's home learns of the
-fence, and its start time is copied with the family. The shard that serves the family next adds the whole pause to the
-leases that were running.
+Workers can't settle or extend leases during that time. It begins when the family's home learns of the fence, and its
+start is copied with the family. The shard that serves the family next adds the fence's whole duration to the leases
+that were running.
 
 That is done in one entry, which would take too long for a large family. So the target adds a fixed *grace* to each of a
-large family's leases while it copies them, and counts the pause as beginning that much later. The leases must then be
-extended again only if the pause lasts longer than the grace. A lease that has just ended gets the grace too, because it
+large family's leases while it copies them, and counts the fence as beginning that much later. The leases must then be
+extended again only if the fence lasts longer than the grace. A lease that has just ended gets the grace too, because it
 may have ended during the fence. That is safe, since nobody else holds its job.
 """
 
@@ -18,7 +18,7 @@ from falconq_cluster.machine.commands.directory import NOWHERE, Home
 from falconq_cluster.machine.delivery.consumers import add_in_flight
 from falconq_cluster.machine.events import InFlightChanged
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import AttemptRow, InFlightRow, LeaseRunRow, PauseRow, decode_row, encode_row
+from falconq_cluster.machine.format.rows import AttemptRow, FenceRow, InFlightRow, LeaseRunRow, decode_row, encode_row
 from falconq_cluster.machine.operations.homes import topics_of
 from falconq_cluster.machine.state.attempts import Attempt
 from falconq_cluster.machine.state.lease_runs import LeaseRun
@@ -55,16 +55,16 @@ def with_grace(key: bytes, value: bytes, grace_ms: int) -> bytes:
 def follow_fence(tx: Transaction, home: Home) -> None:
     """Follows a change of the family's directory entry, which may begin or end a move.
 
-    When its requests stop, this records the time. When they resume here, it extends the running leases by the pause.
+    When its requests stop, this records the time. When they resume here, it adds the time since to the running leases.
     """
     state, is_own = tx.state, home.shard == tx.state.directory.copy.number
-    known = state.pauses.get(home.family)
+    known = state.fenced.get(home.family)
     if home.moving_to != NOWHERE:
         if is_own and known is None:
-            pause(tx, home.family, tx.elapsed_ms, home.position)
+            record_fence(tx, home.family, tx.elapsed_ms, home.position)
     elif known is not None:
-        del state.pauses[home.family]
-        tx.delete(keys.PAUSE + home.family.encode())
+        del state.fenced[home.family]
+        tx.delete(keys.FENCE + home.family.encode())
         is_covered = tx.elapsed_ms <= known.since_ms and state.cluster.version >= LARGE_MOVES_VERSION
         for name in topics_of(state, home.family) if is_own and not is_covered else ():
             for consumer in state.topics[name].consumers.values():
@@ -72,27 +72,27 @@ def follow_fence(tx: Transaction, home: Home) -> None:
                     _resume(tx, state.topics[name], consumer, known.since_ms)
 
 
-def pause(tx: Transaction, family: str, since_ms: int, position: int) -> None:
-    row = tx.state.pauses[family] = PauseRow(since_ms, position)
-    tx.put(keys.PAUSE + family.encode(), row)
+def record_fence(tx: Transaction, family: str, since_ms: int, position: int) -> None:
+    row = tx.state.fenced[family] = FenceRow(since_ms, position)
+    tx.put(keys.FENCE + family.encode(), row)
 
 
 def _resume(tx: Transaction, topic: TopicState, consumer: ConsumerState, since_ms: int) -> None:
-    in_flight, pause_ms = consumer.in_flight, max(tx.elapsed_ms - since_ms, 0)
+    in_flight, fenced_ms = consumer.in_flight, max(tx.elapsed_ms - since_ms, 0)
     singles = [held for held in in_flight if not in_flight.runs.find(held.partition, held.offset)]
     for held in sorted(singles, key=lambda held: (held.partition, held.offset)):
         if held.row.nonce and held.row.until_ms > since_ms:
-            extended = replace(held.row, until_ms=held.row.until_ms + pause_ms)
+            extended = replace(held.row, until_ms=held.row.until_ms + fenced_ms)
             add_in_flight(tx, topic, consumer, (held.partition, held.offset), extended)
     for run in [run for run in in_flight.runs if run.lease.until_ms > since_ms]:
-        lease = replace(run.lease, until_ms=run.lease.until_ms + pause_ms)
+        lease = replace(run.lease, until_ms=run.lease.until_ms + fenced_ms)
         longer = LeaseRun(run.partition, run.base, lease, run.members)
         while run.members:
             in_flight.drop_from_run(run, run.first_offset, run.count_from(run.first_offset))
         in_flight.put_run(longer)
         tx.run_changed(topic, consumer, longer)
     for attempt in [each for each in consumer.attempts if each.row.leased_until_ms > since_ms]:
-        row = replace(attempt.row, leased_until_ms=attempt.row.leased_until_ms + pause_ms)
+        row = replace(attempt.row, leased_until_ms=attempt.row.leased_until_ms + fenced_ms)
         consumer.attempts.update(Attempt(attempt.number, row))
         tx.put(keys.attempt_key(topic.number, consumer.number, attempt.number), row)
     tx.events.append(InFlightChanged(topic.name, consumer.name))

@@ -10,7 +10,7 @@ Rules:
 - A shard has one copy in progress. Its pages apply once and in order, and any failure starts it again.
 - A copy becomes topics only if the families' fence in the directory is still the one under which it was completed.
 - No entry loads or discards more than a bounded number of topics, unless the source is before cluster version 10.
-- The leases of a large family are extended and loaded over several entries, never in one (`pauses.py`).
+- The leases of a large family are extended and loaded over several entries, never in one (`fences.py`).
 - New ids and numbers are above all imported ones, and log time is not behind the source's.
 """
 
@@ -49,7 +49,7 @@ from falconq_cluster.machine.format.rows import (
 from falconq_cluster.machine.operations.clock import SHIFTING, adopt_jumps, note_future_stamp
 from falconq_cluster.machine.operations.delayed.purges_before_v10 import has_foreign_mark, repair_delayed
 from falconq_cluster.machine.operations.homes import topics_of
-from falconq_cluster.machine.operations.imports.fences import follow_fence, grace_ms_of, pause, with_grace
+from falconq_cluster.machine.operations.imports.fences import follow_fence, grace_ms_of, record_fence, with_grace
 from falconq_cluster.machine.operations.imports.translation import translated_pair, translated_topic
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.topics import delete_topic
@@ -107,16 +107,16 @@ def has_imported(state: State, fence: Home) -> bool:
 
     `fence` is the directory entry that stopped the family's requests for the move.
     """
-    known = state.pauses.get(fence.family)
+    known = state.fenced.get(fence.family)
     return fence.moving_to == state.shard_number and known is not None and known.position == fence.position
 
 
 def see_home(tx: Transaction, home: Home) -> None:
-    """Updates this shard's moves and paused leases after a family's entry in the directory has changed."""
+    """Updates this shard's moves and fenced families after a family's entry in the directory has changed."""
     state, is_own = tx.state, home.shard == tx.state.directory.copy.number
     if state.cluster.version < FAMILY_MOVES_VERSION:
         return
-    if is_own and (known := state.pauses.get(home.family)) and not known.position:
+    if is_own and (known := state.fenced.get(home.family)) and not known.position:
         # The shard was restored from a backup that was written in the middle of the loading.
         while (staging := state.imports.staging) and home.family in staging.families:
             _load_staged(tx, staging)
@@ -252,7 +252,7 @@ def _finish(tx: Transaction, staging: Staging, operation: FinishImport) -> Done 
     for fence, since_ms in zip(operation.fences, operation.paused_ms, strict=True):
         for left_over in () if is_staged else list(topics_of(state, fence.family)):
             delete_topic(tx, DeleteTopic(NO_DEADLINE, left_over, ANY_VERSION))
-        pause(tx, fence.family, since_ms + shift_ms, 0 if state.staged else fence.position)
+        record_fence(tx, fence.family, since_ms + shift_ms, 0 if state.staged else fence.position)
     if not is_staged:
         numbers, kept = dict(staging.numbers), set()
         for moved in operation.topics:

@@ -105,7 +105,7 @@ def cancel_move(tx: Transaction, topic: TopicState, queue: QueueRow, task_id: st
 
 
 def move_on(tx: Transaction, topic: TopicState) -> None:
-    """Continues the queue's running task."""
+    """Moves the next messages of the move task that is emptying this dead-letter queue."""
     redrive_on(tx, topic, _move_visible)
 
 

@@ -373,7 +373,7 @@ class Model:
     def _follow_pause(self, topic):
         """Adds the time for which the family was fenced to the leases that were running, unless it has moved away."""
         state, since_ms = self._tx.state, topic.paused_ms
-        pause = state.pauses.get(state.directory.family_of(topic.state.name)) if state.pauses else None
+        pause = state.fenced.get(state.directory.family_of(topic.state.name)) if state.fenced else None
         topic.paused_ms = None if pause is None else pause.since_ms
         if since_ms is not None and pause is None and state.directory.shard_of(topic.state.name) == state.shard_number:
             for held in (each for consumer in topic.consumers.values() for each in consumer.in_flight.values()):

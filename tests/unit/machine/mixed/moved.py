@@ -56,7 +56,7 @@ _UPKEEP = (
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 _OF_SHARDS = {
     *(keys.META, keys.CLUSTER, keys.ORIGIN, keys.TOKEN, keys.DIRECTORY, keys.DIRECTORY_COPY),
-    *(keys.ARRIVAL, keys.PAUSE, keys.IMPORTS, keys.STAGED, keys.CLOCK, keys.REVOKED),
+    *(keys.ARRIVAL, keys.FENCE, keys.IMPORTS, keys.STAGED, keys.CLOCK, keys.REVOKED),
 }
 """These tables stay with their shard. Every other table must move, so a new one is compared without being listed."""
 MOVED_TABLES = sorted(table.name for prefix, table in keys.TABLES.items() if prefix not in {*_OF_SHARDS, keys.PARKED})
@@ -223,7 +223,7 @@ class MovedRun(Run):
                 node.command(operation)
             state = node.machine.state
             assert [name_of(key) for key in node.store.scan_keys(keys.TOPIC, b"\xff")] == []
-            assert (state.delays.count, len(state.arrivals), state.pauses) == (0, 0, {})
+            assert (state.delays.count, len(state.arrivals), state.fenced) == (0, 0, {})
             replica = Node()
             for entry in node.entries:
                 replica.apply(entry)

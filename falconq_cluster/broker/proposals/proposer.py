@@ -1,4 +1,4 @@
-"""The outbox batches the operations of this node's clients into commands, and keeps them until they are applied here.
+"""The proposer batches the operations of this node's clients into commands, and keeps them until they are applied here.
 
 Rules:
 - Each command has a *sequence* number. These start at 1 in each of the node's sessions (*epochs*), and have no gap
@@ -45,7 +45,7 @@ class _Outstanding:
     made_ns: int
 
 
-class Outbox:
+class Proposer:
     """All operations of this node's clients, in order."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Outbox:
         self._last_wait_ms = 0
         """How long the first operation of the latest command had waited."""
         self._promised_count = 0
-        """The number of operations that have reserved a place in the outbox and are not submitted yet."""
+        """The number of operations that have reserved a place in the proposer and are not submitted yet."""
         self._outstanding: deque[_Outstanding] = deque()
         self._outstanding_bytes = 0
         self._epoch = 0
@@ -131,7 +131,7 @@ class Outbox:
         """Raises: overloaded when there is no room for `count` more operations of `size` bytes in total."""
         limits, waiting = self._limits, len(self._waiting) + self._promised_count
         if not waiting:
-            return  # An empty outbox takes anything, so that a request above the limit can still pass.
+            return  # An empty queue takes anything, so that a request above the limit can still pass.
         if waiting + count > limits.waiting_operations_max or self._waiting_bytes + size > limits.waiting_bytes_max:
             self._metrics.overloaded_count += 1
             text = f"{waiting} operations of {self._waiting_bytes} bytes wait here already; repeat a little later"
@@ -390,7 +390,7 @@ class Outbox:
     def _take_back(self, batched: BatchedOperation) -> bool:
         """Keeps single messages that were refused because their topic gained partitions, to propose them again.
 
-        Returns False if the outbox can't choose new partitions for them. The submitter then gets the refusal.
+        Returns False if the proposer can't choose new partitions for them. The submitter then gets the refusal.
         """
         live = [waiter for waiter in batched.waiters if not waiter.is_over]
         if any(waiter.keeps_route or rerouted(waiter.operation, 1) is None for waiter in live):

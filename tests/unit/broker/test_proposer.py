@@ -44,10 +44,10 @@ def test_a_rewind_ends_with_its_epoch():
     cluster = settled("n1", "n2", leader="n1")
     cluster["n2"].submit(append('"a"'))
     cluster.clock.run_due()
-    outbox = cluster["n2"].engine.outbox
-    outbox.rewind(1)
-    outbox.epoch_ended()
-    assert list(outbox.unsent()) == []
+    proposer = cluster["n2"].engine.proposer
+    proposer.rewind(1)
+    proposer.epoch_ended()
+    assert list(proposer.unsent()) == []
 
 
 @pytest.mark.rule("P9")
@@ -73,9 +73,9 @@ def test_a_rewind_below_what_is_outstanding_sends_the_lowest_outstanding_one_and
     for n in range(2, 4):
         cluster["n2"].submit(append(f'"{n}"'))
         cluster.clock.run_due()
-    outbox = cluster["n2"].engine.outbox
-    outbox.rewind(1)
-    assert [sequence for sequence, _ in outbox.unsent()] == [3, 4]
+    proposer = cluster["n2"].engine.proposer
+    proposer.rewind(1)
+    assert [sequence for sequence, _ in proposer.unsent()] == [3, 4]
 
 
 def test_a_handover_that_is_given_up_appends_no_command_again():
@@ -298,7 +298,7 @@ def test_a_cancelled_operation_without_a_sequence_is_never_proposed():
     cluster.settle()
     assert stored(cluster["n1"]) == []
     assert ask.outcomes == []
-    assert cluster["n1"].engine.outbox.waiting_bytes == 0
+    assert cluster["n1"].engine.proposer.waiting_bytes == 0
 
 
 def test_a_cancelled_operation_with_a_sequence_is_applied_and_breaks_nothing():
