@@ -29,7 +29,7 @@ from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptio
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.later_settings import (
     CONSUMER_DEFAULTS,
-    TOPIC_DEFAULTS,
+    LATER_TOPIC_DEFAULTS,
     LaterConsumerSettings,
     LaterTopicSettings,
 )
@@ -48,7 +48,7 @@ DueRetry = tuple[ElapsedMs, int, int]
 ExpiringRetry = tuple[LogTimeMs, int, int]
 """(time at which it expires, partition, offset) of a stored retry."""
 Timer = tuple[ElapsedMs, bytes]
-"""The time and the key hash of a timer."""
+"""(time at which it is due, hash of a partition key) of a timer that ends a key's throttling or deletes its usage."""
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -205,7 +205,7 @@ class ArrivalRow(Row, frozen=True):
     """Families with the same number move together, and the lowest number goes first."""
 
 
-class PauseRow(Row, frozen=True):
+class FenceRow(Row, frozen=True):
     """A family whose topics are in this shard, but accept no requests because the family is moving between shards."""
 
     since_ms: ElapsedMs
@@ -434,7 +434,7 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
         """All settings that were introduced after cluster version 1, with defaults for those that are not set."""
         fairness = self.fairness
         own = LaterTopicSettings(self.quotas, fairness.policy, fairness.in_flight_per_key_max, self.default_priority)
-        return TOPIC_DEFAULTS.updated(self.later).updated(own)
+        return LATER_TOPIC_DEFAULTS.updated(self.later).updated(own)
 
     def store_later(self, settings: LaterTopicSettings) -> None:
         """Stores all settings from after cluster version 1, each in its own field or, without one, in `later`."""
