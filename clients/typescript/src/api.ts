@@ -40,7 +40,10 @@ export interface components {
          * @description The outcome of an action on a selection.
          */
         ActionAnswer: {
-            /** @description Number of jobs or dead letters on which it was done. */
+            /**
+             * Format: int64
+             * @description Number of jobs or dead letters on which it was done.
+             */
             count: number;
             /** @description The other ids, in the order of the request. */
             failed: components["schemas"]["FailedJobAnswer"][];
@@ -74,7 +77,10 @@ export interface components {
         BatchResultsAnswer: {
             /** @description One result per message, in their order: a publish response or a problem. */
             results?: (components["schemas"]["PublishAnswer"] | components["schemas"]["Problem"])[];
-            /** @description Number of messages; all are stored. */
+            /**
+             * Format: int64
+             * @description Number of messages; all are stored.
+             */
             count?: number;
             /** @description Positions of the messages. */
             ranges?: components["schemas"]["RangeAnswer"][];
@@ -108,9 +114,15 @@ export interface components {
             name: string | null;
             /** @description The member that got its last request. */
             node: string;
-            /** @description Time since its last request began, in ms, to a few seconds. */
+            /**
+             * Format: int64
+             * @description Time since its last request began, in ms, to a few seconds.
+             */
             lastSeenMs: number;
-            /** @description Number of jobs that it holds. */
+            /**
+             * Format: int64
+             * @description Number of jobs that it holds.
+             */
             running: number;
             /** @description The job that it has held longest; null without one. */
             oldestJob: components["schemas"]["RunningJobAnswer"] | null;
@@ -135,7 +147,10 @@ export interface components {
              * @enum {unknown}
              */
             ordering: "key" | "none" | "partition";
-            /** @description Idle time after which it is deleted, in ms; 0 means never. */
+            /**
+             * Format: int64
+             * @description Idle time after which it is deleted, in ms; 0 means never.
+             */
             expireAfterMs: number;
             /** @description Whether deliveries are paused until they are resumed. */
             paused: boolean;
@@ -156,23 +171,38 @@ export interface components {
             oldestAgeMs: {
                 [key: string]: number | null;
             };
-            /** @description Number of messages whose lease has not ended. */
+            /**
+             * Format: int64
+             * @description Number of messages whose lease has not ended.
+             */
             inFlight: number;
-            /** @description Number of messages waiting for redelivery. */
+            /**
+             * Format: int64
+             * @description Number of messages waiting for redelivery.
+             */
             returned: number;
             /** @description For each level, the number of messages removed by retention before the consumer settled them. */
             lost: {
                 [key: string]: number;
             };
-            /** @description Number of deliveries that ended in a nack, a rejection or an expired lease, since the consumer was created or moved. An expired lease counts when its message is delivered again or becomes a dead letter. */
+            /**
+             * Format: int64
+             * @description Number of deliveries that ended in a nack, a rejection or an expired lease, since the consumer was created or moved. An expired lease counts when its message is delivered again or becomes a dead letter.
+             */
             failed: number;
             /** @description The last 5 different errors that workers gave, the newest first; empty without the role `consume`. */
             lastErrors: components["schemas"]["LastErrorAnswer"][];
-            /** @description For autoscalers, the number of jobs of all priorities that are running or due; absent in a list. */
+            /**
+             * Format: int64
+             * @description For autoscalers, the number of jobs of all priorities that are running or due; absent in a list.
+             */
             workload?: number;
             /** @description What in this change is valid, but hardly means what was wanted. */
             warnings?: string[];
-            /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
+            /**
+             * Format: int64
+             * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
+             */
             messagesPerKey: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
             rate: components["schemas"]["RateBody"] | null;
@@ -197,11 +227,17 @@ export interface components {
             ordering?: "key" | "none" | "partition";
             /** @description Idle ms after which it is deleted; 0, the default, means never. Otherwise at least 600000. */
             expireAfterMs?: number | string;
-            /** @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default. */
+            /**
+             * Format: int64
+             * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
+             */
             messagesPerKey?: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
             rate?: {
-                /** @description Deliveries in the period. */
+                /**
+                 * Format: int64
+                 * @description Deliveries in the period.
+                 */
                 messages: number;
                 /** @description Length of the period, in ms. */
                 perMs: number | string;
@@ -210,7 +246,10 @@ export interface components {
             } | string | null;
             /** @description Limit of each key's deliveries; null, the default, means none. */
             ratePerKey?: {
-                /** @description Deliveries in the period. */
+                /**
+                 * Format: int64
+                 * @description Deliveries in the period.
+                 */
                 messages: number;
                 /** @description Length of the period, in ms. */
                 perMs: number | string;
@@ -300,7 +339,10 @@ export interface components {
             postponedFor: string | null;
             /** @description Id of the newer unique job for which it was `cancelled`. */
             replacedBy: string | null;
-            /** @description How often the job was redriven. */
+            /**
+             * Format: int64
+             * @description How often the job was redriven.
+             */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
             currentId: string;
@@ -330,9 +372,15 @@ export interface components {
          * @description What the earlier deliveries of a job say about whether it ends its worker's process.
          */
         CrashesAnswer: {
-            /** @description Leases that expired beside other jobs. They use up no `maxDeliveries`. */
+            /**
+             * Format: int64
+             * @description Leases that expired beside other jobs. They use up no `maxDeliveries`.
+             */
             lostCount: number;
-            /** @description How often its process ended while it ran alone. */
+            /**
+             * Format: int64
+             * @description How often its process ended while it ran alone.
+             */
             count: number;
             /** @description Whether to finish the other jobs, and then send its lease in `alone`. */
             mustRunAlone: boolean;
@@ -397,11 +445,20 @@ export interface components {
             message: unknown;
             /** @description Name of its priority level. */
             priority: string;
-            /** @description Number of its priority level; 0 is the least urgent. */
+            /**
+             * Format: int64
+             * @description Number of its priority level; 0 is the least urgent.
+             */
             level: number;
-            /** @description Offset in its partition. */
+            /**
+             * Format: int64
+             * @description Offset in its partition.
+             */
             offset: number;
-            /** @description Partition number. */
+            /**
+             * Format: int64
+             * @description Partition number.
+             */
             partitionID: number;
             /**
              * Format: date-time
@@ -414,7 +471,10 @@ export interface components {
             } | null;
             /** @description Key that determined its partition. */
             partitionKey: string | null;
-            /** @description Number of deliveries to the consumer, including this one. */
+            /**
+             * Format: int64
+             * @description Number of deliveries to the consumer, including this one.
+             */
             deliveryCount: number;
             /** @description Lease of the message; null with `autoCommit`. */
             lease: components["schemas"]["LeaseAnswer"] | null;
@@ -449,11 +509,17 @@ export interface components {
             message: unknown;
             /** @description Name of its priority level. */
             priority: string;
-            /** @description Number of its priority level; 0 is the least urgent. */
+            /**
+             * Format: int64
+             * @description Number of its priority level; 0 is the least urgent.
+             */
             level: number;
             /** @description Offset in its partition; null while the message is delayed. */
             offset: number | null;
-            /** @description Its partition. */
+            /**
+             * Format: int64
+             * @description Its partition.
+             */
             partitionID: number;
             /**
              * Format: date-time
@@ -502,7 +568,10 @@ export interface components {
             expiresAt: string | null;
             /** @description How long the outcome is kept after the job's end; null if it is not. */
             keepOutcomeMs: number | null;
-            /** @description Number of consumers with a result, where null counts only alone. `result` is present if it is 1. */
+            /**
+             * Format: int64
+             * @description Number of consumers with a result, where null counts only alone. `result` is present if it is 1.
+             */
             resultCount: number;
             /** @description State for the requested consumer, or for each consumer, sorted by name. */
             consumers: components["schemas"]["ConsumerStateAnswer"][];
@@ -560,7 +629,10 @@ export interface components {
             postponedFor: string | null;
             /** @description Id of the newer unique job for which it was `cancelled`. */
             replacedBy: string | null;
-            /** @description How often the job was redriven. */
+            /**
+             * Format: int64
+             * @description How often the job was redriven.
+             */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
             currentId: string;
@@ -580,7 +652,10 @@ export interface components {
         ExtendBody: {
             /** @description A lease id from a pull. It may stand for one message or for several. */
             id: string;
-            /** @description New lease duration from now, in ms. */
+            /**
+             * Format: int64
+             * @description New lease duration from now, in ms.
+             */
             leaseMs: number;
         };
         /**
@@ -612,15 +687,30 @@ export interface components {
          * @description How far a job and its steps are, and their result. The job itself counts as a step.
          */
         FlowProgressAnswer: {
-            /** @description Number of steps that exist so far. */
+            /**
+             * Format: int64
+             * @description Number of steps that exist so far.
+             */
             total: number;
-            /** @description Number of those that are `acked`. */
+            /**
+             * Format: int64
+             * @description Number of those that are `acked`.
+             */
             succeeded: number;
-            /** @description Number of those that have ended without success. */
+            /**
+             * Format: int64
+             * @description Number of those that have ended without success.
+             */
             failed: number;
-            /** @description Number of those whose outcome is gone, or in another shard. */
+            /**
+             * Format: int64
+             * @description Number of those whose outcome is gone, or in another shard.
+             */
             unknown: number;
-            /** @description Number of the failed steps that are `dead`, and so can be retried. */
+            /**
+             * Format: int64
+             * @description Number of the failed steps that are `dead`, and so can be retried.
+             */
             dead: number;
             /**
              * @description It is `running` until all steps have ended. A flow has `succeeded` if its final job has, even with failed steps, and without a final job if all its steps have. Otherwise a cancellation outranks a failure.
@@ -648,15 +738,30 @@ export interface components {
          * @description How far a job and its steps are. The job itself counts as a step.
          */
         FlowSummaryAnswer: {
-            /** @description Number of steps that exist so far. */
+            /**
+             * Format: int64
+             * @description Number of steps that exist so far.
+             */
             total: number;
-            /** @description Number of those that are `acked`. */
+            /**
+             * Format: int64
+             * @description Number of those that are `acked`.
+             */
             succeeded: number;
-            /** @description Number of those that have ended without success. */
+            /**
+             * Format: int64
+             * @description Number of those that have ended without success.
+             */
             failed: number;
-            /** @description Number of those whose outcome is gone, or in another shard. */
+            /**
+             * Format: int64
+             * @description Number of those whose outcome is gone, or in another shard.
+             */
             unknown: number;
-            /** @description Number of the failed steps that are `dead`, and so can be retried. */
+            /**
+             * Format: int64
+             * @description Number of the failed steps that are `dead`, and so can be retried.
+             */
             dead: number;
             /**
              * @description It is `running` until all steps have ended. A flow has `succeeded` if its final job has, even with failed steps, and without a final job if all its steps have. Otherwise a cancellation outranks a failure.
@@ -717,7 +822,10 @@ export interface components {
              * @description Time at which it was last given.
              */
             at: string;
-            /** @description A lower bound: it starts anew whenever the error returns to this list. */
+            /**
+             * Format: int64
+             * @description A lower bound: it starts anew whenever the error returns to this list.
+             */
             count: number;
             /** @description Id of the last job with this error; null if that is gone, and far down in a list of consumers. */
             jobId: string | null;
@@ -905,7 +1013,10 @@ export interface components {
         PostponeBody: {
             /** @description A lease id from a pull. It may stand for one message or for several. */
             id: string;
-            /** @description Delay before redelivery, in ms. */
+            /**
+             * Format: int64
+             * @description Delay before redelivery, in ms.
+             */
             delayMs: number;
             /** @description Also deliver no other message of its key, or none at all, meanwhile. */
             pause?: ("consumer" | "key") | null;
@@ -921,7 +1032,10 @@ export interface components {
             type: string;
             /** @description Short text for the code. */
             title: string;
-            /** @description The HTTP status. */
+            /**
+             * Format: int64
+             * @description The HTTP status.
+             */
             status: number;
             /** @description Explanation for people: what was refused, its value, and what to do. */
             detail: string;
@@ -946,7 +1060,10 @@ export interface components {
         ProducerBody: {
             /** @description Producer name, unique in the topic. */
             id: string;
-            /** @description Sequence number: 1, 2, 3 … in each topic. */
+            /**
+             * Format: int64
+             * @description Sequence number: 1, 2, 3 … in each topic.
+             */
             sequence: number;
         };
         /**
@@ -983,7 +1100,10 @@ export interface components {
             level: number | null;
             /** @description Permanent message id. */
             id: string | null;
-            /** @description Log index of the append; for a duplicate without a position, that of the retry. */
+            /**
+             * Format: int64
+             * @description Log index of the append; for a duplicate without a position, that of the retry.
+             */
             index: number;
             /**
              * Format: date-time
@@ -1060,11 +1180,17 @@ export interface components {
         PullBody: {
             /** @description Leases to acknowledge before this pull, such as those of the previous pull. */
             ack?: string[];
-            /** @description Maximum number of messages; default 1. Default: `1`. */
+            /**
+             * Format: int64
+             * @description Maximum number of messages; default 1. Default: `1`.
+             */
             max?: number;
             /** @description Maximum size of all messages, in bytes; one message always fits; default: the node's limit. */
             maxBytes?: number | null;
-            /** @description How long to wait for a message, in ms; default 0, at most `long_poll_ms_max`. Default: `0`. */
+            /**
+             * Format: int64
+             * @description How long to wait for a message, in ms; default 0, at most `long_poll_ms_max`. Default: `0`.
+             */
             waitMs?: number;
             /** @description Lease duration, in ms; default: the consumer's or topic's `leaseMs`. */
             leaseMs?: number | null;
@@ -1086,9 +1212,15 @@ export interface components {
             name: string;
             /** @description Whether it is a FIFO queue. */
             fifo: boolean;
-            /** @description Its visibility timeout, in ms. */
+            /**
+             * Format: int64
+             * @description Its visibility timeout, in ms.
+             */
             visibilityTimeoutMs: number;
-            /** @description Its delivery delay, in ms. */
+            /**
+             * Format: int64
+             * @description Its delivery delay, in ms.
+             */
             delayMs: number;
             /** @description Topic of its dead-letter queue; null without one. */
             deadLetterQueue: string | null;
@@ -1102,13 +1234,22 @@ export interface components {
          * @description Consecutive messages of a batch.
          */
         RangeAnswer: {
-            /** @description Partition number. */
+            /**
+             * Format: int64
+             * @description Partition number.
+             */
             partitionID: number;
             /** @description Name of their priority level. */
             priority: string;
-            /** @description Offset of the first message; the others follow it. */
+            /**
+             * Format: int64
+             * @description Offset of the first message; the others follow it.
+             */
             offset: number;
-            /** @description Number of messages. */
+            /**
+             * Format: int64
+             * @description Number of messages.
+             */
             count: number;
             /** @description Id of the first message; the number after the dot rises by one for each next. */
             id: string;
@@ -1118,9 +1259,15 @@ export interface components {
          * @description A limit of deliveries over all workers and nodes. Redeliveries count.
          */
         RateBody: {
-            /** @description Deliveries in the period. */
+            /**
+             * Format: int64
+             * @description Deliveries in the period.
+             */
             messages: number;
-            /** @description Length of the period, in ms. */
+            /**
+             * Format: int64
+             * @description Length of the period, in ms.
+             */
             perMs: number;
             /** @description The most deliveries at once; by default one, or those of a tenth of a second if they are more. */
             burst?: number | null;
@@ -1159,11 +1306,20 @@ export interface components {
          * @description The retention limits of a topic. A missing limit means no limit.
          */
         RetentionAnswer: {
-            /** @description Maximum age of a message, in ms. */
+            /**
+             * Format: int64
+             * @description Maximum age of a message, in ms.
+             */
             ms?: number;
-            /** @description Maximum size of all partitions together, in bytes of messages, keys and headers. */
+            /**
+             * Format: int64
+             * @description Maximum size of all partitions together, in bytes of messages, keys and headers.
+             */
             bytes?: number;
-            /** @description Maximum number of messages in all partitions together. */
+            /**
+             * Format: int64
+             * @description Maximum number of messages in all partitions together.
+             */
             messages?: number;
             /** @description Remove messages that every consumer has settled; a topic without consumers keeps all. Default: `false`. */
             acked?: boolean;
@@ -1173,9 +1329,15 @@ export interface components {
          * @description The back-off between a failed delivery and the next one.
          */
         RetryAnswer: {
-            /** @description Delay after the first failure, in ms. */
+            /**
+             * Format: int64
+             * @description Delay after the first failure, in ms.
+             */
             minMs: number;
-            /** @description Maximum delay, in ms. */
+            /**
+             * Format: int64
+             * @description Maximum delay, in ms.
+             */
             maxMs: number;
             /** @description Factor by which each delay exceeds the previous one, kept to three decimals. */
             factor: number;
@@ -1185,13 +1347,25 @@ export interface components {
          * @description The number of runs since the schedule was created, by their outcome.
          */
         RunCountsAnswer: {
-            /** @description Runs that have published their message. */
+            /**
+             * Format: int64
+             * @description Runs that have published their message.
+             */
             published: number;
-            /** @description Runs that were left out after an outage. */
+            /**
+             * Format: int64
+             * @description Runs that were left out after an outage.
+             */
             missed: number;
-            /** @description Runs that were left out because of `skipIfUnsettled`. */
+            /**
+             * Format: int64
+             * @description Runs that were left out because of `skipIfUnsettled`.
+             */
             skipped: number;
-            /** @description Runs whose message was refused. */
+            /**
+             * Format: int64
+             * @description Runs whose message was refused.
+             */
             refused: number;
         };
         /**
@@ -1201,7 +1375,10 @@ export interface components {
         RunningJobAnswer: {
             /** @description Message id; null if retention has removed the message. */
             id: string | null;
-            /** @description Time since its delivery, in ms. */
+            /**
+             * Format: int64
+             * @description Time since its delivery, in ms.
+             */
             runningMs: number;
         };
         /**
@@ -1262,7 +1439,10 @@ export interface components {
             owner: string | null;
             /** @description What in `cron` is valid, but hardly means what was wanted. */
             warnings: string[];
-            /** @description Runs that were skipped since the last one that was not. */
+            /**
+             * Format: int64
+             * @description Runs that were skipped since the last one that was not.
+             */
             skippedInARow: number;
             /** @description Whether it has skipped 3 runs in a row, and is not paused. */
             needsAttention: boolean;
@@ -1328,7 +1508,10 @@ export interface components {
          * @description The outcome of an ack request.
          */
         SettledAnswer: {
-            /** @description Number of leases settled or extended. */
+            /**
+             * Format: int64
+             * @description Number of leases settled or extended.
+             */
             ok: number;
             /** @description Failed leases, in the order of the request. */
             failed: components["schemas"]["FailedAnswer"][];
@@ -1342,15 +1525,30 @@ export interface components {
          * @description The steps in one topic.
          */
         StageAnswer: {
-            /** @description Number of steps that exist so far. */
+            /**
+             * Format: int64
+             * @description Number of steps that exist so far.
+             */
             total: number;
-            /** @description Number of those that are `acked`. */
+            /**
+             * Format: int64
+             * @description Number of those that are `acked`.
+             */
             succeeded: number;
-            /** @description Number of those that have ended without success. */
+            /**
+             * Format: int64
+             * @description Number of those that have ended without success.
+             */
             failed: number;
-            /** @description Number of those whose outcome is gone, or in another shard. */
+            /**
+             * Format: int64
+             * @description Number of those whose outcome is gone, or in another shard.
+             */
             unknown: number;
-            /** @description Number of the failed steps that are `dead`, and so can be retried. */
+            /**
+             * Format: int64
+             * @description Number of the failed steps that are `dead`, and so can be retried.
+             */
             dead: number;
             /** @description Topic name; null if the token has no role for it. */
             topic: string | null;
@@ -1366,9 +1564,15 @@ export interface components {
             id: string;
             /** @description Position in `steps` of the step that forwarded it, if it is among them. */
             parent: number | null;
-            /** @description Number of forwards between the first step and this one. */
+            /**
+             * Format: int64
+             * @description Number of forwards between the first step and this one.
+             */
             depth: number;
-            /** @description Its position among all that its parent has forwarded. */
+            /**
+             * Format: int64
+             * @description Its position among all that its parent has forwarded.
+             */
             position: number;
             /** @description Whether it has forwarded nothing, and no final job waits for it. These steps have the job's results. */
             last: boolean;
@@ -1437,7 +1641,10 @@ export interface components {
             postponedFor: string | null;
             /** @description Id of the newer unique job for which it was `cancelled`. */
             replacedBy: string | null;
-            /** @description How often the job was redriven. */
+            /**
+             * Format: int64
+             * @description How often the job was redriven.
+             */
             redrives: number;
             /** @description Id of the job's latest message. A redrive makes a new one. */
             currentId: string;
@@ -1476,21 +1683,42 @@ export interface components {
          * @description The messages that a topic stores, in all partitions together.
          */
         StoredAnswer: {
-            /** @description Number of messages. */
+            /**
+             * Format: int64
+             * @description Number of messages.
+             */
             messages: number;
-            /** @description Their size, in bytes. */
+            /**
+             * Format: int64
+             * @description Their size, in bytes.
+             */
             bytes: number;
-            /** @description Number of delayed messages, which `messages` and `bytes` leave out. */
+            /**
+             * Format: int64
+             * @description Number of delayed messages, which `messages` and `bytes` leave out.
+             */
             delayed: number;
-            /** @description Size of the results and histories of jobs, which `bytes` leaves out. */
+            /**
+             * Format: int64
+             * @description Size of the results and histories of jobs, which `bytes` leaves out.
+             */
             outcomeBytes: number;
-            /** @description Number of dead letters that retention has dropped from its dead-letter topic, or from itself. */
+            /**
+             * Format: int64
+             * @description Number of dead letters that retention has dropped from its dead-letter topic, or from itself.
+             */
             lostDeadLetters: number;
-            /** @description Number of consumers. Each of them gets every message. */
+            /**
+             * Format: int64
+             * @description Number of consumers. Each of them gets every message.
+             */
             consumers: number;
             /** @description The used share of its tightest limit that refuses publishes, where 1 is full. Accepted work can take it beyond 1. It is absent if the topic has no such limit. */
             fill?: number;
-            /** @description For autoscalers, the number of jobs of all priorities that are running or due. Only a GET of one topic has it. Among several consumers it is that of `default`, and absent without that one. */
+            /**
+             * Format: int64
+             * @description For autoscalers, the number of jobs of all priorities that are running or due. Only a GET of one topic has it. Among several consumers it is that of `default`, and absent without that one.
+             */
             workload?: number;
         };
         /**
@@ -1510,7 +1738,10 @@ export interface components {
         TopicAnswer: {
             /** @description Topic name. */
             topic: string;
-            /** @description Number of partitions. It can grow but not shrink. */
+            /**
+             * Format: int64
+             * @description Number of partitions. It can grow but not shrink.
+             */
             partitions: number;
             /** @description Priority levels, from least to most urgent. Levels can only be added at the end. */
             levels: string[];
@@ -1518,20 +1749,35 @@ export interface components {
             defaultPriority?: string;
             /** @description How the level of the next delivery is chosen: by urgency, by weight, or by waiting time. */
             scheduler: components["schemas"]["SchedulerAnswer"];
-            /** @description Default lease duration, in ms. */
+            /**
+             * Format: int64
+             * @description Default lease duration, in ms.
+             */
             leaseMs: number;
-            /** @description Maximum number of messages in flight per consumer, unless the consumer sets its own. */
+            /**
+             * Format: int64
+             * @description Maximum number of messages in flight per consumer, unless the consumer sets its own.
+             */
             maxInFlight: number;
             /**
              * @description With `key`, the values of `partitionKey` that have waiting messages take turns within each priority.
              * @enum {string}
              */
             fairness: "none" | "key";
-            /** @description Maximum number of unsettled messages of one `partitionKey` per consumer; 0 means no limit. */
+            /**
+             * Format: int64
+             * @description Maximum number of unsettled messages of one `partitionKey` per consumer; 0 means no limit.
+             */
             maxInFlightPerKey: number;
-            /** @description Number of failed deliveries after which a message is dead-lettered; 0 means never. */
+            /**
+             * Format: int64
+             * @description Number of failed deliveries after which a message is dead-lettered; 0 means never.
+             */
             maxDeliveries: number;
-            /** @description A job is dead-lettered once it has ended its worker's process this often while it ran alone. The default is 3. There is no such limit if this or `maxDeliveries` is 0. */
+            /**
+             * Format: int64
+             * @description A job is dead-lettered once it has ended its worker's process this often while it ran alone. The default is 3. There is no such limit if this or `maxDeliveries` is 0.
+             */
             maxCrashes?: number;
             /** @description Topic that receives the dead letters. By default it has this topic's name followed by `.dead`. */
             deadLetterTopic: string;
@@ -1546,9 +1792,15 @@ export interface components {
              * @enum {string}
              */
             overflow: "drop-oldest" | "reject" | "drop-lowest";
-            /** @description How long the outcome of a job is kept if its publish names no `keepOutcomeMs`, in ms; 0 means not at all. */
+            /**
+             * Format: int64
+             * @description How long the outcome of a job is kept if its publish names no `keepOutcomeMs`, in ms; 0 means not at all.
+             */
             keepOutcomeMs?: number;
-            /** @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes. */
+            /**
+             * Format: int64
+             * @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes.
+             */
             dedupeWindowMs: number;
             /** @description Whether a pull creates a missing consumer. Otherwise it is refused, unless it creates `default` as a work queue's first consumer. */
             autoCreateConsumers: boolean;
@@ -1568,7 +1820,10 @@ export interface components {
             version: string;
             /** @description What the topic keeps now, as `retention` limits it. */
             stored: components["schemas"]["StoredAnswer"];
-            /** @description Number of messages in its dead-letter topic and queue. */
+            /**
+             * Format: int64
+             * @description Number of messages in its dead-letter topic and queue.
+             */
             deadLetters: number;
             /** @description Whether it is a dead-letter topic. */
             holdsDeadLetters: boolean;
@@ -1582,15 +1837,30 @@ export interface components {
          * @description The quotas of a topic. A missing quota means no limit.
          */
         TopicQuotas: {
-            /** @description Messages published per second, at each node. */
+            /**
+             * Format: int64
+             * @description Messages published per second, at each node.
+             */
             publishesPerSecond?: number;
-            /** @description Bytes published per second, at each node. */
+            /**
+             * Format: int64
+             * @description Bytes published per second, at each node.
+             */
             bytesPerSecond?: number;
-            /** @description Stored bytes beyond which publishes are refused. */
+            /**
+             * Format: int64
+             * @description Stored bytes beyond which publishes are refused.
+             */
             storedBytes?: number;
-            /** @description Idempotency keys and producers that it remembers. */
+            /**
+             * Format: int64
+             * @description Idempotency keys and producers that it remembers.
+             */
             rememberedKeys?: number;
-            /** @description Messages in flight of all its consumers together. */
+            /**
+             * Format: int64
+             * @description Messages in flight of all its consumers together.
+             */
             inFlight?: number;
         };
         /**
