@@ -15,6 +15,7 @@ import re
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from functools import lru_cache
 from itertools import islice
 from typing import Any
 
@@ -24,6 +25,7 @@ MAX_CONNECTIONS = 64
 _TOPIC = re.compile("/(?:v1/topics|topic)/([^/?]+)")
 
 
+@lru_cache(maxsize=1024)
 def topic_of(target: str) -> str:
     """Returns the topic in a request's path. All other requests count as one topic, whose name is empty."""
     return route[1] if (route := _TOPIC.match(target)) else ""

@@ -81,20 +81,16 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
     key_count = len(keys) - keys.count(None)
     string_count = len(bodies) + _string_count(priorities) + 2 * key_count + len(given)
     surplus = body.count(b'"') - texts.count(b'"') - _STRING_QUOTES * string_count
+    own = _with_own_fields(body, bodies) if surplus else {}
+    surplus -= _STRING_QUOTES * _string_count(list(chain.from_iterable(own.values())))
     runs, distinct = _runs_of_options(bodies) if surplus else [], set(given)
-    if len(runs) + len(distinct) > AT_ONCE_CHECKS_MAX or sum(map(len, distinct)) > AT_ONCE_HEADERS_BYTES_MAX:
+    if len(runs) + len(distinct) + len(own) > AT_ONCE_CHECKS_MAX or sum(map(len, distinct)) > AT_ONCE_HEADERS_BYTES_MAX:
         return False
     for run in runs:
         first = bodies[run.start]
         own_count = _string_count(list(_option_fields(first))) + bool(first.producer)
         surplus -= len(run) * (_STRING_QUOTES * own_count + bytes(first.producer).count(b'"'))
-    own = (
-        {index: each for index, each in enumerate(map(_own_fields, bodies)) if each != _NO_OWN_FIELDS}
-        if surplus
-        else {}
-    )
-    surplus -= _STRING_QUOTES * _string_count(list(chain.from_iterable(own.values())))
-    if surplus or len(runs) + len(distinct) + len(own) > AT_ONCE_CHECKS_MAX or b"null" in distinct:
+    if surplus or b"null" in distinct:
         return False
     if depth_exceeds(texts, depth_max - 1) or any(stored_headers(text) is not text for text in distinct):
         return False
@@ -115,6 +111,16 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
     )
     batch.priorities, batch.partition_keys = priorities, keys
     return True
+
+
+def _with_own_fields(body: bytes, bodies: list[PublishBody]) -> dict[int, tuple[str | None, ...]]:
+    """Returns the own key and trace of each message that has one, by its index.
+
+    It misses names that are spelled with escapes. Their quotes stay unexplained, so such a body is read in steps.
+    """
+    if b'"idempotencyKey"' not in body and b'"trace' not in body:
+        return {}
+    return {index: each for index, each in enumerate(map(_own_fields, bodies)) if each != _NO_OWN_FIELDS}
 
 
 def _add_own_fields(
