@@ -30,6 +30,10 @@ REPAIR = "node, Time since the last check and repair: {{instance}} repair"
 """This curve begins with a repair, which also fires an alert."""
 LOSS = "topics, Lost in the last 15 minutes: {{topic}}"
 """So does this one with a loss."""
+CERTIFICATES = "node, Certificates expire in: {{instance}} {{port}}"
+"""These nodes have no TLS. tests/cluster/walk reads this metric from nodes that do."""
+OF_OTHER_PROGRAMS = {"FalconQBackupFailed", "FalconQOutboxRowsRefused", "FalconQOutboxStalled"}
+"""The boards show only the nodes' metrics, and these alerts are about the backup's job and the outbox's relay."""
 
 
 def panels() -> Iterator[tuple[str, dict[str, Any]]]:
@@ -81,7 +85,7 @@ def test_each_alert_has_a_place_in_the_runbook_to_which_its_panels_lead() -> Non
     links = [link for _, panel in panels() for link in panel["links"]]
     assert all(link["title"] == f"What to do: {found[link['url']]}" for link in links)
     # When nothing is scraped, no panel has anything to show.
-    assert {found[link["url"]] for link in links} == set(found.values()) - {"FalconQNoMetrics"}
+    assert {found[link["url"]] for link in links} == set(found.values()) - {"FalconQNoMetrics"} - OF_OTHER_PROGRAMS
     for panel in entries:
         assert "**Do:** " in panel["options"]["content"]
         assert "$" not in panel["options"]["content"], "Grafana would look for a variable"
@@ -252,11 +256,13 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
         return [(each["topic"], each["alertstate"]) for each in alerts] or None
 
     healthy = expressions()
+    certificates = healthy.pop(CERTIFICATES)
     repaired, lost, url = {REPAIR: healthy.pop(REPAIR)}, {LOSS: healthy.pop(LOSS)}, watched["n1"].url
     async with load(watched), full_pipeline(watched.http, url):
         await until("Prometheus answers", answers)
         await until("Prometheus has scraped all three nodes", has_scraped_all)
         await wait_for_data(prometheus, healthy)
+        assert await ask(prometheus, certificates) == []
         published = await ask(prometheus, healthy["overview, Published, by priority: {{priority}}"])
         busy = {sample["metric"]["priority"] for sample in published if float(sample["value"][1]) > 0}
         assert busy == {"low", "high"}

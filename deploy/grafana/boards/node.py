@@ -40,6 +40,14 @@ STATE = [
         alerts=("FalconQNodeNotReady",),
         colours=((0, "text"),),
     ),
+    Panel(
+        "Certificates expire in",
+        {"{{instance}} {{port}}": f"{this('falconq_certificate_expiry_timestamp_seconds')} - time()"},
+        "More than three weeks. Renew the certificate or its CA before then. A node without TLS shows nothing.",
+        "s",
+        alerts=("FalconQCertificateExpiring",),
+        colours=((0, "red"), (21 * 86400, "green")),
+    ),
 ]
 CLIENTS = [
     Panel(
