@@ -39,6 +39,9 @@ class BrokerNode:
     usage: Usage | None = None
     token_quota: TokenQuota | None = None
 
+    def sees(self, _topic: str) -> bool:
+        return True
+
 
 BrokerCall = Callable[[BrokerNode, int], Awaitable[Any]]
 """Makes a request to a node, with a deadline."""
