@@ -33,7 +33,7 @@ WAIT_S = 10
 _IN_OWN_SCHEMA = f"""(
     SELECT pg_class.oid FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
     WHERE nspname = '{SCHEMA}' AND relname = '{TABLE}'
-)"""  # noqa: S608 (both are constants)
+)"""  # noqa: S608 (both are constants)  # nosec B608
 _FIND = f"SELECT to_regclass('{TABLE}') IS NULL AND {_IN_OWN_SCHEMA} IS NOT NULL"
 _CHECK = f"SELECT row_security_active('{{table}}'), to_regclass('{TABLE}')::oid <> {_IN_OWN_SCHEMA}"
 # No query can count the rows that a policy hides, but its plan tells how many were filtered out.
