@@ -12,14 +12,15 @@ RUN python -m venv /build/tools \
 COPY pyproject.toml README.md LICENSE ./
 COPY falconq_cluster falconq_cluster
 # Some wheels bring their C sources and type stubs, which a running node never reads, and it highlights no source code.
-# It does not import Pydantic's old API, Google's API descriptions, or our adapters for libraries that the image lacks,
-# so they need no bytecode.
+# It does not import Pydantic's old API, Google's API descriptions, cffi's parser of C, or our adapters for libraries
+# that the image lacks, so they need no bytecode.
 RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index --wheel-dir wheels . \
     && python -m venv --without-pip /opt/falconq \
     && /build/tools/bin/pip --python /opt/falconq/bin/python install --quiet --no-deps --no-index wheels/*.whl \
     && find /opt/falconq -type f \( -name '*.pyx' -o -name '*.px[di]' -o -name '*.pyi' -o -name '*.[ch]' \) -delete \
     && find /opt/falconq -path '*/pygments/lexers/*.pyc' ! -name '__init__.*' ! -name '_mapping.*' -delete \
     && find /opt/falconq \( -path '*/pydantic/v1/*.pyc' -o -path '*/google/api/*.pyc' \) -delete \
+    && find /opt/falconq \( -path '*/cffi/*.pyc' -o -path '*/pycparser/*.pyc' \) -delete \
     && find /opt/falconq/lib/python*/site-packages/falconq_cluster/celery /opt/falconq/lib/python*/site-packages/falconq_cluster/tasks \
         /opt/falconq/lib/python*/site-packages/falconq_cluster/testing -name '*.pyc' -delete \
     && find /opt/falconq -path '*/pygments/lexers/_*_builtins.py' -delete
