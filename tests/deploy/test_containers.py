@@ -58,6 +58,14 @@ async def check_everywhere(http: Http, nodes: list[Container], ledger: Ledger) -
     """Every node has what was acknowledged, once; and nothing that was refused."""
     views = [(await http.get(node, "/v1/cluster")).body for node in nodes]
     last = max(int(view["commitIndex"]) for view in views)
+
+    async def have_caught_up() -> bool:
+        replies = [await http.ask(node, "/v1/cluster") for node in nodes]
+        return all(each is not None and int(each.body["appliedIndex"]) >= last for each in replies)
+
+    # A node that was cut off only briefly is still ready, although its links to the others have yet to be replaced.
+    await until("every node has applied what is committed", have_caught_up)
+    await wait_ready(http, nodes)
     for node in nodes:
         messages: list[dict[str, object]] = []
         while True:
