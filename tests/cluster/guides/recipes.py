@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import sys
@@ -18,10 +17,9 @@ from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.answers import Consumer
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.pages import example, fenced, put_program, run
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import until
 from tests.deploy.tools import running
 
-ORDERS = 40
 ENCODE = """#!/bin/bash
 # Takes until the job's lease was extended, however long that is.
 cat > encoded.json
@@ -32,7 +30,7 @@ until curl -s "$NODE/v1/topics/videos/messages/$id" | grep '"leaseExpiresAt":"' 
 
 
 async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, pipeline, large, tidy, once, monthly = (text for _, text in fenced("guides/recipes.md", cluster))
+    long_job, large, tidy, once, monthly = (text for _, text in fenced("guides/recipes.md", cluster))
     [trigger] = [text for language, text in fenced("reference/formats.md", cluster) if language == "yaml"]
     source = example("python/knative_source.py", cluster)
     (tmp_path / "nodes.py").write_text(example("python/nodes.py", cluster))
@@ -41,7 +39,6 @@ async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
         await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
         await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
         await an_event_passes_through_a_topic_unchanged(trigger, source, client, tmp_path)
-        await each_order_has_one_invoice(pipeline, client, cluster, tmp_path)
 
 
 async def stored(client: AsyncClient, topic: str) -> list[Any]:
@@ -112,19 +109,3 @@ async def an_event_passes_through_a_topic_unchanged(
         await until("the source has acknowledged the event", is_passed_on)
     assert await stored(client, "parcels") == await stored(client, "passed") == [{"parcel": 5}]
     assert (await client.peek("parcels")).messages[0].headers == (await client.peek("passed")).messages[0].headers
-
-
-async def each_order_has_one_invoice(program: str, client: AsyncClient, cluster: Cluster, folder: Path) -> None:
-    """Though two workers share the orders and the leader dies, with which the answer to a pull may be lost."""
-    settings = {"leaseMs": 1000, "maxDeliveries": 0, "retry": {"minMs": 100, "maxMs": 100, "factor": 1}}
-    await client.put_topic("checkouts", settings)
-    await client.publish_batch("checkouts", [{"order": number, "price": 10} for number in range(ORDERS)])
-    quick = program.replace("20_000", "1_000")
-    leader = await cluster.leader()
-    workers = [asyncio.create_task(run(sys.executable, "-c", quick, folder=folder, cluster=cluster)) for _ in range(2)]
-    leader.kill()
-    await asyncio.gather(*workers)
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while not is_done(await client.consumer("checkouts")):  # They ended while there was no leader.
-            await run(sys.executable, "-c", quick, folder=folder, cluster=cluster)
-    assert sorted(invoice["order"] for invoice in await stored(client, "invoices")) == [*range(ORDERS)]
