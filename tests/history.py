@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from falconq_cluster import __version__
 from tests.deploy.tools import leave_out, need
 from tools.release import RELEASES
 
@@ -16,7 +17,8 @@ RELEASE_0_4_0 = RELEASES["0.4.0"]
 RELEASE_0_5_0 = RELEASES["0.5.0"]
 RELEASE_0_6_0 = RELEASES["0.6.0"]
 RELEASE_0_7_0 = RELEASES["0.7.0"]
-LAST_RELEASE = list(RELEASES.values())[-1]
+LAST_RELEASE = [commit for version, commit in RELEASES.items() if version != __version__][-1]
+"""The release from which people upgrade to this version."""
 BEFORE_0_1_0 = "4286e8b"
 """A build that people ran before that release. It has no cluster version."""
 

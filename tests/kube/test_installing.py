@@ -8,6 +8,7 @@ import shutil
 import pytest
 import yaml
 
+from falconq_cluster import __version__
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.history import LAST_RELEASE, export
 from tests.kube.guides import block
@@ -108,13 +109,17 @@ def test_an_upgrade_from_the_last_release_under_load_loses_nothing(reader):
     def status():
         return json.loads(reader.k("exec", "falconq-2", "--", "falconq", "cluster", "status", "--json"))
 
+    def not_upgraded():
+        return [node["id"] for node in status()["nodes"] if node["version"] != __version__]
+
     with reader.under_load("upgrade"):
         with reader.edited_overlay() as overlay:
             overlay["patches"] += yaml.safe_load(block("operate/upgrade.md", "partition"))["patches"]
         reader.run(block("operate/upgrade.md", "make deploy"))
-        until("only the held pod has the old release", lambda: status()["awaitedUpgrades"] == ["falconq-0"])
+        until("only the held pod has the old release", lambda: not_upgraded() == ["falconq-0"])
         assert "Finish the upgrade first" in reader.run(block(GUIDE, "rotate-secret.sh"), fails=True)
         with reader.edited_overlay() as overlay:
             overlay["patches"].pop()
         reader.run(block("operate/upgrade.md", "make deploy"))
-        until("the cluster version has risen", lambda: status()["clusterVersion"] == LATEST_VERSION)
+        until("all pods have this release", lambda: not not_upgraded())
+        until("the cluster has its version", lambda: status()["clusterVersion"] == LATEST_VERSION)
