@@ -8,7 +8,8 @@ token() {
   name=$1
   shift
   [ -s "$name.token" ] || head -c 32 /dev/urandom | base64 >"$name.token"
-  falconq token create "$name" --secret-file "$name.token" --replace "$@" >/dev/null
+  # With --json, the token's keys for SQS are not printed either.
+  falconq token create "$name" --secret-file "$name.token" --replace --json "$@" >/dev/null
 }
 
 declared=$(python3 -c '

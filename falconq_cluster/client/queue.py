@@ -139,7 +139,7 @@ class Queue(Generic[Body, Result]):
         """
         return self._send(
             _checked_client(client),
-            [self._new(message, options)],
+            lambda: [self._new(message, options)],
             lambda ready: of_messages.publish(self.name, ready[0], idempotency_key=idempotency_key),
         )
 
@@ -175,7 +175,7 @@ class Queue(Generic[Body, Result]):
         """Works like `Client.publish_batch`, so a refused message's result is its error. Each gets the options."""
         return self._send(
             _checked_client(client),
-            [self._new(each, options) for each in listed(messages, "messages", of_messages=True)],
+            lambda: [self._new(each, options) for each in listed(messages, "messages", of_messages=True)],
             lambda ready: of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key),
         )
 
@@ -206,7 +206,9 @@ class Queue(Generic[Body, Result]):
         **options: Unpack[MessageOptions],
     ) -> None:
         """Gives the running `job` a final job in this queue, as `Job.set_final_job` does."""
-        job.set_final_job(self.name, self._new(message, options), keep_key=keep_key, keep_priority=keep_priority)
+        # A final job is due when its steps have ended, so the queue's times don't apply to it.
+        final = replace(self._new(message, options), delay_ms=options.get("delay_ms"), ttl_ms=options.get("ttl_ms"))
+        job.set_final_job(self.name, final, keep_key=keep_key, keep_priority=keep_priority)
         job.__dict__["final_job"] = FinalJob(self.name, message)
         job.__dict__.setdefault("queues", set()).add(self.name)
 
@@ -323,6 +325,8 @@ class Queue(Generic[Body, Result]):
         given = _given(options, MessageOptions)
         defaults = {option: each for option, each in self._defaults.items() if _REPLACED_BY.get(option) not in given}
         keys = {option: derive(message) for option, derive in self._keys.items() if option not in given}
+        if "unique_key" in keys and keys["unique_key"] is None:
+            defaults |= {"if_waiting": None, "replace_within_ms": None}
         if "headers" in defaults and "headers" in given:
             given["headers"] = defaults["headers"] | given["headers"]
         return NewMessage(message, **(defaults | keys | given))
@@ -332,12 +336,15 @@ class Queue(Generic[Body, Result]):
         return replace(new, keep_outcome_ms=KEEP_RESULT_MS) if must_ask else new
 
     def _send(
-        self, client: Client | AsyncClient, messages: list[NewMessage], build: Callable[[list[NewMessage]], Call[T]]
+        self,
+        client: Client | AsyncClient,
+        prepare: Callable[[], list[NewMessage]],
+        build: Callable[[list[NewMessage]], Call[T]],
     ) -> T | Coroutine[Any, Any, T]:
         """Makes sure of the topic and then publishes, both within the client's timeout."""
         queues, timeout_s = client._work_queues, client._timeout_s  # noqa: SLF001
 
-        def call() -> Call[T]:
+        def call(messages: list[NewMessage]) -> Call[T]:
             topic = queues.topic(self.name)
             keeps_outcomes = topic is not None and topic.settings.get("keepOutcomeMs")
             return build(messages if keeps_outcomes else list(map(self._keeping_result, messages)))
@@ -346,19 +353,21 @@ class Queue(Generic[Body, Result]):
             return client.within(timeout_s).ask(each)
 
         async def send_async(client: AsyncClient) -> T:
+            messages = prepare()  # Raised here, a wrong message fails only its own call in `asyncio.gather`.
             if queues.is_known(self.name):
-                return await client.ask(call())
+                return await client.ask(call(messages))
             deadline = time.monotonic() + timeout_s
             await queues.ensure_async(self.name, ask, deadline)
-            return await client.within(left_s(deadline)).ask(call())
+            return await client.within(left_s(deadline)).ask(call(messages))
 
         if isinstance(client, AsyncClient):
             return send_async(client)
+        messages = prepare()
         if queues.is_known(self.name):
-            return client.ask(call())
+            return client.ask(call(messages))
         deadline = time.monotonic() + timeout_s
         queues.ensure(self.name, ask, deadline)
-        return client.within(left_s(deadline)).ask(call())
+        return client.within(left_s(deadline)).ask(call(messages))
 
 
 def _given(options: Mapping[str, Any], known: Any) -> dict[str, Any]:

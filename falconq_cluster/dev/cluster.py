@@ -79,7 +79,7 @@ class LocalNode:
 
     def start(self) -> None:
         """Starts the process; it is not ready yet."""
-        self.directory.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         environment.update(self.settings)
         with self.log_file.open("ab") as log:

@@ -339,6 +339,28 @@ def test_requests_go_around_fetch_but_through_the_programs_dispatcher(script, be
         assert b"sec-fetch-mode" not in head
 
 
+def test_the_programs_dispatcher_gets_each_publish_in_the_context_of_its_caller(script):
+    text = """
+    const caller = new (await import("node:async_hooks")).AsyncLocalStorage();
+    const symbol = Symbol.for("undici.globalDispatcher.1");
+    const usual = globalThis[symbol];
+    const { dispatch } = Object.getPrototypeOf(usual);
+    const seen = [];
+    function watched(options, handler) {
+      if (!options.path.endsWith("/livez")) seen.push([caller.getStore(), JSON.parse(options.body).message]);
+      return dispatch.call(usual, options, handler);
+    }
+    await client.publish(topic, 0);
+    for (const intercept of [() => (usual.dispatch = watched), () => (globalThis[symbol] = { dispatch: watched })]) {
+      intercept();
+      await Promise.all(times(3, (number) => caller.run(number, () => client.publish(topic, number))));
+      assert.deepEqual(seen.splice(0), times(3, (number) => [number, number]));
+      delete usual.dispatch;
+    }
+    """
+    script(WATCH + text)
+
+
 def test_a_replaced_global_fetch_gets_every_request_even_if_it_poses_as_the_original(script):
     text = """
     await client.publish(topic, 0);

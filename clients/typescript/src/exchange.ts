@@ -42,6 +42,10 @@ interface Dispatcher {
 /** A redirect comes from a proxy, and frameworks such as Next.js would answer from a cache of their own. */
 export const DIRECT = { redirect: "manual", ...noStore() } as const;
 const DISPATCHER = Symbol.for("undici.globalDispatcher.1");
+/** Since undici 8, the symbol above holds only an adapter for this one. */
+const WRAPPED_DISPATCHER = Symbol.for("undici.globalDispatcher.2");
+const GLOBALS = globalThis as { [DISPATCHER]?: Dispatcher; [WRAPPED_DISPATCHER]?: Dispatcher };
+const FIRST_DISPATCHER = GLOBALS[DISPATCHER];
 /** `fetch` sends these too. Some firewalls refuse a request without a user agent. */
 const USUAL_HEADERS = { Accept: "*/*", "Accept-Encoding": "gzip", "Cache-Control": "no-cache", "User-Agent": "node" };
 const DECODER = new TextDecoder();
@@ -55,8 +59,19 @@ export function exchange(request: Outgoing, ownFetch: Fetch | undefined): Promis
   return dispatcher ? dispatch(request, dispatcher) : throughFetch(request, ownFetch ?? fetch);
 }
 
+/**
+ * Returns whether requests pass through none of the program's code, which could give each the headers of its caller.
+ * A dispatcher that was set before this module was loaded counts as the program's unless it is a plain `Agent`.
+ */
+export function isPlain(ownFetch: Fetch | undefined): boolean {
+  const dispatcher = dispatcherFor(ownFetch);
+  if (!dispatcher || dispatcher !== FIRST_DISPATCHER) return false;
+  const agent = dispatcher.constructor.name === "Dispatcher1Wrapper" ? GLOBALS[WRAPPED_DISPATCHER] : dispatcher;
+  return agent?.constructor.name === "Agent" && agent.dispatch === Object.getPrototypeOf(agent).dispatch;
+}
+
 /** Returns the dispatcher of Node.js, unless requests must go through `fetch`. */
-export function dispatcherFor(ownFetch: Fetch | undefined): Dispatcher | undefined {
+function dispatcherFor(ownFetch: Fetch | undefined): Dispatcher | undefined {
   if (ownFetch || !process?.versions?.undici) return undefined;
   const { fetch } = globalThis;
   if (seen.fetch !== fetch) {
@@ -64,7 +79,7 @@ export function dispatcherFor(ownFetch: Fetch | undefined): Dispatcher | undefin
     const source = typeof fetch === "function" ? Function.prototype.toString.call(fetch) : "";
     seen = { fetch, isBuiltIn: source.includes("internal/deps/undici/undici") };
   }
-  return seen.isBuiltIn ? (globalThis as { [DISPATCHER]?: Dispatcher })[DISPATCHER] : undefined;
+  return seen.isBuiltIn ? GLOBALS[DISPATCHER] : undefined;
 }
 
 async function throughFetch(request: Outgoing, send: Fetch): Promise<Incoming> {

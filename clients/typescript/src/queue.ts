@@ -135,7 +135,9 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     message: MessageInput,
     { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
   ): void {
-    job.setFinalJob(this.name, this.#checkedAtOnce(message, options), { keepKey, keepPriority, [OF_QUEUE]: true });
+    // A final job is due when its steps have ended, so the queue's times don't apply to it.
+    const final = { ...this.#checkedAtOnce(message, options), delayMs: options.delayMs, ttlMs: options.ttlMs };
+    job.setFinalJob(this.name, final as NewMessage, { keepKey, keepPriority, [OF_QUEUE]: true });
   }
 
   /** Works like `Client.wait`, with the queue's result type. A job that forwards has no result of its own. */
@@ -206,6 +208,10 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     // A message can't have both of a pair, so the call's time replaces the queue's duration.
     if (given.dueAt) fields.delayMs = given.delayMs;
     if (given.expiresAt) fields.ttlMs = given.ttlMs;
+    if (this.#options.uniqueKey && fields.uniqueKey === undefined) {
+      fields.ifWaiting = given.ifWaiting;
+      fields.replaceWithinMs = given.replaceWithinMs;
+    }
     if (given.headers) fields.headers = { ...this.#options.headers, ...given.headers };
     return fields;
   }

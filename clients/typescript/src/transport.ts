@@ -14,7 +14,7 @@ import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
 import { describe, FalconQError, markOutage, UnknownOutcome, Unreachable } from "./errors.js";
-import { dispatcherFor, exchange, type Head } from "./exchange.js";
+import { exchange, type Head, isPlain } from "./exchange.js";
 import { headersFor, type Node, Nodes } from "./nodes.js";
 import { isTraced } from "./pool.js";
 import { Sharing } from "./sharing.js";
@@ -53,8 +53,9 @@ export interface ClientOptions {
    */
   maxConnections?: number;
   /**
-   * Whether publishes to one topic that overlap share a request. By default they do in Node.js, unless a tracer or the
-   * program's own `fetch` could add headers for each call. With `true`, a shared request has the headers of one call.
+   * Whether publishes to one topic that overlap share a request. By default they do in Node.js, unless a tracer, or
+   * the program's own `fetch` or dispatcher, could add headers for each call. With `true`, a shared request has the
+   * headers of one call.
    */
   shareRequests?: boolean;
   /** What a message's integers beyond ±(2^53 − 1) become. By default they are numbers, and rounding warns once. */
@@ -169,8 +170,8 @@ export class Transport {
 
   /** Like `ask`, for a publish that may share a request. It returns the result. */
   async publish(call: Call & { json: string; idempotencyKey: string }): Promise<unknown> {
-    // A shared request has the headers that a tracer or the program's `fetch` gives it for one of its calls.
-    if (!(this.#shareRequests ?? (dispatcherFor(this.#fetch) && !isTraced()))) return (await this.ask(call)).body;
+    // A shared request has the headers that a tracer, a `fetch` or a dispatcher gives it for one of its calls.
+    if (!(this.#shareRequests ?? (isPlain(this.#fetch) && !isTraced()))) return (await this.ask(call)).body;
     const { path, json, idempotencyKey, signal } = call;
     const times = this.#timesOf(call);
     const headers = headersOf(call);

@@ -25,7 +25,9 @@ def checker_of(kind: Any) -> Callable[[object], None]:
         is_nominal = is_record(type(value)) or len(records) == len(classes)
         if is_nominal and not takes_all and not isinstance(value, records):
             raise Misfit(f"its class is {type(value).__name__}")
-        decode(encode_json(value if isinstance(value, BINARY) else checked(value, is_message=True)))
+        received = type(decode(encode_json(value if isinstance(value, BINARY) else checked(value, is_message=True))))
+        if isinstance(value, records) and received in records and not isinstance(value, received):
+            raise Misfit(f"a worker would take it for a {received.__name__}; give the union's classes a tag")
 
     return check
 

@@ -18,6 +18,7 @@ from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
 from falconq_cluster.client.workers.outcomes import (
     CHOSEN_OUTCOMES,
+    REASON_CHARS_MAX,
     Cancelled,
     Failed,
     RejectMessage,
@@ -27,6 +28,7 @@ from falconq_cluster.client.workers.outcomes import (
     refusal_for_room,
 )
 from falconq_cluster.client.workers.settings import Settings
+from falconq_cluster.text import printable
 
 _UNLOGGED = (*CHOSEN_OUTCOMES, Failed)
 _STRAY = "The job was not cancelled, so this is a failure. To end a job without a retry, raise RejectMessage."
@@ -81,7 +83,8 @@ def conclude(topic: str, settings: Settings, loan: Loan, work: Work, raised: Exc
             context.run(log.warning, text, topic, job.id, refusal, exc_info=None if is_plain else error)
         elif isinstance(error, RejectMessage) and isinstance(error.__cause__, Misfit):
             # The handler has not chosen this. The traceback is left out, because Pydantic's error quotes the message.
-            context.run(log.error, "Message %s of topic %s becomes a dead letter: %s", job.id, topic, str(error))
+            reason = printable(str(error)[:REASON_CHARS_MAX])  # It may name the message's keys and values.
+            context.run(log.error, "Message %s of topic %s becomes a dead letter: %s", job.id, topic, reason)
         elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
             delivery = f"delivery {number}" + (f" of {most}" if most else "")

@@ -88,12 +88,14 @@ const cases = {
     const dueAt = "2030-01-01T00:00:00Z";
     const { delayMs, ...others } = { ...usual, dueAt, uniqueKey: "k", headers: { a: "1", b: "2" } };
     assert.deepEqual(row({ dueAt, uniqueKey: "k", headers: { b: "2" } }), others);
+    const keyless = new Queue("apps", { uniqueKey: () => null, ifWaiting: "replace", replaceWithinMs: "1m" });
+    assert.deepEqual(JSON.parse(keyless.outboxRow(7).body), { message: 7 });
     assert.equal(JSON.parse(BUILDS.outboxRow({ number: 1 }).body).keepOutcomeMs, DAY_MS);
   },
 
   async a_flow_creates_its_queues_and_has_a_typed_result() {
     const [first, steps] = [new Queue("texts", { keepOutcomeMs: "1h" }), new Queue("texts.words")];
-    const final = new Queue("texts.ends", z.null(), z.coerce.date());
+    const final = new Queue("texts.ends", z.null(), z.coerce.date(), { delayMs: "1h", ttlMs: "2h" });
     handlers.on(first, (job) => {
       steps.forward(job, job.message);
       final.setFinalJob(job, null);

@@ -176,6 +176,44 @@ def test_a_message_that_does_not_fit_is_logged_without_its_content(client, caplo
     assert "secret" not in caplog.text
 
 
+def test_the_keys_of_a_message_that_does_not_fit_are_logged_as_one_short_line(client, caplog):
+    class Counts(Build):
+        counts: dict[str, int]
+
+    client.publish("t", {"number": 1, "counts": {f"\n\x1b[2J{number}": "x" for number in range(1000)}})
+    assert handling(Queue("t", Counts), print).drain(client) == 0
+    [line] = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
+    assert (r"\n\x1b[2J" in line, line.isprintable(), len(line) < 2000) == (True, True, True)
+
+
+def test_a_message_that_would_arrive_as_another_class_of_its_union_is_refused():
+    class Rebuild(BaseModel):
+        number: int
+
+    queue = Queue("apps", Build | Rebuild)
+    assert queue.outbox_row(Build(number=1)) == outbox.row("apps", {"number": 1})
+    with pytest.raises(TypeError, match="would take it for a Build"):
+        queue.outbox_row(Rebuild(number=1))
+
+
+def test_a_message_without_a_unique_key_replaces_nothing(client):
+    queue = Queue("apps", int, unique_key=lambda number: number or None, if_waiting="replace", replace_within_ms="1m")
+    assert len({queue.publish(client, number).id for number in (0, 0, 1, 1)}) == 3
+
+
+def test_a_final_job_takes_neither_the_delay_nor_the_expiry_of_its_queue(client):
+    ends, handlers = Queue("texts.ends", str, str, delay_ms="1h", ttl_ms="2h"), Handlers()
+    handlers.on(TEXTS)(lambda job: ends.set_final_job(job, job.message))
+    handlers.on(ends)(lambda job: job.message)
+    assert drain_flow(client, TEXTS.name, TEXTS.publish(client, "end").id, *handlers.workers(client)).result == "end"
+
+
+async def test_a_wrong_message_fails_only_its_own_call(url):
+    async with AsyncClient(url) as client:
+        results = await asyncio.gather(*(TEXTS.publish(client, each) for each in ("a", 1, "b")), return_exceptions=True)
+    assert [type(each).__name__ for each in results] == ["Published", "TypeError", "Published"]
+
+
 def test_a_call_replaces_the_defaults():
     queue = Queue("apps", int, unique_key=str, delay_ms="1h", headers={"a": "1"}, if_waiting="replace")
     usual = {"message": 7, "uniqueKey": "7", "headers": {"a": "1"}, "ifWaiting": "replace"}

@@ -28,8 +28,8 @@ const FAILOVER_MS = 3000; // A node that only restarts is back sooner.
 
 const main = document.getElementById("view");
 const alive = new Set(); // Addresses of the members that respond while this node does not.
-const failedNode = currentRoute().query.from;
-if (failedNode) history.replaceState(null, "", hrefWith({ from: "" }));
+const failedNode = currentRoute().query.failed;
+if (failedNode) history.replaceState(null, "", hrefWith({ failed: "" }));
 
 let shown = null; // { page, route, data, address }
 let timer;
@@ -139,7 +139,7 @@ async function failOver() {
   if (Date.now() - store.silentSince < FAILOVER_MS) return;
   for (const member of otherMembers()) {
     (await isAlive(dashboardAddress(member))) ? alive.add(member.id) : alive.delete(member.id);
-    if (alive.has(member.id) && !token.value && store.silentSince) return location.replace(dashboardOf(member, { from: store.cluster.node }));
+    if (alive.has(member.id) && !token.value && store.silentSince) return location.replace(dashboardOf(member, { failed: store.cluster.node }));
   }
 }
 
