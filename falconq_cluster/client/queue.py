@@ -22,7 +22,7 @@ from falconq_cluster.client.typed.checking import checker_of
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.values import Duration, Key, Moment
-from falconq_cluster.client.work_queues import left_s
+from falconq_cluster.client.work_queues import left_s, rounded_left_s
 from falconq_cluster.client.workers.job import FinalJob, Job
 
 T = TypeVar("T")
@@ -358,7 +358,7 @@ class Queue(Generic[Body, Result]):
                 return await client.ask(call(messages))
             deadline = time.monotonic() + timeout_s
             await queues.ensure_async(self.name, ask, deadline)
-            return await client.within(left_s(deadline)).ask(call(messages))
+            return await client.within(rounded_left_s(deadline, timeout_s)).ask(call(messages))
 
         if isinstance(client, AsyncClient):
             return send_async(client)

@@ -1,18 +1,21 @@
 """Makes sure that the topic of a `Queue` exists as a work queue, and remembers its settings.
 
 Rules:
-- A topic that exists is never changed.
+- A topic that exists is not changed, unless it has taken the place of the work queue that the last lookup found. After
+  a deletion or a restore, a publish that relied on that lookup has created it as an ordinary topic.
 - A refusal is no error, because in production the topic file and `topic_defaults` decide. The request that follows
   reports whatever matters to it.
-- Calls of one event loop look a topic up one at a time, so a burst of publishes makes one lookup.
+- Calls of one event loop look a topic up one at a time, and all go on together once one has succeeded.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from itertools import islice
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -25,6 +28,9 @@ from falconq_cluster.client.errors import PreconditionFailed, ProblemError, Topi
 
 KNOWN_S, UNKNOWN_S = 60.0, 5.0
 """How long a lookup is relied on: if it has found the topic, and if that was missing or could not be read."""
+_TIMEOUT_STEPS = 20
+_Line = OrderedDict[asyncio.Future[None], None]
+"""The calls that need a topic, in the order of their arrival. The first one looks it up."""
 
 
 class _Known(NamedTuple):
@@ -37,7 +43,7 @@ class WorkQueues:
 
     def __init__(self) -> None:
         self._known: dict[str, _Known] = {}
-        self._locks = WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock]()
+        self._lines = WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], _Line]()
 
     def is_known(self, name: str) -> bool:
         return name in self._known and time.monotonic() < self._known[name].until
@@ -54,21 +60,28 @@ class WorkQueues:
         self, name: str, ask: Callable[[Call[Any], float], Awaitable[object]], deadline: float
     ) -> None:
         """Works like `ensure`."""
-        lock = self._locks.setdefault((asyncio.get_running_loop(), name), asyncio.Lock())
+        loop = asyncio.get_running_loop()
+        line, turn = self._lines.setdefault((loop, name), OrderedDict()), loop.create_future()
+        line[turn] = None
         try:
-            async with asyncio.timeout(left_s(deadline)):
-                await lock.acquire()
-        except TimeoutError:
-            raise Unreachable(f"topic {name} could not be looked up in time, so nothing was sent to it") from None
-        try:
+            if len(line) > 1:
+                await asyncio.wait([turn], timeout=left_s(deadline))
             if not self.is_known(name):
+                if next(iter(line), None) is not turn:
+                    raise Unreachable(f"topic {name} could not be looked up in time, so nothing was sent to it")
                 await drive_async(self._calls(name), lambda call: ask(call, left_s(deadline)))
         finally:
-            lock.release()
+            line.pop(turn, None)
+            for each in islice(line, None if self.is_known(name) else 1):
+                if not each.done():
+                    each.set_result(None)
+            if self.is_known(name):
+                line.clear()
 
     def _calls(self, name: str) -> Calls[None]:
+        last = self.topic(name) if name in self._known else None
         try:
-            self._known[name] = _Known((yield from _found_or_created(name)), time.monotonic() + KNOWN_S)
+            self._known[name] = _Known((yield from _found_or_created(name, last)), time.monotonic() + KNOWN_S)
         except UnknownOutcome as error:  # The caller would take this for the outcome of its message.
             raise Unreachable(f"topic {name} could not be created in time, so nothing was sent to it") from error
         except ProblemError as error:
@@ -82,14 +95,23 @@ def left_s(deadline: float) -> float:
     return max(deadline - time.monotonic(), 0.001)
 
 
-def _found_or_created(name: str) -> Calls[Topic]:
+def rounded_left_s(deadline: float, timeout_s: float) -> float:
+    """Rounds `left_s` down to a few steps, because only publishes with equal timeouts share a request."""
+    left, step_s = left_s(deadline), timeout_s / _TIMEOUT_STEPS
+    return left // step_s * step_s if left > step_s else left
+
+
+def _found_or_created(name: str, last: Topic | None) -> Calls[Topic]:
     found: Topic
+    declare = topics.put_topic(name, {"workQueue": True})
     try:
         found = yield topics.topic(name)
     except TopicNotFound:
-        create = topics.put_topic(name, {"workQueue": True})
         try:
-            found = yield replace(create, headers={**create.headers, "If-None-Match": "*"})
+            found = yield replace(declare, headers={**declare.headers, "If-None-Match": "*"})
         except PreconditionFailed:  # Somebody else has just created it.
             found = yield topics.topic(name)
+    was_work_queue = last is not None and last.settings.get("workQueue") and last.created_at != found.created_at
+    if was_work_queue and not found.settings.get("workQueue"):
+        found = yield declare
     return found

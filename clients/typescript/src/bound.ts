@@ -15,7 +15,7 @@ import { process } from "./worker/runtime.js";
 interface Waiter {
   until: number;
   /** This is undefined once the waiter has given up. */
-  admit?: () => void;
+  end?: (hasPlace: boolean) => void;
   next?: Waiter;
 }
 
@@ -54,18 +54,24 @@ export class Bound {
   wait(topic: string, until: number, signal?: AbortSignal): Promise<boolean> {
     return new Promise((resolve) => {
       const end = (hasPlace: boolean) => {
-        waiter.admit = undefined;
+        waiter.end = undefined;
         cancel();
         forget();
         resolve(hasPlace);
       };
-      const waiter: Waiter = { until, admit: () => end(true) };
+      const waiter: Waiter = { until, end };
       const cancel = timeoutAt(until, () => end(false));
       const forget = onAbort(signal, () => end(false));
       const line = this.#lines.get(topic);
       if (line) line.last.next = waiter;
       this.#lines.set(topic, { first: line?.first ?? waiter, last: waiter });
     });
+  }
+
+  /** Ends every wait for this topic, without a place. */
+  dismiss(topic: string): void {
+    for (let waiter = this.#lines.get(topic)?.first; waiter; waiter = waiter.next) waiter.end?.(false);
+    this.#lines.delete(topic);
   }
 
   release(topic = ""): void {
@@ -87,12 +93,12 @@ export class Bound {
       const [topic, { first, last }] = next;
       let waiter: Waiter | undefined = first;
       // The timer of a waiter whose time is over may be late. Its request could only end with an unknown outcome.
-      while (waiter && (!waiter.admit || waiter.until <= performance.now())) waiter = waiter.next;
+      while (waiter && (!waiter.end || waiter.until <= performance.now())) waiter = waiter.next;
       this.#lines.delete(topic);
       if (waiter?.next) this.#lines.set(topic, { first: waiter.next, last });
-      if (waiter?.admit) {
+      if (waiter?.end) {
         this.#count(topic, 1);
-        waiter.admit();
+        waiter.end(true);
         return;
       }
     }

@@ -1,10 +1,11 @@
 /**
  * Makes sure that the topic of a `Queue` exists as a work queue, and remembers its settings.
  *
- * - A topic that exists is never changed.
+ * - A topic that exists is not changed, unless it has taken the place of the work queue that the last lookup found. After
+ *   a deletion or a restore, a publish that relied on that lookup has created it as an ordinary topic.
  * - A refusal is no error, because in production the topic file and `topic_defaults` decide. The request that follows
  *   reports whatever matters to it.
- * - Calls look a topic up one at a time, so a burst of publishes makes one lookup.
+ * - Calls look a topic up one at a time, and all go on together once one has succeeded.
  */
 
 import { Bound } from "./bound.js";
@@ -18,6 +19,7 @@ import type { CallOptions, Topic } from "./types.js";
 
 /** How long a lookup is relied on: if it has found the topic, and if that was missing or could not be read. */
 const VALID_MS = { known: 60_000, unknown: 5000 };
+const TIMEOUT_STEPS = 20;
 
 /** The key of a client's `WorkQueues`. A program may have several copies of this package, which all share it. */
 export const WORK_QUEUES: unique symbol = Symbol.for("falconq-cluster.workQueues");
@@ -48,39 +50,49 @@ export class WorkQueues {
   /** Creates the topic if it is missing and the token may. It throws only transient errors, and a signal's reason. */
   async ensure(name: string, options: WithUnits<CallOptions> & Pick<Call, "bound">): Promise<Ensured> {
     const { signal, bound } = options;
-    const deadline = performance.now() + milliseconds(options.timeoutMs ?? this.#transport.timeoutMs);
-    const timeLeft = () => Math.max(Math.ceil(deadline - performance.now()), 1);
+    const timeoutMs = milliseconds(options.timeoutMs ?? this.#transport.timeoutMs);
     const entry = this.#entries.get(name) ?? { until: 0, turn: new Bound(1) };
     this.#entries.set(name, entry);
-    if (performance.now() >= entry.until) {
-      signal?.throwIfAborted();
-      if (!entry.turn.tryTake(name) && !(await entry.turn.wait(name, deadline, signal))) {
-        signal?.throwIfAborted();
-        throw new Unreachable(`topic ${name} could not be looked up in time, so nothing was sent to it`);
-      }
+    const isKnown = () => performance.now() < entry.until;
+    if (isKnown()) return { topic: entry.topic, timeoutMs };
+    const deadline = performance.now() + timeoutMs;
+    const timeLeft = () => Math.max(Math.ceil(deadline - performance.now()), 1);
+    signal?.throwIfAborted();
+    if (entry.turn.tryTake(name) || (await entry.turn.wait(name, deadline, signal))) {
       try {
         const ask = (call: Call) => this.#transport.ask({ ...call, signal, bound, timeoutMs: timeLeft() });
-        if (performance.now() >= entry.until) {
-          entry.topic = await foundOrCreated(name, ask).catch((error) => ignoreRefusal(name, error));
-          entry.until = performance.now() + (entry.topic ? VALID_MS.known : VALID_MS.unknown);
-        }
+        entry.topic = await foundOrCreated(name, entry.topic, ask).catch((error) => ignoreRefusal(name, error));
+        entry.until = performance.now() + (entry.topic ? VALID_MS.known : VALID_MS.unknown);
+        entry.turn.dismiss(name);
       } finally {
         entry.turn.release(name);
       }
+    } else if (!isKnown()) {
+      signal?.throwIfAborted();
+      throw new Unreachable(`topic ${name} could not be looked up in time, so nothing was sent to it`);
     }
-    return { topic: entry.topic, timeoutMs: timeLeft() };
+    // Only publishes with equal timeouts share a request, so the rest is rounded down to whole steps.
+    const stepMs = timeoutMs / TIMEOUT_STEPS;
+    return { topic: entry.topic, timeoutMs: Math.floor(Math.floor(timeLeft() / stepMs) * stepMs) || timeLeft() };
   }
 }
 
-async function foundOrCreated(name: string, ask: (call: Call) => Promise<{ body: unknown }>): Promise<Topic> {
+async function foundOrCreated(
+  name: string,
+  last: Topic | undefined,
+  ask: (call: Call) => Promise<{ body: unknown }>,
+): Promise<Topic> {
   const path = `/v1/topics/${segment(name)}`;
   const read = () => ask({ path: `${path}?consistency=linearizable` });
-  const create = () => ask({ path, method: "PUT", json: '{"workQueue":true}', headers: { "If-None-Match": "*" } });
+  const declare = { path, method: "PUT", json: '{"workQueue":true}' } as const;
+  const create = () => ask({ ...declare, headers: { "If-None-Match": "*" } });
   const { body } = await read()
     .catch((error) => (hasCode(error, "topic_not_found") ? create() : Promise.reject(error)))
     // Somebody else has just created it, or else an earlier try of this call.
     .catch((error) => (hasCode(refusalOf(error), "precondition_failed") ? read() : Promise.reject(error)));
-  return body as Topic;
+  const found = body as Topic;
+  const isReplaced = last?.workQueue && !found.workQueue && found.createdAt !== last.createdAt;
+  return isReplaced ? ((await ask(declare)).body as Topic) : found;
 }
 
 function refusalOf(error: unknown): unknown {

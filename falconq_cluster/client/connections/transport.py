@@ -13,6 +13,7 @@ import math
 import os
 import socket
 import ssl
+import sys
 import threading
 import time
 from collections import defaultdict, deque
@@ -141,6 +142,14 @@ class Connection(BaseConnection):
             wait_s, is_last = max(min(look_at, ends_at) - time.monotonic(), 0.001), look_at >= ends_at
 
 
+def _has_greenlets_with_real_locks() -> bool:
+    """Returns whether only the sockets are patched, so that a wait for a slot would block the slots' holders too."""
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("socket"):
+        return not gevent.is_module_patched("threading")
+    eventlet = sys.modules.get("eventlet.patcher")
+    return bool(eventlet and eventlet.is_monkey_patched("socket") and not eventlet.is_monkey_patched("thread"))
+
+
 class Transport:
     """A pool of connections to all nodes."""
 
@@ -156,7 +165,7 @@ class Transport:
 
     def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
-        bound = self._bounds[os.getpid()]
+        bound = None if _has_greenlets_with_real_locks() else self._bounds[os.getpid()]
         return drive(exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=bound), self._send)
 
     @contextmanager

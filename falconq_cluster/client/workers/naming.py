@@ -74,7 +74,7 @@ async def _ensure_queue(state: RunState, timeout_s: float) -> None:
             log.warning("Topic %s could not be looked up, and that will be retried: %s", name, error)
             await asyncio.sleep(PAUSE_S)
     if (topic := state.work_queues.topic(name)) is None:
-        text = "Topic %s was not found, and this worker may not create it. Declare %s in your topic file."
+        text = "This worker's token can neither find nor create topic %s. If it is missing, declare %s in a topic file."
     elif not topic.settings.get("workQueue"):
         text = "Topic %s is no work queue, so it may drop unfinished jobs. Run `falconq topic set %s workQueue=true`."
     else:

@@ -1,5 +1,8 @@
 // The cases of TypeScript's typed queues. The arguments are an empty node's URL and admin token, and the name of a case.
+import { skip } from "./clock.mjs";
+
 import assert from "node:assert/strict";
+import { subscribe } from "node:diagnostics_channel";
 import { Client, Handlers, NoResult, Queue, Unreachable } from "falconq-cluster";
 import { z } from "zod";
 
@@ -44,7 +47,7 @@ const cases = {
     const created = await (await fetch(`${url}/v1/tokens`, { method: "POST", headers, body })).json();
     handlers.on(BUILDS, () => 0);
     assert.equal(await handlers.drain(new Client(url, { token: created.token })), 0);
-    assert.match(lines.join("\n"), /^warn: The topic apps was not found.* Declare apps in your topic file\.$/);
+    assert.match(lines.join("\n"), /^warn: .* neither find nor create the topic apps\. .* in your topic file\.$/);
   },
 
   async a_queue_in_place_of_its_name_is_explained() {
@@ -120,6 +123,24 @@ const cases = {
     assert.equal(seen.size, 300);
     const nobody = new Client("http://127.0.0.1:1", { timeoutMs: 100 });
     await Promise.all([1, 2].map((each) => assert.rejects(queue.publish(nobody, each), Unreachable)));
+  },
+
+  async a_first_burst_shares_its_requests() {
+    let count = 0;
+    subscribe("undici:client:sendHeaders", () => count++);
+    await Promise.all(Array.from({ length: 1000 }, (_, number) => BUILDS.publish(client, { number })));
+    assert.equal((await client.topic("apps")).stored.messages, 1000);
+    assert.ok(count < 30, `${count} requests`);
+  },
+
+  async a_deleted_queue_becomes_a_work_queue_again() {
+    await BUILDS.publish(client, { number: 1 });
+    await client.deleteTopic("apps");
+    await BUILDS.publish(client, { number: 2 });
+    assert.ok(!(await client.topic("apps")).workQueue);
+    skip(61_000); // The client relies on its last lookup for a minute.
+    await BUILDS.publish(client, { number: 3 });
+    assert.equal((await client.topic("apps")).workQueue, true);
   },
 
   async the_text_of_a_failure_has_its_error() {

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -25,7 +27,7 @@ from falconq_cluster.client.connections import sharing
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, KeyReused, TopicFull, UnknownPriority
 from falconq_cluster.client.reserve import use_reserve
-from tests.cluster.support.waiting import until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
 
 class Proxy:
@@ -371,6 +373,26 @@ async def test_the_threads_of_a_blocking_client_share_the_bound_and_a_forked_pro
             proxy.goes_on.set()
             await asyncio.gather(*calls)
     assert len(proxy.peers) == 3
+
+
+GREENLETS = """
+import sys
+from gevent import monkey
+monkey.patch_all(thread=sys.argv[2] == "True")
+import gevent
+from falconq_cluster.client import Client
+
+client = Client(sys.argv[1], max_connections=2)
+gevent.joinall([gevent.spawn(client.publish, "t", each) for each in range(20)], raise_error=True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("are_threads_patched", [True, False])
+def test_more_greenlets_than_connections_all_publish(url, client, are_threads_patched):
+    command = [sys.executable, "-c", GREENLETS, url, str(are_threads_patched)]
+    subprocess.run(command, check=True, timeout=DEADLINE_SECONDS)
+    assert sorted(stored(client).values()) == list(range(20))
 
 
 def test_a_bound_below_one_is_refused():

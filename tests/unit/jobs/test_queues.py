@@ -16,6 +16,7 @@ from pydantic import BaseModel
 
 from falconq_cluster import outbox
 from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Queue, Unreachable
+from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 from tests.unit.jobs.memory_node import memory_node
@@ -121,7 +122,7 @@ def test_a_token_that_may_not_create_the_topic_still_publishes_and_works(caplog)
         with Client(url, token=tokens[0]) as web, Client(url, token=tokens[1]) as builder:
             handlers = handling(BUILDS, lambda _: UUID(int=1))
             assert handlers.drain(builder) == 0
-            assert "may not create it" in complaints(caplog)[0]
+            assert "can neither find nor create" in complaints(caplog)[0]
             published = BUILDS.publish(web, Build(number=1))
             assert handlers.drain(builder) == 1
             assert BUILDS.wait(web, published.id).result == UUID(int=1)
@@ -275,6 +276,39 @@ async def test_a_burst_looks_the_topic_up_once(url, monkeypatch):
     async with AsyncClient(url) as client:
         await asyncio.gather(*(TEXTS.publish(client, str(each)) for each in range(200)))
         assert methods == ["GET", "PUT", *["POST"] * 200]
+
+
+async def test_a_first_burst_shares_its_requests(url, monkeypatch):
+    sent, send = [], AsyncTransport._send
+    monkeypatch.setattr(AsyncTransport, "_send", lambda self, *given: sent.append(given) or send(self, *given))
+    async with AsyncClient(url) as client:
+        await asyncio.gather(*(TEXTS.publish(client, str(each)) for each in range(1000)))
+        assert (await client.topic("texts")).stored_count == 1000
+    assert 0 < len(sent) < 30
+
+
+async def test_the_next_call_looks_the_topic_up_if_the_first_is_cancelled(url):
+    async with AsyncClient(url) as client:
+        first, *others = [asyncio.create_task(TEXTS.publish(client, each)) for each in "abc"]
+        await asyncio.sleep(0)
+        first.cancel()
+        await asyncio.gather(*others)
+        topic = await client.topic("texts")
+    assert (topic.stored_count, topic.settings["workQueue"]) == (2, True)
+
+
+@pytest.mark.parametrize("is_deleted", [True, False])
+def test_a_queue_becomes_a_work_queue_again_after_a_deletion_but_not_after_a_change(client, is_deleted):
+    TEXTS.publish(client, "first")
+    if is_deleted:
+        client.delete_topic("texts")
+    else:
+        client.put_topic("texts", {"workQueue": False})
+    TEXTS.publish(client, "within the minute")
+    known = client._work_queues._known
+    known["texts"] = known["texts"]._replace(until=0)
+    TEXTS.publish(client, "after the minute")
+    assert bool(client.topic("texts").settings.get("workQueue")) == is_deleted
 
 
 async def test_publishers_that_race_all_find_the_queue(url):

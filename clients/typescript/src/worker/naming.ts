@@ -40,7 +40,7 @@ export async function ensureQueue(
 /** Returns what is wrong with the topic that `ensureQueue` has found, or nothing if it is a work queue. */
 export function warningOfQueue(name: string, topic: Topic | undefined): string | undefined {
   if (!topic) {
-    return `The topic ${name} was not found, and this worker may not create it. Declare ${name} in your topic file.`;
+    return `This worker's token can neither find nor create the topic ${name}. If it is missing, declare it in your topic file.`;
   }
   const advice = `Run \`falconq topic set ${name} workQueue=true\`.`;
   return topic.workQueue ? undefined : `The topic ${name} is no work queue, so it may drop unfinished jobs. ${advice}`;
