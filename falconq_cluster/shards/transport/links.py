@@ -145,6 +145,7 @@ class Link(asyncio.Protocol):
             self._opening = None
             if self._reader is not None:
                 self.close()
+                self._drop_transport()  # uvloop does not call `connection_lost` after a cancelled connect.
 
     def send(self, data: bytes, done: Callable[[Link, Relayed | None], None]) -> None:
         """Writes a request. `done` is called once: with the response, or with None if the connection ends before."""
@@ -186,7 +187,15 @@ class Link(asyncio.Protocol):
                 discard_on_close(self._transport.get_extra_info("socket"))
             self._transport.abort()
 
+    def _drop_transport(self) -> None:
+        """Breaks the cycle with the transport, whose TLS buffers must not wait for the garbage collector."""
+        if hasattr(self, "_transport"):
+            del self._transport
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self._opening is None:  # `open` has given up.
+            transport.close()
+            return
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=1, low=0)
         if self._dialler.tls is not None:
@@ -308,7 +317,7 @@ class Link(asyncio.Protocol):
         del exc
         self.is_open, self._parts, self._whole = False, [], None
         self._unwritten.clear()
-        del self._transport  # Its TLS buffers must not wait for the garbage collector.
+        self._drop_transport()
         self._hold(0)
         self._dialler.grown.pop(self, None)
         if self._room_poll is not None:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import socket
+import weakref
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.clock import LoopClock
 from falconq_cluster.gateway.http.connections import SPARE_SECONDS
 from falconq_cluster.shards.transport.calls import Reach
 from falconq_cluster.shards.transport.hop import Hop
-from falconq_cluster.shards.transport.links import Dialler
+from falconq_cluster.shards.transport.links import Contact, Dialler, Link
 from falconq_cluster.shards.transport.pool import Pool, PoolGroup, RelayLimits
 from tests.cluster.support.impatient import connections, gauge, impatient_clients, raw_request
 from tests.cluster.support.processes import SECRET
@@ -128,3 +132,32 @@ async def test_a_request_that_is_cancelled_after_its_response_leaves_the_link_to
         assert pool.begin(Hop(remaining_ms=PATIENCE_MS), PUBLISH, second.set_result) is not None
         answered.cancel()
         assert getattr(await second, "status", "unknown outcome") == 201
+
+
+def test_a_link_that_is_given_up_at_any_moment_of_its_opening_is_freed_without_the_collector():
+    """A burst of requests freezes its objects, so a cycle among them would stay."""
+    dialler = Dialler(
+        secret=b"", tls=None, timeout_ms=PATIENCE_MS, decrypted=memoryview(b""), responses=ResponseBudget(1 << 20)
+    )
+
+    async def given_up(port, iteration_count):
+        link = Link(Contact(f"127.0.0.1:{port}"))
+        opening = asyncio.create_task(link.open(dialler, HOME, ""))
+        for _ in range(iteration_count):
+            await asyncio.sleep(0)
+        opening.cancel()
+        await asyncio.wait([opening])
+        return weakref.ref(link)
+
+    async def kept():
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            links = [await given_up(listener.getsockname()[1], count) for count in range(12)]
+            for _ in range(10):
+                await asyncio.sleep(0)
+            return [count for count, link in enumerate(links) if link()]
+
+    gc.disable()
+    try:
+        assert not uvloop.run(kept())
+    finally:
+        gc.enable()
