@@ -115,21 +115,31 @@ def _has_served_before_refusal(lane, other) -> bool:
 @asynccontextmanager
 async def requests() -> AsyncIterator[Opened]:
     """Requests to two gateways, one of which has the lane."""
-    ways = _Way(has_lane=True), _Way(has_lane=False)
-    for way in ways:
-        await way.gateway.start(Address("127.0.0.1", 0))
+    ways: list[_Way] = []
+
+    async def close() -> None:
+        while ways:
+            await ways.pop().gateway.drain(0)
+
+    async def start() -> None:
+        ways.extend((_Way(has_lane=True), _Way(has_lane=False)))
+        for way in ways:
+            await way.gateway.start(Address("127.0.0.1", 0))
 
     async def try_one(mutator: Mutator) -> None:
         data = mutator.made()
         lane, other = [await way.answer(data) for way in ways]
         assert lane == other or _has_served_before_refusal(lane, other), f"the lane: {lane}, aiohttp: {other}"
         assert b"500" not in lane[0], "an internal error"
+        if lane[2] != other[2]:  # Only one broker has served a request, so the two would now respond differently.
+            await close()
+            await start()
 
     try:
+        await start()
         yield Opened(REQUESTS, HTTP_WORDS, try_one)
     finally:
-        for way in ways:
-            await way.gateway.drain(0)
+        await close()
 
 
 @asynccontextmanager
