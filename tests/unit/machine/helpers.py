@@ -131,13 +131,17 @@ def problems_of(node: Node) -> list[str]:
     return [*found, *references.end(), *broken(node.machine.state)]
 
 
-def stray_gaps(machine: Machine, topic: TopicState) -> list[RecordBatch]:
-    """Returns the gaps that follow another gap, although no cursor keeps the two apart or has yet to reach them."""
+def stray_gaps(machine: Machine, topic: TopicState, earlier_stops=()) -> list[RecordBatch]:
+    """Returns the gaps that follow another gap, although no cursor keeps the two apart or has yet to reach them.
+
+    Each of the `earlier_stops` is the partition, the level and the offset of a cursor that has kept two gaps apart.
+    """
     found = []
     for partition in topic.partitions if machine.cluster.version >= JOINED_GAPS_VERSION else ():
         cursors = [consumer.cursors_of(partition) for consumer in topic.consumers.values()]
         for number, level in enumerate(partition.levels):
             stops = [at.next_offset for each in cursors for at in (each[number], each[number].indexed) if at]
+            stops += [offset for *place, offset in earlier_stops if place == [partition.number, number]]
             end = min((each[number].next_offset for each in cursors if not each[number].taken_count), default=1 << 62)
             pairs = pairwise(
                 takewhile(lambda batch, end=end: batch.base < end, level.batches(machine.reader, level.trimmed_base))

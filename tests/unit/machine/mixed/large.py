@@ -50,6 +50,11 @@ class LargeRun:
         """Those of them that have no time to live, and were never delivered."""
         self.kept = []
         """The positions whose leases a worker still holds."""
+        self.stops = set()
+        """Where the cursor was when expired messages ahead of it became gaps.
+
+        Passing those settles nothing, so no scan comes back to join them with the gap before the cursor.
+        """
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -182,10 +187,17 @@ class LargeRun:
                     break
                 for operation in due:
                     self._apply(operation)
+                    if isinstance(operation, RemoveSettled):
+                        self._note_stops()
             else:
                 raise AssertionError(f"the upkeep never ends: {str(due)[:300]}")
-        assert not (stray := stray_gaps(self.node.machine, self.topic)), f"{len(stray)} gaps are not joined"
+        stray = stray_gaps(self.node.machine, self.topic, self.stops)
+        assert not stray, f"{len(stray)} gaps are not joined"
         assert not (problems := broken(self.node.machine.state)), problems
+
+    def _note_stops(self):
+        for partition, cursors in self.topic.consumers[CONSUMER].cursors.items():
+            self.stops |= {(partition, level, at.next_offset) for level, at in enumerate(cursors) if at.gaps_ahead}
 
     def _upkeep(self):
         node, topic, state = self.node, self.topic, self.node.machine.state

@@ -502,6 +502,7 @@ class Model:
             case DeleteOutcomes():
                 topic = self.topics[operation.topic]
                 topic.deleted_ms = self._tx.elapsed_ms
+                self.outcomes.deleted(self._tx, topic)
                 topic.deleted_at_ms = max(topic.deleted_at_ms, self._tx.log_time_ms)
             case SetClockBack() if self._tx.events:
                 self._set_back(self._tx.events[-1].step_ms)
@@ -773,7 +774,8 @@ class Model:
                 return
             last = [each for each in topic.messages.values() if each.id == last.id][-1]
             leases = (each.in_flight[last] for each in topic.consumers.values() if last in each.in_flight)
-            if any(held.nonce and held.until_ms > self._tx.elapsed_ms for held in leases):
+            # In a dead-letter topic, a redrive may take a leased message away, which settles it.
+            if not last.is_cancelled and any(held.nonce and held.until_ms > self._tx.elapsed_ms for held in leases):
                 assert is_skipped, f"{schedule} came while {last} was leased"
                 return
         is_needed = any(last in each.waiting or last in each.in_flight for each in topic.consumers.values())

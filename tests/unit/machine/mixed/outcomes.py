@@ -48,7 +48,7 @@ class End:
     later: list[Job] = field(default_factory=list, repr=False)
     """Its own steps in the order of the forward, and then its final job."""
     keep_ms: int = 0
-    """For how long its result is kept. A final job of another consumer prolongs only the outcome."""
+    """For how long its result, or its redriven copy, is kept. Another consumer's final job does not prolong that."""
     is_replayed: bool = False
     """Whether the consumer has received the message again since, or is owed an edit of it."""
 
@@ -58,9 +58,9 @@ class Tries:
     """What one consumer's workers have done with a job."""
 
     started_ms: int = 0
+    """The log time of the last delivery, or 0 if that was given back."""
     error_ends_ms: float = math.inf
     """The elapsed time at which a success no longer keeps its error. A replay after that can't bring it back."""
-    """The log time of the last delivery, or 0 if that was given back."""
     worker: object = None
     error: str = ""
 
@@ -174,6 +174,12 @@ class Outcomes:
             job.first_ended_ms = min(job.first_ended_ms, tx.log_time_ms)
             self._ended(job, is_announced=job.keep_ms > 0)
 
+    def deleted(self, tx, topic):
+        """The topic's outcomes were deleted, and with them the errors of the jobs that have succeeded."""
+        for job in topic.jobs.values():
+            for name in job.acked_by:
+                job.tries[name].error_ends_ms = min(job.tries[name].error_ends_ms, tx.elapsed_ms)
+
     def removed(self, tx, topic, message, removal):
         job = topic.jobs[message.id]
         job.removal, job.removed_ms = removal, tx.elapsed_ms
@@ -200,6 +206,7 @@ class Outcomes:
                 new.death, old.tries[name].error = (old, name), ""
                 old.first_ended_ms = min(old.first_ended_ms, tx.log_time_ms)
                 old.ends[name] = old.deaths[name] = End("dead", topic.consumers.get(name), tx.elapsed_ms, letter=new)
+                old.ends[name].keep_ms = old.keep_ms
                 self._ended(old, is_announced=True)
             elif new.topic is topic and topic.state.is_dead_letters:
                 self._put_back(old, new, headers[CONSUMER])
@@ -230,7 +237,7 @@ class Outcomes:
         # may be redriven again, and the job's history stays with the first copy.
         if job.deaths[name].letter is letter and job.deaths[name].copy is None:
             job.ends[name] = job.deaths[name]
-            job.ends[name].copy, job.ends[name].is_replayed, copy.keep_ms = copy, False, job.keep_ms
+            job.ends[name].copy, job.ends[name].is_replayed, copy.keep_ms = copy, False, job.ends[name].keep_ms
             self._ended(job, is_announced=True)
 
     def _exists(self, job):

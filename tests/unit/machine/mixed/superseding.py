@@ -81,7 +81,9 @@ class Superseding:
             if row is None or not row.is_cancelled or (found and not row.reason):
                 continue
             if row.successor:
-                later = self._jobs[self._key_of[job]][self._jobs[self._key_of[job]].index(job) + 1 :]
+                # A job that a move task has brought from another topic counts among this topic's jobs of its key.
+                own = self._jobs[topic.state.name, self._key_of[job][1]]
+                later = [each for each in own if each.message.id > job.message.id]
                 is_overtaken = {*later} & received or (job, consumer.state.name) in self._ended
                 assert is_overtaken, f"{message} was cancelled, although nothing has overtaken it"
                 self._ended.add((job, consumer.state.name))

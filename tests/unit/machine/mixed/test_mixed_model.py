@@ -69,6 +69,21 @@ def test_a_lookup_is_right_beside_a_planted_consumer_and_after_a_second_redrive_
     kind(seed).run()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "seed"),
+    [
+        pytest.param(ScheduleRun, 77530377, id="a schedule's leased message is redriven"),
+        pytest.param(FlowRun, 77530434, id="a final job prolongs a dead job before its redrive"),
+        pytest.param(FlowRun, 77531754, id="a job is replayed after its outcome was deleted"),
+        pytest.param(Run, 77532376, id="a unique job is moved to a topic that has its key"),
+        pytest.param(LargeRun, 77531743, id="messages expire on both sides of a cursor"),
+    ],
+)
+def test_the_model_agrees_where_rare_features_meet(kind, seed):
+    kind(seed).run()
+
+
 def test_one_operation_may_lease_a_job_in_one_round_and_its_replacement_in_the_next():
     UniqueRun(92000008).run()
 
