@@ -1,6 +1,6 @@
 """Runs the examples of a page from top to bottom, as a reader would, so that a page needs no code for its test.
 
-- `python` blocks continue one program. They run in this process, which saves starting an interpreter for each.
+- `python` blocks continue one program. They run as `__main__` of this process, which saves starting an interpreter.
 - Each `ts` block and each `sh` block is a program of its own.
 - A `text` block that follows an example is all that the example prints. A `json` block is a part of it.
 - An example that runs a worker is stopped once it has printed its text.
@@ -23,6 +23,8 @@ from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
+
+import pytest
 
 from falconq_cluster.client import Client, Worker
 from tests.clients.tools import modules_with
@@ -83,15 +85,19 @@ class Reader:
                 need_tools()
             elif language == "sh" and "aws " in text:
                 need_aws()
-        with mock.patch.object(Client, "__init__", autospec=True, side_effect=Client.__init__) as clients:
+        with (
+            mock.patch.object(Client, "__init__", autospec=True, side_effect=Client.__init__) as clients,
+            pytest.MonkeyPatch.context() as patches,
+        ):
+            module = ModuleType("__main__")
+            patches.setitem(sys.modules, "__main__", module)  # Annotations are resolved through this entry.
             try:
-                await self._follow(page, variables)
+                await self._follow(page, variables, module)
             finally:
                 for call in clients.call_args_list:  # A reader's clients end with their process.
                     call.args[0].close()
 
-    async def _follow(self, page, variables):
-        sys.modules["example"] = module = ModuleType("example")  # Annotations are resolved through this entry.
+    async def _follow(self, page, variables, module):
         for (language, text), (kind, after) in pairwise([*fenced(page, self.cluster), ("", "")]):
             shown = after if kind in ("text", "json") else ""
             if language == "python":
