@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import MagicMock, Mock
+from unittest.mock import MagicMock, Mock, patch
 
 import pytest
 
@@ -236,7 +236,8 @@ if sys.platform == "linux":
         with socket.create_server(("127.0.0.1", 0)) as listening:
             loop, relaying = asyncio.get_running_loop(), Link(Contact("127.0.0.1:1"))
             relaying._dialler, relaying._reader, ended = MagicMock(tls=None), None, loop.create_future()
-            await loop.create_connection(lambda: relaying, *listening.getsockname())
+            with patch.object(relaying, "_opening", MagicMock()):  # A link accepts a connection only while it opens.
+                await loop.create_connection(lambda: relaying, *listening.getsockname())
             with listening.accept()[0] as accepted:
                 drop_all_packets(accepted)
                 relaying.send(b"a deletion", lambda _, response: ended.set_result(response))
