@@ -9,7 +9,8 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import until
 
-DISK_MEBIBYTES = 256
+DISK_MEBIBYTES = 512
+"""The threshold is a quarter of this. It must exceed the 80 MiB that a node at full speed writes after crossing it."""
 MESSAGE = os.urandom(200_000).hex()
 """Random, since the store may compress."""
 MESSAGES_MAX = 2 * (DISK_MEBIBYTES << 20) // len(MESSAGE)
