@@ -24,7 +24,7 @@ RELEASES = {
     "0.5.0": "f79abf6e",
     "0.6.0": "74a23eb5",
     "0.7.0": "c466950a",
-    "0.8.0": "06ae2c5c",
+    "0.8.0": "ae60be52",
 }
 """The commit of each release, the oldest first. A clone may lack the tags."""
 PYTHON_PACKAGES = (".", "clients/python")

@@ -26,7 +26,7 @@ RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index
     && find /opt/falconq -path '*/pygments/lexers/_*_builtins.py' -delete
 
 FROM python:3.11-slim-bookworm
-ARG VERSION=0.8.0
+ARG VERSION=0.9.0.dev0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="FalconQ Cluster" \
       org.opencontainers.image.description="A replicated message broker behind plain HTTP, with priority levels on a Raft log" \

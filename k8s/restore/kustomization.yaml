@@ -7,4 +7,4 @@ resources:
   - pod.yaml
 images:
   - name: falconq-cluster
-    newTag: 0.8.0
+    newTag: 0.9.0.dev0

@@ -245,7 +245,7 @@ def test_the_overlay_of_the_guide_has_its_image_its_settings_and_five_members(tm
     plain = rendered_with(tmp_path, **{**written, "components": []})
     five = rendered_with(tmp_path, **{**written, "components": ["five"]})
     (container,) = only(plain, "StatefulSet")["spec"]["template"]["spec"]["containers"]
-    assert container["image"] == "registry.example/team/falconq-cluster:0.8.0"
+    assert container["image"] == "registry.example/team/falconq-cluster:0.9.0.dev0"
     assert settings_of(plain)["data"]["FALCONQ_LOG_LEVEL"] == "warning"
     assert only(five, "StatefulSet")["spec"]["replicas"] == len(parse_peers(peers_of(five))) == 5
 
@@ -323,13 +323,13 @@ def container_of_backups(resources: list[dict[str, Any]]) -> dict[str, Any]:
 def test_backups_are_valid_and_use_the_token_and_the_certificate_where_there_are_any(
     tmp_path: Path, secured: list[str]
 ) -> None:
-    image = {"name": "falconq-cluster", "newName": "registry.example/falconq", "newTag": "0.8.0"}
+    image = {"name": "falconq-cluster", "newName": "registry.example/falconq", "newTag": "0.9.0.dev0"}
     resources = rendered_with(tmp_path, components=["backup", *secured], images=[image])
     file = tmp_path / "rendered.yaml"
     file.write_text(yaml.safe_dump_all(one for one in resources if not one["apiVersion"].startswith("cert-manager.io")))
     run(tool("kubernetes-validate"), "--strict", "-k", "1.32", file)
     container = container_of_backups(resources)
-    assert container["image"] == "registry.example/falconq:0.8.0"
+    assert container["image"] == "registry.example/falconq:0.9.0.dev0"
     assert ("FALCONQ_TOKEN_FILE" in container["env"]) is ("access" in secured)
     assert ("FALCONQ_CA_FILE" in container["env"]) is ("tls" in secured)
     assert container["env"]["FALCONQ_URL"] == ("https" if "tls" in secured else "http") + "://falconq:8080"

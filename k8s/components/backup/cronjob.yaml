@@ -39,7 +39,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: backup
-              image: falconq-cluster:0.8.0
+              image: falconq-cluster:0.9.0.dev0
               imagePullPolicy: IfNotPresent
               # It checks what it writes, and deletes old sets and the files of failed runs only after a whole new set.
               args: ["cluster", "backup", "/backups", "--keep", "$(KEEP)"]

@@ -6,6 +6,6 @@ resources:
   - ../../base
 images:
   - name: falconq-cluster
-    newTag: 0.8.0
+    newTag: 0.9.0.dev0
 patches:
   - path: small.yaml

@@ -18,7 +18,7 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
-from tests.history import RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0
+from tests.history import RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0, RELEASE_0_8_0
 
 HOMES = {"f1": "shard-1", "f0": "shard-0"}
 """The manual upgrades the first shard last."""
@@ -181,6 +181,7 @@ RELEASES = {
     "0.5.0": (RELEASE_0_5_0, 11, [begin_slow_work]),
     "0.6.0": (RELEASE_0_6_0, 12, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
     "0.7.0": (RELEASE_0_7_0, 13, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
+    "0.8.0": (RELEASE_0_8_0, 13, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
 }
 """Each release's commit, its cluster version, and the work that stays unfinished during its upgrade."""
 

@@ -9,4 +9,4 @@ configMapGenerator:
     files: [worker.py]
 images:
   - name: falconq-cluster
-    newTag: 0.8.0
+    newTag: 0.9.0.dev0
