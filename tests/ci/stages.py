@@ -383,7 +383,7 @@ OWN = (
             "bench",
             "chaos",
             ".ci/run",
-            *within("tests", "ci conftest.py suites.py stored surface"),
+            *within("tests", "ci conftest.py suites.py stored"),
         ),
         packages=(*BASICS, *COMPILER, "strace"),
     ),
