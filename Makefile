@@ -72,7 +72,7 @@ $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py $(VENV)/.build
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-	@echo "All other checks are stages of CI, which .ci/run --list shows."
+	@echo "All other checks are stages of CI: .ci/run runs a fixed set, --all runs every one, and --list shows them."
 
 run: $(VENV)/.runtime ## Start three local nodes; APPLY=FILE declares topics
 	$(BIN)/falconq dev up --demo --restart $(if $(APPLY),--apply '$(APPLY)') $(ARGS)

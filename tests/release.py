@@ -15,7 +15,6 @@ import pytest
 import yaml
 
 from falconq_cluster import __version__
-from tests.ci.records import Records
 from tests.cluster.support.make_run import FRESH, ports_in_a_row
 from tests.deploy import chart
 from tests.deploy.tools import ROOT, need, run, tool
@@ -50,7 +49,9 @@ def cloned(folder: Path) -> Path:
     """Returns a clone without tags, whose last commit has the files of the working tree."""
     need("git", "make")
     run("git", "clone", "--quiet", "--no-tags", "--no-checkout", ROOT, folder)
-    for name in Records(ROOT).files():
+    listed = run("git", "-C", ROOT, "ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
+    # Git also lists a file whose deletion is not staged yet.
+    for name in (each for each in listed if (ROOT / each).is_file()):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, folder / name)
     git(folder, "add", "--all")

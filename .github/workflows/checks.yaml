@@ -38,9 +38,8 @@ jobs:
           python-version: "3.13"
       - run: python3 -m tests.readme_job
 
-  # Contributors write the records in .ci/passed themselves, so this job uses --all, which ignores them.
+  # Each change gets the fixed set. The weekly run, and one that is started by hand, have every stage.
   stages:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -54,4 +53,7 @@ jobs:
           fetch-depth: 0
       - run: git config --system --add safe.directory '*'
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run --all --keep-going
+      - if: github.event_name == 'push' || github.event_name == 'pull_request'
+        run: .ci/run
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: .ci/run --all --keep-going

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.ci.plan import environment_of
-from tests.ci.records import Records
 from tests.ci.stages import SLOTS, Stage
 
 PASSED, FAILED, STOPPED, LEFT_OUT = "passed", "FAILED", "stopped", "left out"
@@ -36,8 +35,6 @@ class Run:
     wall_seconds: float = 0.0
     cpu_seconds: float = 0.0
     """This includes each descendant that its parent has waited for."""
-    fingerprint: str | None = None
-    """It is None if the stage has no paths, or if they changed while it ran."""
     shown_bytes: int | None = None
     """It is None until the step's heading is shown."""
 
@@ -50,12 +47,9 @@ class Run:
 class Runner:
     """Runs steps once. After a failure it stops, unless it `keeps_going` with the steps that don't need that one."""
 
-    def __init__(
-        self, steps: Sequence[Stage], records: Records, *, seed: int, keeps_going: bool, may_skip: bool
-    ) -> None:
-        """With `may_skip`, a stage that this machine can't run is left out instead of failing."""
-        self.runs = {step.name: Run(step, records.root / f"build/ci/{step.name}.log") for step in steps}
-        self._records, self._keeps_going, self._may_skip = records, keeps_going, may_skip
+    def __init__(self, steps: Sequence[Stage], root: Path, *, seed: int, keeps_going: bool) -> None:
+        self.runs = {step.name: Run(step, root / f"build/ci/{step.name}.log") for step in steps}
+        self._root, self._keeps_going = root, keeps_going
         self._seed = seed
         self._unshown: list[Run] = []
         self._stop_reason = ""
@@ -103,7 +97,7 @@ class Runner:
                 is_blocked = True
 
     def _start(self, run: Run) -> None:
-        step, root = run.step, self._records.root
+        step, root = run.step, self._root
         variables = environment_of(step, root) | {"SEED": str(self._seed), "MAXFAIL": "0" if self._keeps_going else "1"}
         if step.precondition:
             checked = subprocess.run(
@@ -111,9 +105,9 @@ class Runner:
             )
             if checked.returncode:
                 run.reason = f"this machine can't run it: {checked.stderr.strip()}"
-                self._conclude(run, LEFT_OUT if self._may_skip else FAILED)
+                self._conclude(run, FAILED)
                 return
-        run.fingerprint, run.started_at = self._records.fingerprint(step), time.monotonic()
+        run.started_at = time.monotonic()
         run.log.parent.mkdir(parents=True, exist_ok=True)
         with run.log.open("wb") as log:
             # Each step has a process group, but no session: Linux shares CPU time equally among sessions, whatever
@@ -149,10 +143,8 @@ class Runner:
             return
         if not run.step.slots:
             self._unshown.append(run)
-        if run.fingerprint != self._records.fingerprint(run.step):
-            run.fingerprint = None
         if code:
-            run.reason = f"exit code {code}; see {run.log.relative_to(self._records.root)}"
+            run.reason = f"exit code {code}; see {run.log.relative_to(self._root)}"
         self._conclude(run, FAILED if code else PASSED)
 
     def _conclude(self, run: Run, verdict: str) -> None:

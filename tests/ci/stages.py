@@ -1,9 +1,6 @@
 """The one list of all checks. `.ci/run` starts its stages in this order, which puts the longest of each group first.
 
-- The `CORE` always runs.
-- A stage with `paths` is left out of a plain run while those are as they were at its recorded pass. Its paths are the
-  files whose faults it is likeliest to find. A fault from any other file is found by `.ci/run --all` at the latest.
-- The `LONG` checks run only with `--all`, or by their names.
+A plain run has the stages of `FIXED_SET`, whatever has changed. All others run with `--all`, or by their names.
 """
 
 from __future__ import annotations
@@ -11,6 +8,22 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+
+FIXED_SET = (
+    # The README's test command, which also opens the stored data of every release, and the slow unit tests.
+    *("test", "unit"),
+    # The simulation and the model.
+    *("seeds", "model"),
+    # Losses and repeats on real nodes.
+    *("replication", "delivery", "messages", "jobs", "outbox"),
+    # Stored data and upgrades.
+    *("disks", "backups", "operations", "shards"),
+    # Both clients, the task brokers, SQS and the commands.
+    *("client", "clients", "tasks", "sqs", "commands"),
+    # The manual's examples.
+    *("guides", "walk", "manual"),
+)
+"""These stages give the most protection in about 25 minutes on two cores, with the installation of their tools."""
 
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 SLOTS = 2 * CORES
@@ -33,8 +46,6 @@ class Stage:
     """A shell command. The default runs the stage's `tests`."""
     tests: tuple[str, ...] = ()
     """The files and folders whose tests it runs with the lowest versions, as far as `make test` has not run them."""
-    paths: tuple[str, ...] = ()
-    """Files, folders and patterns, besides the `tests`. `Makefile:NAME` is the rule of one target."""
     packages: tuple[str, ...] = ()
     """Debian's packages."""
     tools: tuple[str, ...] = ()
@@ -44,7 +55,7 @@ class Stage:
     is_plain: bool = False
     """Whether it runs as on a newcomer's machine, without the optional tools and without `FALCONQ_REQUIRE_ALL`."""
     is_long: bool = False
-    """Whether it is left out of every plain run."""
+    """Whether it has the machine to itself, and so begins only when all earlier stages have ended."""
     is_setup: bool = False
     """Whether it installs something, so that the steps `after` it can't run if it fails."""
     precondition: str = ""
@@ -63,10 +74,6 @@ class Stage:
 
 def within(folder: str, names: str) -> tuple[str, ...]:
     return tuple(f"{folder}/{name}" for name in names.split())
-
-
-def product(names: str) -> tuple[str, ...]:
-    return within("falconq_cluster", names)
 
 
 def cluster(names: str) -> tuple[str, ...]:
@@ -94,29 +101,10 @@ FAULTS = (*NAMESPACES, *COMPILER, "e2fsprogs")
 BROWSER = (*BASICS, "chromium", "fonts-dejavu-core")
 CONTAINERS = (*NAMESPACES, "runc", "fuse-overlayfs", "uidmap", "mmdebstrap")
 
-DEPLOY_SUPPORT = within("tests/deploy", "conftest.py tools.py podspec.py")
-PODS_SUPPORT = (*DEPLOY_SUPPORT, *within("tests/deploy", "pods.py netns.py"))
-BROWSER_SUPPORT = within("tests/e2e", "conftest.py browser.py network.py")
-IMAGE = ("deploy/docker", ".dockerignore", "tests/deploy/base.sh")
-MANIFESTS = within("k8s", "base overlays components shard certificate-namespace kustomization.yaml namespace*.yaml")
-PROBES = product("node/probe.py node/quorum.py node/readiness.py config/probe.py cli/commands/probes.py")
-INSTALLATION = ("pyproject.toml", *product("entry.py installation.py"))
-MANUAL = ("docs", "README.md")
-LOCK = "requirements.lock"
-BOUNDS = ("pyproject.toml", "tests/lowest.py")
-"""They decide with which versions of other people's libraries a stage runs."""
-HARNESS = ("tests/conftest.py", *cluster("conftest.py support/harness.py support/processes.py"))
-"""Every test with real nodes uses these, so they start the cheap stages of that kind."""
-SHARED = (
-    *product("__init__.py __main__.py clock.py defaults.py environment.py errors.py exit_codes.py installation.py"),
-    *product("only_consumer.py stalls.py text.py times.py units.py"),
-)
-"""These modules belong to no subject. Nodes, clients and commands use them."""
 
-
-def real(name: str, about: str, tests: tuple[str, ...], paths: tuple[str, ...] = (), slots: int = 1) -> Stage:
+def real(name: str, about: str, tests: tuple[str, ...], slots: int = 1) -> Stage:
     """Returns a stage with real nodes."""
-    return Stage(name=name, about=about, tests=tests, paths=paths, slots=slots, packages=REAL_NODES, tools=("node",))
+    return Stage(name=name, about=about, tests=tests, slots=slots, packages=REAL_NODES, tools=("node",))
 
 
 CORE = (
@@ -139,14 +127,13 @@ CORE = (
     ),
     real("delivery", "Leases, retries, order, fairness and rates", cluster("delivery")),
 )
+"""These find the likeliest faults, so they come first."""
 
 OUTSIDE = (
     Stage(
         name="chaos",
         about="Each chaos experiment briefly, in network namespaces",
         tests=("tests/chaos",),
-        # An ablation replaces a function of dedupe.py.
-        paths=("chaos", *product("raft storage machine/operations/dedupe.py")),
         packages=FAULTS,
         tools=("node",),
     ),
@@ -154,18 +141,12 @@ OUTSIDE = (
         name="celery",
         about="The suites that kombu and Celery publish",
         command="make celery-suites && make celery-suites ARGS=--oldest",
-        paths=("tests/upstream", *BOUNDS, *product("celery tasks")),
         packages=(*BASICS, "redis-server"),
     ),
     Stage(
         name="pods",
         about="The rendered pods and their scripts in network namespaces, and the systemd units",
         tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),
-        paths=(
-            *(*MANIFESTS, "k8s/scripts", "k8s/restore", "deploy/systemd", *PROBES, *PODS_SUPPORT),
-            *("docs/operate/backup.md", "deploy/production/relay.service"),
-            *within("tests/deploy", "fake_kubectl.py rolling.py service.py"),
-        ),
         packages=(*NAMESPACES, "openssl", "strace", "systemd"),
         tools=("kubectl",),
     ),
@@ -173,11 +154,6 @@ OUTSIDE = (
         name="browser",
         about="The dashboard and the API's page in Chromium",
         tests=("tests/e2e",),
-        paths=(
-            *product("gateway/dashboard gateway/routes gateway/rendering gateway/http/origins.py"),
-            *product("gateway/parsing/topic_settings.py gateway/parsing/units.py"),  # The forms follow their schemas.
-            *BROWSER_SUPPORT,
-        ),
         packages=(*BROWSER, "nginx"),
         tools=("node",),
     ),
@@ -185,10 +161,6 @@ OUTSIDE = (
         name="interpreters",
         about="The source distribution on each other Python",
         command=f"{PYTHON} -m tests.interpreters",
-        paths=(
-            *("pyproject.toml", LOCK, "tests/interpreters.py"),
-            *product("storage tls.py raft/library.py raft/transport"),
-        ),
         packages=(*BASICS, *COMPILER, "strace"),
     ),
     Stage(
@@ -196,21 +168,6 @@ OUTSIDE = (
         about="The overlays and the chart, with Kustomize, Helm and linters",
         tests=within("tests/deploy", "test_chart*.py test_*manifests.py test_deploy_*.py")
         + within("tests/deploy", "test_chaos_runs.py test_kube_guides.py"),
-        paths=(
-            *(
-                "k8s",
-                "deploy/production",
-                "deploy/*.y*ml",
-                ".yamllint.yaml",
-                "tools/kubernetes_files.py",
-                "chaos/kube",
-                "chaos/mesh",
-            ),
-            *product("__init__.py config declarations"),
-            *within("docs/operate", "helm.md kubernetes.md production.md recovery.md shards.md upgrade.md"),
-            *("docs/internals/chaos.md", "docs/reference/manifests.md", "tests/kube/*.py", *DEPLOY_SUPPORT),
-            *within("tests/deploy", "chart.py crds.py schemas"),
-        ),
         packages=(*BASICS, "prometheus"),
         tools=("checkov", "helm", "kubectl", "node"),
     ),
@@ -218,36 +175,18 @@ OUTSIDE = (
         name="tutorial",
         about="The tutorial, the extras and the client alone, from their wheels",
         command=f"{PYTEST} tests/tutorial.py tests/client_alone.py",
-        paths=(
-            *(*INSTALLATION, "README.md", "clients/python", "examples/shop", *product("testing")),
-            *within("docs", "start/tutorial.md guides/testing.md clients/python.md"),
-            *within("docs/clients", "tasks.md celery.md"),
-            "docs/operate/security.md",
-            *within("tests", "tutorial.py client_alone.py"),
-        ),
         packages=BASICS,
     ),
     Stage(
         name="first-run",
         about="`make run` and the README in a fresh copy",
         command=f"{PYTEST} -s tests/first_run.py",
-        paths=(
-            *(*INSTALLATION, LOCK, "README.md", "Makefile", "deploy/docker/requirements.txt", "tests/first_run.py"),
-            "tests/readme_job.py",
-            *product("dev cli/main.py cli/help.py config/platform.py"),
-        ),
         packages=(*BASICS, "awscli"),
     ),
     Stage(
         name="release",
         about="`make dist` and `make tags` in a fresh clone, a job with each package, and the workflow",
         command=f"{PYTEST} tests/release.py",
-        paths=(
-            *(*INSTALLATION, "Makefile", "README.md", "tools/release.py", ".github", "clients/python"),
-            *("clients/typescript/*.json", "deploy/docker/requirements-build.txt"),
-            *within("k8s/chart", "Chart.yaml .helmignore"),
-            *within("tests", "release.py readme_job.py"),
-        ),
         packages=BASICS,
         tools=("actionlint", "helm", "node"),
     ),
@@ -255,27 +194,12 @@ OUTSIDE = (
         name="go-client",
         about="A Go client that is generated from the OpenAPI document",
         command=f"{PYTEST} tests/clients/go_client.py",
-        paths=(
-            *product("gateway/routes gateway/parsing gateway/rendering gateway/declarations.py"),
-            *within("tests/clients", "go_client.py generated.go test_generated.py"),
-            "docs/clients/languages.md",
-        ),
         packages=(*BASICS, "golang-go", "default-jre-headless", "maven"),
     ),
     Stage(
         name="monitoring",
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
-        paths=(
-            *within("deploy", "prometheus grafana compose production"),
-            *within("k8s", "components/monitoring chart/files/alerts examples/workers"),
-            *product("telemetry node/*metrics.py"),
-            *within("docs/operate", "alerts.md autoscaling.md"),
-            *DEPLOY_SUPPORT,
-            "tests/deploy/exported_metrics.py",
-            "tests/deploy/crds.py",
-            "tests/deploy/schemas",
-        ),
         packages=(*BASICS, "prometheus"),
         tools=("kubectl", "node"),
     ),
@@ -283,18 +207,11 @@ OUTSIDE = (
         name="manual",
         about="The types and imports of the manual's programs, with the wheel",
         command=f"{PYTEST} tests/manual_programs.py",
-        paths=(
-            *MANUAL,
-            "examples/shop",
-            *product("client testing"),
-            *within("tests", "manual_programs.py tutorial.py"),
-        ),
     ),
     Stage(
         name="django",
         about="Fresh Django projects, beside django-tasks-db",
         command=f"{PYTEST} tests/django_tasks/projects.py",
-        paths=("tests/django_tasks", "docs/clients/django.md", *BOUNDS, *product("tasks/django outbox")),
         packages=(*BASICS, "postgresql"),
         after=("interpreters",),  # Both may fetch the same Python.
     ),
@@ -302,7 +219,6 @@ OUTSIDE = (
         name="site",
         about="The manual as a site, its links, and its search in Chromium",
         tests=("tests/e2e/test_site.py",),
-        paths=(*MANUAL, "mkdocs.yml", "tools/site", *BROWSER_SUPPORT),
         packages=BROWSER,
     ),
 )
@@ -314,21 +230,18 @@ OWN = (
         about="Each seed of the simulation that has found a defect",
         command=f"{IDLE} {SIMULATION} --kept all",
         slots=0,
-        paths=(*product("raft machine"), "tests/sim"),
     ),
     Stage(
         name="whole-model",
         about="Enough seeds of the model for each operation to take effect",
         command=f"{IDLE} {MODEL} 1-300 --complete",
         slots=0,
-        paths=(*product("machine"), "tests/unit/machine/mixed"),
     ),
     Stage(
         name="audit",
         about="Known weaknesses in the code and in the image's packages",
         command="nice -n 10 .venv-audit/bin/python tools/audit.py",
         slots=0,
-        paths=("falconq_cluster", "deploy", "tools"),
         tools=("audit",),
     ),
     Stage(
@@ -336,62 +249,34 @@ OWN = (
         about="Each kind of worker, in Python and TypeScript",
         tests=("tests/clients/workers",),
         slots=HALF,
-        paths=(
-            *product("client supervisor cli/commands/worker.py"),
-            *SHARED,
-            "clients/typescript",
-            "docs/clients/middleware.md",
-        ),
         packages=(*BASICS, *COMPILER, "nginx", "postgresql"),
         tools=("node",),
     ),
-    real(
-        "tasks",
-        "Workers of Celery, Dramatiq and Taskiq",
-        cluster("tasks"),
-        (*product("celery tasks client"), "docs/clients/celery*", *cluster("support/celery_* support/task_*"), *BOUNDS),
-        HALF,
-    ),
-    real(
-        "shards",
-        "Relays, moves, splits and upgrades of shards",
-        cluster("shards"),
-        (*product("shards machine gateway/relay cli/commands/shard*"), *cluster("support/*shard* support/*_moves.py")),
-        HALF,
-    ),
+    real("tasks", "Workers of Celery, Dramatiq and Taskiq", cluster("tasks"), slots=HALF),
+    real("shards", "Relays, moves, splits and upgrades of shards", cluster("shards"), slots=HALF),
     Stage(
         name="sim",
         about="Short runs of the simulation",
         tests=("tests/sim",),
         slots=HALF,
-        paths=product("raft machine broker shards"),
     ),
     Stage(
         name="ablations",
         about="The simulation notices each disabled guard",
         tests=("tests/sim/test_ablations.py",),
         slots=HALF,
-        paths=("tests/sim",),
     ),
     Stage(
         name="unit",
         about="The unit tests that are slow, or need a program or root",
         tests=("tests/unit",),
         slots=HALF,
-        paths=(
-            "falconq_cluster",
-            "bench",
-            "chaos",
-            ".ci/run",
-            *within("tests", "ci conftest.py suites.py stored"),
-        ),
         packages=(*BASICS, *COMPILER, "strace"),
     ),
     Stage(
         name="clients",
         about="The TypeScript client, generated clients, and clients behind proxies",
         tests=("tests/clients",),
-        paths=(*product("client gateway/routes"), "clients/typescript", "examples"),
         packages=(*BASICS, *COMPILER, "nginx", "golang-go", "postgresql"),
         tools=("node",),
     ),
@@ -399,73 +284,24 @@ OWN = (
         "requests",
         "Bad, fuzzed and abandoned requests, and the memory that they take",
         (*cluster("requests"), "tests/fuzz"),
-        (*product("gateway app.py sockets.py"), *SHARED, *HARNESS),
     ),
-    real(
-        "client",
-        "The Python client and the pytest plugin",
-        cluster("client"),
-        (*product("client supervisor testing declarations cli/commands/worker.py"), *SHARED, *HARNESS),
-    ),
+    real("client", "The Python client and the pytest plugin", cluster("client")),
     Stage(
         name="outbox",
         about="The outbox and its guide, with PostgreSQL and PgBouncer",
         tests=cluster("outbox"),
-        paths=(
-            *product("outbox client/connections supervisor/command.py supervisor/probes.py cli/commands/outbox.py"),
-            *product("testing/outbox.py"),
-            "clients/typescript/src/outbox.ts",
-            *cluster("support/postgres.py support/outbox_relay.py"),
-            *BOUNDS,
-            *("docs/guides/outbox.md", "deploy/production", "examples/shop"),
-        ),
         packages=(*BASICS, "postgresql", "pgbouncer"),
         tools=("node",),
     ),
-    real("jobs", "Flows, outcomes and room", cluster("jobs"), product("machine broker gateway/routes/jobs")),
-    real(
-        "disks",
-        "Full and damaged disks, and their repair",
-        cluster("disks"),
-        product("storage node raft/journal raft/repair raft/snapshots raft/divergence cli/commands/data_check.py"),
-    ),
-    real(
-        "judges",
-        "Parts of the soak, the chaos judge and the benchmarks",
-        cluster("long_checks"),
-        ("tests/soak", "chaos/judge", "bench", *product("gateway/routes/routes.py")),
-    ),
-    real(
-        "sqs",
-        "The SQS endpoint",
-        cluster("sqs"),
-        (*product("sqs machine broker"), "docs/clients/sqs.md", "examples/sqs", *cluster("support/sqs*")),
-    ),
-    real(
-        "messages",
-        "Topics, publishing, retention and schedules",
-        cluster("messages"),
-        (*product("machine broker gateway/routes gateway/parsing gateway/rendering"), *HARNESS),
-    ),
-    real(
-        "operations",
-        "Members, upgrades, metrics and traces",
-        cluster("operations"),
-        (*product("node raft machine telemetry gateway/telemetry app.py assembly.py"), "tests/stored"),
-    ),
-    real(
-        "commands",
-        "The command line, and how the Makefile finds a Python",
-        cluster("commands"),
-        (*product("cli dev declarations config entry.py"), "Makefile", *SHARED, *HARNESS),
-    ),
-    real("backups", "Backups and recovery", cluster("backups"), product("node raft storage machine/format cli")),
-    real(
-        "security",
-        "Tokens, certificates and secrets",
-        cluster("security"),
-        product("auth tls.py config gateway/http raft/transport cli/commands/certs.py"),
-    ),
+    real("jobs", "Flows, outcomes and room", cluster("jobs")),
+    real("disks", "Full and damaged disks, and their repair", cluster("disks")),
+    real("judges", "Parts of the soak, the chaos judge and the benchmarks", cluster("long_checks")),
+    real("sqs", "The SQS endpoint", cluster("sqs")),
+    real("messages", "Topics, publishing, retention and schedules", cluster("messages")),
+    real("operations", "Members, upgrades, metrics and traces", cluster("operations")),
+    real("commands", "The command line, and how the Makefile finds a Python", cluster("commands")),
+    real("backups", "Backups and recovery", cluster("backups")),
+    real("security", "Tokens, certificates and secrets", cluster("security")),
 )
 """These need only the product, and the tools that drive it."""
 
@@ -475,13 +311,6 @@ HEAVY = (
         about="Airflow, Wagtail, pretalx and the oldest task libraries",
         command="make applications",
         slots=SLOTS - 1,
-        paths=(
-            "tests/applications",
-            "docs/clients/applications.md",
-            "clients/python",
-            *BOUNDS,
-            *product("celery tasks"),
-        ),
         packages=(*BASICS, "postgresql"),
         after=("interpreters", "django"),  # They may fetch the same Python.
     ),
@@ -490,16 +319,6 @@ HEAVY = (
         about="An install, and kills under load, on a real Kubernetes",
         command="make kube-test ARGS=--short",
         slots=SLOTS,
-        paths=(
-            *MANIFESTS,
-            *IMAGE,
-            *PROBES,
-            "k8s/deploy",
-            "Makefile:deploy",
-            "docs/operate/kubernetes.md",
-            "docs/reference/manifests.md",
-            "tests/kube",
-        ),
         packages=(
             *CONTAINERS,
             "containerd",
@@ -516,11 +335,6 @@ HEAVY = (
         about="The distributions, the images and the compose file, with Podman",
         tests=within("tests/deploy", "test_containers.py test_compose.py test_judge.py")
         + within("tests/deploy", "test_image_files.py test_packages.py"),
-        paths=(
-            *(*IMAGE, *INSTALLATION, "falconq_cluster/__init__.py", "clients/python", "deploy/compose"),
-            *("k8s/components/chaos", "k8s/overlays/chaos", "chaos/__main__.py", "chaos/discovery.py"),
-            *(*PODS_SUPPORT, "tests/deploy/containers.py"),
-        ),
         packages=(*CONTAINERS, *COMPILER, "podman", "netavark", "aardvark-dns", "docker-compose"),
         tools=("kubectl",),
         after=("kubernetes",),  # It reuses the layers of that image.

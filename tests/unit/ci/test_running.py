@@ -12,12 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.ci import __main__ as program
-from tests.ci.records import Records
 from tests.ci.stages import SLOTS, Stage
 from tests.cluster.support.pages import put_program
 
 pytestmark = pytest.mark.needs("bash", "git", "make")
-MAKEFILE = ".venv/.installed:\n\t@test ! -e broken\n\noutside:\n\t@test ! -e fails && echo $(ARGS) > build/arguments\n"
+MAKEFILE = ".venv/.installed:\n\t@test ! -e broken\n\noutside:\n\t@echo $(ARGS) > build/arguments\n"
 FOREVER = "trap 'touch build/cleaned; exit 1' INT; touch build/began; while :; do sleep 0.05; done"
 UNTIL_BEGAN = "until [ -e build/began ]; do sleep 0.05; done"
 
@@ -26,7 +25,7 @@ def stage(name, command="true", slots=SLOTS, **more):
     return Stage(name=name, about="A stage", command=command, slots=slots, **more)
 
 
-CORE, OUTSIDE = stage("core"), stage("outside", "make outside", paths=("watched",))
+CORE, OUTSIDE = stage("core"), stage("outside", "make outside")
 
 
 def git(root, *words):
@@ -34,30 +33,30 @@ def git(root, *words):
     return subprocess.run(command, cwd=root, check=True, capture_output=True, text=True).stdout
 
 
-def commit(root):
-    git(root, "add", ".")
-    git(root, "commit", "-m", "Change something")
-
-
 @pytest.fixture
 def root(tmp_path):
     root = tmp_path / "repository"
     put_program(root / ".ci/install", "#!/bin/sh\n")
-    (root / "watched").mkdir()
-    for name, text in (("Makefile", MAKEFILE), (".gitignore", "/build/\n*.pyc\n"), ("watched/file", "first")):
+    (root / "source").mkdir()
+    for name, text in (("Makefile", MAKEFILE), (".gitignore", "/build/\n*.pyc\n"), ("source/file", "first")):
         (root / name).write_text(text)
     git(root, "init")
-    commit(root)
+    git(root, "add", ".")
+    git(root, "commit", "-m", "Begin")
     return root
 
 
 @pytest.fixture
 def run(root, capfd):
-    """Runs the program, and returns its exit code and the results in its table, except for those of the setup."""
+    """Runs the program, and returns its exit code and the results in its table, except for those of the setup.
+
+    Unless a test names the fixed set, all its stages belong to it.
+    """
     handlers = {each: signal.getsignal(each) for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)}
 
-    def run(*words, stages=(CORE, OUTSIDE), root=root):
-        code = program.main(words, {each.name: each for each in stages}, root)
+    def run(*words, stages=(CORE, OUTSIDE), fixed_set=None):
+        by_name = {each.name: each for each in stages}
+        code = program.main(words, by_name, fixed_set or tuple(by_name), root)
         run.output = capfd.readouterr().out
         rows = dict(re.findall(r"^(\S+) [ \d]+ (\D.*)$", run.output.partition("== Times")[2], re.MULTILINE))
         return code, {each.name: rows[each.name] for each in stages if each.name in rows}
@@ -67,38 +66,21 @@ def run(root, capfd):
         signal.signal(number, handler)
 
 
-@pytest.fixture
-def recorded(run, root):
-    run("outside")
-    commit(root)
+def test_each_plain_run_has_the_fixed_set_whatever_has_passed_or_changed(run, root):
+    assert run(fixed_set=["core"]) == (0, {"core": "passed"})
+    assert run(fixed_set=["core"]) == (0, {"core": "passed"})
+    (root / "Makefile").write_text(f"{MAKEFILE}\ttrue\n")
+    assert run(fixed_set=["core"]) == (0, {"core": "passed"})
 
 
-def test_a_pass_is_recorded_and_the_stage_is_then_left_out_with_the_reason(run, root):
-    assert run() == (0, {"core": "passed", "outside": "passed"})
-    assert "The records of outside have changed" in run.output
-    assert git(root, "status", "--porcelain", "-uall") == "?? .ci/passed/outside\n"
-    assert run() == (0, {"core": "passed"})
-    assert f"{program.UNCHANGED}: outside." in run.output
-    assert run("--changed") == (0, {})
+def test_a_stage_outside_the_fixed_set_runs_by_its_name_or_with_all(run):
+    assert run("outside", fixed_set=["core"]) == (0, {"outside": "passed"})
+    assert run("--all", fixed_set=["core"]) == (0, {"core": "passed", "outside": "passed"})
 
 
-def test_a_stage_that_fails_loses_its_record_although_its_paths_are_unchanged(run, root, recorded):
-    (root / "fails").touch()
-    assert run() == (0, {"core": "passed"})
-    assert run("outside")[0] == 1
-    assert git(root, "status", "--porcelain", ".ci") == " D .ci/passed/outside\n"
-    assert run()[0] == 1
-
-
-def test_a_stage_that_is_stopped_for_another_ones_failure_keeps_its_record(run, root):
-    stages = [
-        stage("fails", f"{UNTIL_BEGAN}; false"),
-        replace(OUTSIDE, command=f"test ! -e slow || {{ {FOREVER}; }}", slots=0),
-    ]
-    run("outside", stages=stages)
-    (root / "slow").touch()
-    assert run("--all", stages=stages)[1]["outside"] == "stopped: fails has failed"
-    assert Records(root).why_needed(stages[1]) == ""
+def test_a_run_leaves_nothing_to_commit(run, root):
+    assert run("--all")[0] == 0
+    assert git(root, "status", "--porcelain") == ""
 
 
 def test_a_long_check_runs_only_on_request_after_all_other_stages_and_its_failure_names_the_seed(run, root):
@@ -106,82 +88,31 @@ def test_a_long_check_runs_only_on_request_after_all_other_stages_and_its_failur
         stage("seeds", "sleep 0.3; touch build/ended", 0),
         stage("soak", "test -e build/ended && echo $SEED > build/seed; false", is_long=True),
     ]
-    assert run(stages=stages) == (0, {"seeds": "passed"})
+    assert run(stages=stages, fixed_set=["seeds"]) == (0, {"seeds": "passed"})
     (root / "build/ended").unlink()
-    assert run("--all", stages=stages)[0] == 1
+    assert run("--all", stages=stages, fixed_set=["seeds"])[0] == 1
     assert f"Repeat it with: .ci/run soak --seed {(root / 'build/seed').read_text()}" in run.output
     run("soak", "--seed", "7", stages=stages)
     assert (root / "build/seed").read_text() == "7\n"
 
 
-def test_the_list_says_when_each_stage_runs(run, root, recorded):
-    def listed():
-        run("--list", stages=[CORE, OUTSIDE, stage("soak", is_long=True)])
-        return [line.split()[1] for line in run.output.splitlines()]
-
-    assert listed() == ["always", "passed", "--all"]
-    (root / "watched/file").write_text("second")
-    assert listed() == ["always", "changed", "--all"]
+def test_the_list_says_when_each_stage_runs(run):
+    run("--list", stages=[CORE, OUTSIDE, stage("soak", is_long=True)], fixed_set=["core"])
+    listed = [line.split()[:2] for line in run.output.splitlines()]
+    assert listed == [["core", "always"], ["outside", "--all"], ["soak", "--all"]]
 
 
 def test_a_newcomer_has_no_root_a_fresh_home_and_only_the_files_that_git_does_not_ignore(root):
     shutil.copy(program.ROOT / ".ci/as-newcomer", root / ".ci")
-    (root / "watched/file").rename(root / "watched/uncommitted")
-    (root / "watched/ignored.pyc").touch()
-    command = [root / ".ci/as-newcomer", "sh", "-c", "touch made ~/made; id -u; echo ~; ls watched; exit 3"]
+    (root / "source/file").rename(root / "source/uncommitted")
+    (root / "source/ignored.pyc").touch()
+    command = [root / ".ci/as-newcomer", "sh", "-c", "touch made ~/made; id -u; echo ~; ls source; exit 3"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     user, home, *files = done.stdout.split()
     assert (done.returncode, done.stderr, files) == (3, "", ["uncommitted"])
     assert user != "0"
     assert not Path(home).exists()
     assert not (root / "made").exists()
-
-
-def test_a_stage_that_is_named_and_a_run_of_all_ignore_the_record(run, recorded):
-    assert run("outside") == (0, {"outside": "passed"})
-    assert run("--all") == (0, {"core": "passed", "outside": "passed"})
-
-
-def test_a_record_holds_in_a_shallow_clone_after_other_files_and_the_history_have_changed(root, recorded, tmp_path):
-    (root / "other").write_text("")
-    (root / "Makefile").write_text(f"{MAKEFILE}\nother:\n\ttrue\n")
-    git(root, "checkout", "--orphan", "rewritten")
-    commit(root)
-    git(root, "clone", "--depth=1", root.as_uri(), clone := tmp_path / "clone")
-    (clone / "watched/ignored.pyc").write_text("")
-    assert Records(clone).why_needed(OUTSIDE) == ""
-
-
-@pytest.mark.parametrize(
-    ("change", "named"),
-    [
-        ("echo second > watched/file", "watched"),
-        ("touch watched/new", "watched"),
-        ("rm watched/file", "watched"),
-        ("mv watched/file watched/renamed", "watched"),
-        ("chmod +x watched/file", "watched"),
-        (r"printf '\ttrue\n' >> Makefile", "Makefile:outside"),
-    ],
-)
-def test_an_uncommitted_change_counts(root, recorded, change, named):
-    subprocess.run(change, shell=True, cwd=root, check=True)
-    assert Records(root).why_needed(OUTSIDE) == f"something has changed in {named}"
-
-
-def test_a_changed_command_counts(root, recorded):
-    assert "its definition" in Records(root).why_needed(replace(OUTSIDE, command="make outside ARGS=--more"))
-
-
-def test_a_stage_runs_where_git_cannot_list_the_files(run, root, recorded):
-    shutil.rmtree(root / ".git")
-    (root / ".git").write_text("It is no repository.")
-    assert run()[1]["outside"] == "passed"
-
-
-@pytest.mark.parametrize("difference", [{"command": "echo 2 > watched/file"}, {"precondition": "false"}])
-def test_only_a_pass_with_the_present_files_is_recorded(run, root, difference):
-    assert run(stages=[replace(OUTSIDE, **difference)])[0] == 0
-    assert not (root / ".ci/passed").exists()
 
 
 def test_the_callers_arguments_do_not_narrow_a_stage(run, root, monkeypatch):
@@ -191,10 +122,10 @@ def test_the_callers_arguments_do_not_narrow_a_stage(run, root, monkeypatch):
     assert (root / "build/arguments").read_text() == "\n"
 
 
-def test_a_stage_that_the_machine_cannot_run_is_left_out_unless_it_was_asked_for(run):
+@pytest.mark.parametrize("words", [[], ["outside"], ["--all"]])
+def test_a_stage_that_the_machine_cannot_run_fails(run, words):
     stages = [replace(OUTSIDE, precondition="echo It needs root. >&2; false")]
-    assert run(stages=stages) == (0, {"outside": "left out: this machine can't run it: It needs root."})
-    assert run("--all", stages=stages) == (1, {"outside": "FAILED: this machine can't run it: It needs root."})
+    assert run(*words, stages=stages) == (1, {"outside": "FAILED: this machine can't run it: It needs root."})
 
 
 def test_a_failure_interrupts_what_runs_leaves_out_the_rest_and_is_shown_before_the_table(run, root):

@@ -1,4 +1,4 @@
-"""Every test belongs to exactly one stage, and a stage's paths are neither stale nor too wide."""
+"""Every test belongs to exactly one stage, and each stage gets what it needs."""
 
 import re
 import subprocess
@@ -9,19 +9,20 @@ from pathlib import Path
 import pytest
 
 from tests.ci.plan import environment_of, steps_for
-from tests.ci.records import Records, targets_of
-from tests.ci.stages import CORE, HEAVY, LONG, OUTSIDE, OWN, STAGES, covers, stage_of
+from tests.ci.stages import CORE, FIXED_SET, STAGES, covers, stage_of
 
 ROOT = Path(__file__).parents[3]
-RECORDS = Records(ROOT)
 MODULES = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "tests").rglob("*.py"))
 COLLECTED = [name for name in MODULES if Path(name).name.startswith("test_") and not name.startswith("tests/kube/")]
 """These are the files that pytest finds by itself."""
-CHEAP = {"site", "manual"}
+
+
+def targets_of(stage):
+    return re.findall(r"\bmake ([a-z-]+)", stage.command)
 
 
 def rule(target):
-    return b"".join(RECORDS.content(f"Makefile:{target}", [])).decode()
+    return "".join(re.findall(rf"^{target}:.*\n(?:\t.*\n)*", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 
 def named_by_rules(stage):
@@ -35,11 +36,6 @@ def other_test_files():
     return [name for name in MODULES if name not in COLLECTED and has_tests.search((ROOT / name).read_text())]
 
 
-def triggered_by(path, stages=(*OUTSIDE, *HEAVY)):
-    by_paths = {stage.name for stage in stages if any(covers(each, path) for each in stage.paths)}
-    return by_paths | ({stage_of(path)} & {stage.name for stage in stages})
-
-
 def test_each_file_that_pytest_finds_is_named_by_exactly_one_stage():
     for file in COLLECTED:
         naming = [(len(each), stage.name) for stage in STAGES.values() for each in stage.tests if covers(each, file)]
@@ -50,20 +46,16 @@ def test_each_file_that_pytest_finds_is_named_by_exactly_one_stage():
 def test_each_other_file_with_tests_is_run_by_exactly_one_stage():
     files = other_test_files()
     running = Counter(
-        file
-        for stage in STAGES.values()
-        for file in files
-        if any(covers(each, file) for each in named_by_rules(stage))
-        and (stage.is_long or any(covers(path, file) for path in stage.paths))
+        file for stage in STAGES.values() for file in files if any(covers(each, file) for each in named_by_rules(stage))
     )
     assert "tests/first_run.py" in files
     assert running == Counter(files)
 
 
 @pytest.mark.slow
-def test_the_tests_of_a_stage_that_may_be_left_out_can_still_be_imported():
-    """They use the product and the support of other tests, which are not among their paths."""
-    files = [file for file in COLLECTED if STAGES[stage_of(file)].paths]
+def test_the_tests_of_a_stage_outside_the_fixed_set_can_still_be_imported():
+    """They use the product and the support of other tests, so any change can break them."""
+    files = [file for file in COLLECTED if stage_of(file) not in FIXED_SET]
     files += [file for file in other_test_files() if not file.startswith("tests/upstream/")]
     command = [sys.executable, "-m", "pytest", "--collect-only", "-qq", *files]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -74,87 +66,29 @@ def test_the_tests_of_a_stage_that_may_be_left_out_can_still_be_imported():
 def test_each_path_and_target_of_a_stage_exists(stage):
     for name in named_by_rules(stage):
         assert (ROOT / name).exists() or (ROOT / f"{name}.py").exists(), name
-    for path in (*stage.paths, *stage.tests, *(f"Makefile:{name}" for name in targets_of(stage))):
-        assert rule(path.partition(":")[2]) if ":" in path else any(ROOT.glob(path.replace("/*", "/**/*", 1))), path
+    for pattern in stage.tests:
+        assert any(ROOT.glob(pattern)), pattern
+    for target in targets_of(stage):
+        assert rule(target), target
 
 
-@pytest.mark.parametrize("folder", ["deploy", "e2e"])
-def test_a_stage_watches_the_modules_of_its_own_folder_that_its_tests_import(folder):
-    for file in (name for name in MODULES if name.startswith(f"tests/{folder}/") and not name.endswith("conftest.py")):
-        text = (ROOT / file).read_text()
-        names = re.findall(rf"^from tests\.{folder}(?:\.| import )(\w+)", text, re.MULTILINE)
-        for name in names:
-            assert triggered_by(file) <= triggered_by(f"tests/{folder}/{name}.py"), (file, name)
+def test_the_fixed_set_names_only_stages_that_exist_and_no_long_check():
+    assert set(FIXED_SET) <= {name for name, stage in STAGES.items() if not stage.is_long}
 
 
-@pytest.mark.parametrize(
-    "path",
-    [
-        "falconq_cluster/machine/machine.py",
-        "falconq_cluster/machine/versions.py",
-        "falconq_cluster/broker/broker.py",
-        "falconq_cluster/client/workers/engine.py",
-        "clients/typescript/src/client.ts",
-        "tests/cluster/support/harness.py",
-        "docs/guides/retention.md",
-        "CHANGELOG.md",
-    ],
-)
-def test_an_ordinary_change_starts_no_expensive_stage(path):
-    assert triggered_by(path) <= (CHEAP if re.match("docs|falconq_cluster/client", path) else set())
+def test_the_fixed_set_has_the_core_which_comes_first():
+    assert [stage for name, stage in STAGES.items() if name in FIXED_SET][: len(CORE)] == list(CORE)
 
 
-@pytest.mark.parametrize("folder", ["k8s", "deploy", "chaos", "tools/site", "falconq_cluster/celery"])
-def test_each_file_for_outside_software_starts_some_stage(folder):
-    files = [path for path in (ROOT / folder).rglob("*") if path.is_file() and "__pycache__" not in path.parts]
-    assert [path for path in files if not triggered_by(path.relative_to(ROOT).as_posix())] == []
-
-
-@pytest.mark.parametrize(
-    ("path", "stages"),
-    [
-        ("machine/machine.py", "kept-seeds whole-model sim jobs shards"),
-        ("raft/driver.py", "kept-seeds sim chaos"),
-        ("client/workers/engine.py", "workers client clients tasks"),
-        ("tasks/accepted.py", "tasks celery applications"),
-        ("gateway/routes/operating/overview.py", "browser requests"),
-    ],
-)
-def test_a_change_starts_the_stages_that_depend_on_it(path, stages):
-    assert (ROOT / "falconq_cluster" / path).exists()
-    assert triggered_by(f"falconq_cluster/{path}", STAGES.values()) >= set(stages.split())
-
-
-def test_each_package_and_module_starts_a_stage_with_real_nodes():
-    with_nodes = [stage for stage in OWN if any(each.startswith("tests/cl") for each in stage.tests)]
-    files = [*ROOT.glob("falconq_cluster/*/__init__.py"), *ROOT.glob("falconq_cluster/*.py")]
-    assert [file for file in files if not triggered_by(file.relative_to(ROOT).as_posix(), with_nodes)] == []
-
-
-@pytest.mark.parametrize(
-    ("path", "stages"),
-    [
-        ("pyproject.toml", "tasks celery django outbox applications"),
-        ("falconq_cluster/errors.py", "client workers commands requests"),
-        ("tests/conftest.py", "unit client commands requests messages"),
-        ("tests/cluster/support/processes.py", "client commands requests messages"),
-    ],
-)
-def test_a_shared_file_starts_the_stages_that_it_can_break(path, stages):
-    assert triggered_by(path, STAGES.values()) >= set(stages.split())
-
-
-def test_only_the_core_always_runs_and_it_comes_first():
-    assert list(STAGES.values()) == [*CORE, *OUTSIDE, *OWN, *HEAVY, *LONG]
-    assert [stage for stage in STAGES.values() if not (stage.paths or stage.is_long)] == list(CORE)
-
-
-def test_make_test_runs_before_any_optional_tool_is_installed_and_all_later_stages_require_their_tools(monkeypatch):
+@pytest.mark.parametrize("names", [FIXED_SET, STAGES], ids=["the fixed set", "all"])
+def test_make_test_runs_before_any_optional_tool_is_installed_and_all_later_stages_require_their_tools(
+    monkeypatch, names
+):
     monkeypatch.setenv("FALCONQ_REQUIRE_ALL", "1")
-    steps = {step.name: step for step in steps_for(list(STAGES.values()))}
+    steps = {step.name: step for step in steps_for([stage for name, stage in STAGES.items() if name in names])}
     assert steps["test"].shell_command == ".ci/as-newcomer make test"
     assert all("test" in steps[name].after for name in ("packages", "lowest-versions", "tools"))
-    lenient = {name for name in STAGES if "FALCONQ_REQUIRE_ALL" not in environment_of(steps[name], ROOT)}
+    lenient = {name for name in names if "FALCONQ_REQUIRE_ALL" not in environment_of(steps[name], ROOT)}
     assert lenient == {"test"}
 
 
