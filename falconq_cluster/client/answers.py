@@ -394,7 +394,7 @@ class Schedule(Answer, frozen=True, dict=True):
     owner: str | None = None
     """The name of the token that set it, whose quotas its runs count toward."""
     warnings: list[str] = []
-    """Warnings about parts of `cron` that are valid, but are probably mistakes."""
+    """Warnings about steps in `cron` that a new schedule may not have, such as `*/90`."""
     keep_outcome_ms: int | None = None
     """For how long the outcome of each run is kept, or None if it is not."""
 

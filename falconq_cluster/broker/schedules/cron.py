@@ -73,8 +73,14 @@ def has_later_syntax(expression: str) -> bool:
     return _fields_of(expression) != expression.upper().split()
 
 
+def check_steps(expression: str) -> None:
+    """Raises: bad_request if a valid expression has a step such as `*/90`, which can't mean what it says."""
+    if warnings := warnings_of(expression):
+        raise bad_cron(expression, f"has a step that is too long: {warnings[0]}")
+
+
 def warnings_of(expression: str) -> list[str]:
-    """Returns a warning for each field of a valid expression that probably does not mean what its author wanted."""
+    """Describes each step of a valid expression that exceeds its field. Only a stored schedule can have one."""
     return [
         f"a step begins again in each cycle of the {name}, so {quoted(field)} matches only its first value; "
         "use 'everyMs' for a longer interval"

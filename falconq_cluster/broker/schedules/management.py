@@ -16,7 +16,7 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.proposals.waiters import ProposalResult, accepted
 from falconq_cluster.broker.quotas.token_quotas import SHARE, Account, Usages
 from falconq_cluster.broker.room.disclosure import for_writer
-from falconq_cluster.broker.schedules.cron import has_later_syntax
+from falconq_cluster.broker.schedules.cron import check_steps, has_later_syntax
 from falconq_cluster.broker.schedules.runs import next_run_ms, part_of, spans_of, stored_message
 from falconq_cluster.broker.schedules.skipping import CONSUMERS_ASKED_MAX, awaited_job, is_skipping
 from falconq_cluster.broker.schedules.timing import first_run_ms
@@ -185,6 +185,8 @@ class Schedules:
         part_of(found, name, settings.message, next_ms)
         row = found.schedules.get(name)
         expected = _expected_version(row, if_version)
+        if row is None or row.timing.cron != timing.cron:  # A stored schedule can be set again with its expression.
+            check_steps(timing.cron)
         if row is not None and timing.cron and (spans := spans_of(row)) and max(last for _, last in spans) >= next_ms:
             kept = [span for span in spans if span[1] - span[0] <= limits.schedule_hold_ms_max]
             next_ms = next_run_ms(timing, now_ms, spans=kept)

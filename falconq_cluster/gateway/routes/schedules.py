@@ -121,7 +121,7 @@ class ScheduleAnswer(msgspec.Struct, frozen=True, rename="camel"):
     owner: Annotated[
         str | None, describe("Name of the token that set it, whose quotas its runs count toward; null without one.")
     ]
-    warnings: Annotated[list[str], describe("What in `cron` is valid, but hardly means what was wanted.")]
+    warnings: Annotated[list[str], describe("Steps in `cron` that a new schedule may not have, such as `*/90`.")]
     skipped_in_a_row: Annotated[int, describe("Runs that were skipped since the last one that was not.")]
     needs_attention: Annotated[bool, describe(f"Whether it has skipped {SKIPS_MIN} runs in a row, and is not paused.")]
     waits_for: Annotated[

@@ -38,7 +38,7 @@ from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.timed_scenarios import client_of, ms_of, runs_across_a_killed_leader
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
-from tests.history import RELEASE_0_3_0, RELEASE_0_4_0
+from tests.history import RELEASE_0_3_0, RELEASE_0_4_0, RELEASE_0_8_0
 
 ADMIN = "an-admin-token-that-is-long-enough"
 RARELY = {"cron": "0 0 29 2 *"}
@@ -195,12 +195,31 @@ def test_each_run_of_a_celery_task_has_its_own_id_which_a_redelivery_keeps(node,
     assert (first.priority, json.loads(tasks[0]["body"])[0]) == ("9", [2, 3])
 
 
-def test_a_step_beyond_its_field_is_accepted_with_a_warning(node, client, topic, caplog):
-    [warning] = client.put_schedule(topic, "s", "job", cron="*/90 * * * SAT-SUN").warnings
-    assert "everyMs" in warning
-    assert warning in caplog.text
+def test_a_step_beyond_its_field_is_refused(node, client, topic):
+    with pytest.raises(BadRequest, match="everyMs"):
+        client.put_schedule(topic, "s", "job", cron="*/90 * * * SAT-SUN")
+    client.put_schedule(topic, "s", "job", cron="*/60 */24 */31 */12 */7")
     done = Cluster.cli("schedule", "set", topic, "s", "job", "--cron", "0 */36 * * *", "--url", node.url)
-    assert (done.returncode, done.stderr.count("everyMs")) == (0, 1)
+    assert (done.returncode, done.stderr.count("everyMs")) == (65, 1)
+
+
+def test_a_stored_schedule_keeps_a_step_beyond_its_field(tmp_path):
+    node = Node("n1", tmp_path, *free_ports(2))
+    node.start(**earlier_release(RELEASE_0_8_0, tmp_path).environment)
+    try:
+        with Client(node.url) as client:
+            client.put_topic("t")
+            client.put_schedule("t", "s", "old", cron="*/90 * * * *")
+            node.kill()
+            node.start()
+            client.pause_schedule("t", "s")
+            client.resume_schedule("t", "s")
+            changed = client.put_schedule("t", "s", "new", cron="*/90 * * * *")
+            assert (datetime.fromisoformat(changed.next_run_at).minute, len(changed.warnings)) == (0, 1)
+            client.run_schedule("t", "s")
+            assert "new" in [each.message for each in client.pull("t", "c", count=2)]
+    finally:
+        node.kill()
 
 
 async def test_no_condition_of_a_change_is_ignored(node, client, topic, http):

@@ -52,10 +52,9 @@ async function save(target, known, values, headers) {
     missed: values.catchesUp ? "once" : "skip",
   };
   const body = `{"message":${values.message},${JSON.stringify(settings).slice(1)}`;
-  const { schedule, nextRunAt, warnings } = await request(schedulePath(target), { method: "PUT", body, headers });
+  const { schedule, nextRunAt } = await request(schedulePath(target), { method: "PUT", body, headers });
   const next = nextRunAt ? ` Its next run is at ${dateTime(nextRunAt)}.` : "";
-  if (!warnings.length) return `Saved schedule ${schedule}.${next}`;
-  return { title: `Saved schedule ${schedule}, with a warning`, content: [...warnings, next].map((text) => make("p", {}, text)) };
+  return `Saved schedule ${schedule}.${next}`;
 }
 
 export const SCHEDULE_ACTIONS = {
