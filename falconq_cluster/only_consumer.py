@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 
 DEFAULT = "default"
 UNNAMED = "-"
@@ -26,3 +26,15 @@ def choose(topic: str, names: Collection[str]) -> str:
         text = f"topic {topic} has several consumers; name one of {shown}"
         raise FalconQError("bad_request", text, details={"consumers": in_order[: SHOWN_NAMES_MAX + 1]})
     return first
+
+
+def refusal_of_stream(topic: str) -> FalconQError:
+    """Returns the error for an event stream that names no consumer of a work queue or an SQS queue.
+
+    Somebody who only wants to watch the queue would otherwise take its jobs from the workers, and they would be gone.
+    """
+    text = (
+        f"topic {topic} is a work queue, and a stream takes its jobs from the workers; name the consumer to do that, "
+        "or use peek to look at the jobs"
+    )
+    return bad_field("consumer", text)

@@ -97,7 +97,7 @@ from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, Retention, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
-from falconq_cluster.only_consumer import DEFAULT, choose
+from falconq_cluster.only_consumer import DEFAULT, choose, refusal_of_stream
 
 T = TypeVar("T")
 Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
@@ -514,12 +514,16 @@ class Broker:
         except FalconQError as error:
             return detached(error)
 
-    async def only_consumer(self, topic: str, deadline_ms: int) -> str:
-        """Returns the consumer that a request means if it names none. Raises: bad_request if that is not clear."""
+    async def only_consumer(self, topic: str, deadline_ms: int, *, is_for_stream: bool = False) -> str:
+        """Returns the consumer that a request means if it names none. Raises: bad_request if it must name one."""
 
         def names() -> Sequence[str]:
             found = self._engine.views().state.topics.get(topic)
-            return () if found is None else found.consumers.sorted_names
+            if found is None:
+                return ()
+            if is_for_stream and (found.later.is_work_queue or found.sqs is not None):
+                raise refusal_of_stream(topic)
+            return found.consumers.sorted_names
 
         if len(names()) != 1 and DEFAULT not in names():
             await self.confirm_read(deadline_ms)  # A node that lags must not create a second consumer.

@@ -22,7 +22,7 @@ from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.jobs import JobPage
-from falconq_cluster.client.calls.only_consumer import only_consumer
+from falconq_cluster.client.calls.only_consumer import consumer_of_stream, only_consumer
 from falconq_cluster.client.connections.driving import drive
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.transport import Transport
@@ -236,10 +236,10 @@ class Client(BaseClient[Transport]):
         """Yields a consumer's messages as they arrive, and continues at another node when one fails.
 
         A message is acknowledged soon after the caller requests the next one. The stream ends when another stream
-        replaces it or the topic is deleted.
+        replaces it or the topic is deleted. On a work queue, `consumer` must be named, since the stream takes its jobs.
         """
         if consumer is None:
-            consumer = self.ask(only_consumer(topic, may_create=True))
+            consumer = self.ask(consumer_of_stream(topic))
         following = Following(topic, consumer, lease_ms=lease_ms, shared=shared)
         try:
             while not following.is_over:

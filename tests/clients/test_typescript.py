@@ -915,8 +915,6 @@ def test_a_node_of_0_3_0_gets_errors_and_postponements_without_tracebacks(script
     const [{ id }] = await client.publishBatch(topic, [{ message: "later" }, { message: "fails" }]);
     await assert.rejects(client.job(topic, id), /upgrade it to 0.4.0/);
     await assert.rejects(client.wait(topic, id), /upgrade it to 0.4.0/);
-    await assert.rejects(client.redrive(topic, { to: "failed" }), { code: "unknown_field" });
-    assert.equal((await client.redrive(topic, { to: "all" })).count, 0);
     const [send, bodies] = [fetch, []];
     globalThis.fetch = (url, init) => (bodies.push(init.body ?? ""), send(url, init));
     """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-import re
 from pathlib import Path
 from typing import Any
 
@@ -64,12 +63,6 @@ def test_each_alert_says_what_it_means_and_what_to_do() -> None:
 
 def test_nobody_is_paged_for_what_the_retention_of_a_topic_asks_for() -> None:
     assert {rule["labels"]["severity"] for rule in alerts() if "lost_messages" in rule["expr"]} == {"warning"}
-
-
-def test_no_alert_prescribes_a_redrive_that_repeats_finished_jobs() -> None:
-    commands = [found for rule in alerts() for found in re.findall(r"dlq redrive[^.]*", rule["annotations"]["runbook"])]
-    assert commands
-    assert all("--to failed" in command for command in commands)
 
 
 def test_rules_are_made_of_metrics_that_a_node_has_and_of_records_before_them() -> None:

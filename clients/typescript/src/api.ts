@@ -1282,7 +1282,7 @@ export interface components {
             /** @description Maximum number of messages per second; default: no limit. */
             rate?: number | null;
             /**
-             * @description `all` delivers a dead letter to all consumers of its topic, and `failed` only to the one that failed. Default `all`. Default: `"all"`.
+             * @description `failed` delivers a dead letter only to the consumer that failed, and `all` to every consumer of its topic. Default `failed`. Default: `"failed"`.
              * @enum {unknown}
              */
             to?: "all" | "failed";
@@ -1437,7 +1437,7 @@ export interface components {
             runs: components["schemas"]["RunCountsAnswer"];
             /** @description Name of the token that set it, whose quotas its runs count toward; null without one. */
             owner: string | null;
-            /** @description What in `cron` is valid, but hardly means what was wanted. */
+            /** @description Steps in `cron` that a new schedule may not have, such as `*\/90`. */
             warnings: string[];
             /**
              * Format: int64

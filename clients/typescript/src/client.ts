@@ -454,12 +454,11 @@ export class Client {
     return this.#list(topic, `${topicPath(topic)}/dead-letters`, "deadLetters", filter);
   }
 
-  /** Moves dead letters back to their topic. Every consumer gets them again, unless `to` is `"failed"`. */
+  /** Moves dead letters back to their topic. Only the consumer that failed gets each, unless `to` is `"all"`. */
   async redrive(topic: string, { ids, ...options }: WithUnits<RedriveOptions> = {}): Promise<Changed> {
     const path = `${topicPath(topic)}/dead-letters:redrive`;
     if (ids !== undefined) return await this.#change(path, ids, options);
     const { timeoutMs, signal, ...fields } = options;
-    if (fields.to === "all") delete fields.to; // It is the default, and nodes before 0.4.0 don't know the field.
     // A retry would move another `max` dead letters.
     const call = { path, json: toJson(fields), isRepeatable: !fields.max, timeoutMs, signal };
     return { count: ((await this.#transport.ask(call)).body as Changed).count, failed: [] };

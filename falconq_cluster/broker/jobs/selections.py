@@ -57,7 +57,7 @@ _UNKNOWN_JOB = (
 )
 _NO_LETTER = (
     "the job is dead, and its id leads to no dead letter; if it died before cluster version 10, redrive its dead "
-    "letter instead, as 'falconq dlq redrive TOPIC ID --to failed' does"
+    "letter instead, as 'falconq dlq redrive TOPIC ID' does"
 )
 
 _Proposals = Sequence[tuple[EditOperation | RetryJobs | RedriveInOrder, Sequence[MessageId]]]

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -44,21 +46,27 @@ def consume(
     *,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages until Ctrl-C.")] = False,
     count: Count = None,
+    is_all: Annotated[bool, typer.Option("--all", help="Take all jobs of a work queue, even into a pipe.")] = False,
     as_json: Full = False,
     connection: Connection,
 ) -> None:
     """Print a consumer's messages and acknowledge them.
 
-    A message is acknowledged once it is written, even if nothing reads it, so 'consume | head' discards messages. Use
-    --max to take only a few, 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
+    A message is acknowledged once it is written, even if nothing reads it. So on a work queue, writing into a pipe
+    needs --max or --all. Use 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
     Without a CONSUMER, it uses the one named default.
 
     Examples:
         falconq consume orders --max 3
         falconq consume orders billing --follow --json
     """
+    if is_all and count is not None:
+        raise stop("pass only one of --max and --all", EXIT_USAGE)
     printed_count, is_first = 0, True
     with suppress(KeyboardInterrupt), connection.client() as client:
+        if count is None and not is_all and _writes_to_pipe() and _is_work_queue(client, topic):
+            text = f"topic {topic} is a work queue, and a job is gone once it is in the pipe, even if nothing reads it"
+            raise stop(f"{text}; pass --max or --all, or use 'falconq peek' to look at the jobs", EXIT_USAGE)
         consumer = consumer_to_take_from(client, topic, consumer)
         while count is None or printed_count < count:
             wanted = PULL_MAX if count is None else min(PULL_MAX, count - printed_count)
@@ -82,6 +90,25 @@ def consume(
                 if leases and client.settle(topic, consumer, ack=leases[:done], release=leases[done:]).failed:
                     warn("some leases ended before they were acknowledged, so those messages may be delivered again")
             printed_count += done
+
+
+def _writes_to_pipe() -> bool:
+    """Whether another program reads stdout. Some shells and Node.js make their pipes of sockets."""
+    try:
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+    except OSError:
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
+
+
+def _is_work_queue(client: Client, topic: str) -> bool:
+    from falconq_cluster.client.calls.topics import removes_finished_jobs
+    from falconq_cluster.client.errors import TopicNotFound
+
+    try:
+        return removes_finished_jobs(client.topic(topic, fresh=True))
+    except TopicNotFound:
+        return False
 
 
 @with_connection

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -46,8 +45,8 @@ ConsumerFilter = Annotated[
 class Receivers(StrEnum):
     """The consumers to which a redrive delivers."""
 
-    ALL = "all"
     FAILED = "failed"
+    ALL = "all"
 
 
 @app.command("list")
@@ -148,9 +147,8 @@ def redrive(
     ] = None,
     *,
     to: Annotated[
-        Receivers | None,
-        typer.Option(help="Deliver each only to the consumer for which it failed, or to all, which is the default."),
-    ] = None,
+        Receivers, typer.Option(help="Deliver each only to the consumer for which it failed, or to all consumers.")
+    ] = Receivers.FAILED,
     consumer: ConsumerFilter = None,
     key: KeyFilter = None,
     error: ErrorFilter = None,
@@ -158,20 +156,19 @@ def redrive(
         int | None, typer.Option("--max", min=0, help="Move up to this many messages. 0 stops a running redrive.")
     ] = None,
     rate: Annotated[int | None, typer.Option(min=1, help="Move up to this many messages per second.")] = None,
-    yes: Yes = False,
+    _yes: Annotated[bool, typer.Option("--yes", "-y", hidden=True, help="Has no effect.")] = False,
     as_json: AsJson = False,
     connection: Connection,
 ) -> None:
-    """Move dead letters back to their topic, for all its consumers or for the one that failed.
+    """Move dead letters back to their topic, for the consumer that failed.
 
     'falconq job retry' is the usual way to return dead jobs; this also moves very many at a rate, and those of SQS.
-    Without --to, it asks on a terminal before other consumers get them again.
     Each message of an SQS dead-letter queue returns to the queue that it came from.
 
     Examples:
-        falconq dlq redrive jobs --to failed --max 100 --rate 50
-        falconq dlq redrive jobs --to failed --key acme
-        falconq dlq redrive jobs 36.0 --to failed
+        falconq dlq redrive jobs --max 100 --rate 50
+        falconq dlq redrive jobs --key acme
+        falconq dlq redrive jobs 36.0 --to all
     """
     from falconq_cluster.client.calls.dead_letters import redrive_one
 
@@ -182,12 +179,6 @@ def redrive(
         raise stop("filters move their dead letters at once, so they can't be used with --rate or --max 0", EXIT_USAGE)
     bound = ""
     with connection.client() as client:
-        if to is None and count != 0 and (shared := _topic_with_other_consumers(client, topic, filters)):
-            warn(
-                f"every consumer of topic {shared} gets these messages again, even one that has finished them; "
-                "--to failed delivers them only to the one that failed, and --to all hides this warning"
-            )
-            confirm("Redrive them to all consumers?", yes=yes or not (sys.stdin.isatty() and sys.stderr.isatty()))
         if filters:
             letters = islice(_oldest_first(client, topic, PAGE, filters), count)
             moved = _redrive_selected(client, topic, [each.id for each in letters], to)
@@ -196,36 +187,13 @@ def redrive(
             moved = client.redrive(topic, to=to, count=count, rate=rate)
             bound = "up to " if to is Receivers.FAILED and moved.count > read_count else ""
             moved = msgspec.structs.replace(moved, count=max(moved.count - stay_count, 0))
-        elif to is not Receivers.FAILED:
-            moved = client.ask(redrive_one(topic, _id_of(client, topic, wanted)))
         else:
-            moved = client.redrive(topic, to=to, ids=[_id_of(client, topic, wanted)])
+            moved = client.ask(redrive_one(topic, _id_of(client, topic, wanted), to=to))
     text = "stopped the redrive" if count == 0 else f"redriving {bound}{counted(moved.count, 'message')}"
     if wanted is not None and not moved.failed:
         text = f"redrove {wanted}"
     show(moved, as_json=as_json, text=f"{text} to topic {moved.topic}")
     stop_if_failed(moved.failed, "redriven")
-
-
-def _topic_with_other_consumers(client: Client, topic: str, filters: dict[str, Any]) -> str | None:
-    """Returns a topic in which a dead letter would reach a consumer for which it did not fail, or None.
-
-    Topics may share their dead letters, and the consumer that failed may have been deleted. This reads only one page
-    of dead letters, so that a large redrive starts at once.
-    """
-    from falconq_cluster.client.errors import Forbidden, TopicNotFound
-
-    failed: dict[str, set[str]] = {topic: set()}
-    with suppress(Forbidden, TopicNotFound):  # A token may manage a topic without reading it.
-        for letter in client.dead_letters(topic, count=PAGE, **filters).dead_letters:
-            if letter.origin and letter.consumer:
-                failed.setdefault(letter.origin.topic, set()).add(letter.consumer)
-    for origin, names in failed.items():
-        with suppress(Forbidden, TopicNotFound):
-            present = {each.consumer for each in client.consumers(origin, count=2, fresh=True)}
-            if present and len(present | names) > 1:
-                return origin
-    return None
 
 
 def _staying(client: Client, topic: str, count: int | None) -> tuple[int, int]:
@@ -252,7 +220,7 @@ def _staying(client: Client, topic: str, count: int | None) -> tuple[int, int]:
     return stay_count, len(letters)
 
 
-def _redrive_selected(client: Client, topic: str, ids: list[str], to: Receivers | None) -> Redriven:
+def _redrive_selected(client: Client, topic: str, ids: list[str], to: Receivers) -> Redriven:
     from falconq_cluster.client.calls.jobs import in_parts
 
     if not ids:

@@ -189,8 +189,6 @@ def show_topic(topic: Topic, *, as_json: AsJson = False, connection: Connection)
         fields(found.settings | {"defaultPriority": priority} | _room_of(found))
     else:
         _show_queue(found, queue)
-    if found.settings.get("workQueue") and found.consumer_count > 1:
-        warn(f"the work queue has {found.consumer_count} consumers, and each of them runs every job")
 
 
 def _show_queue(topic: TopicAnswer, queue: dict[str, Any]) -> None:

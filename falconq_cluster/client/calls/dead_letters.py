@@ -63,11 +63,10 @@ def redrive(
 ) -> Call[Redriven]:
     """Moves all or `count` dead letters back to their topic, at most `rate` a second. `count=0` stops a redrive.
 
-    With `to="failed"`, each returns only to the consumer for which it failed. By default, as with `to="all"`, every
-    consumer gets it again. `ids` selects up to 400 dead letters.
+    Each returns only to the consumer for which it failed, and stays a dead letter if that consumer was deleted. With
+    `to="all"`, every consumer gets it again. `ids` selects up to 400 dead letters.
     """
     target = path("v1", "topics", topic, "dead-letters:redrive")
-    to = None if to == "all" else to  # It is the default, and nodes before 0.4.0 don't know the field.
     data = body(to=to, ids=None if ids is None else listed(ids, "ids"), max=count, rate=rate)
     # A retry would move another `count` messages, or report the ids that have moved as failed.
     return Call("POST", target, reads(Redriven), data, JSON, is_repeatable=not count and ids is None)
@@ -84,7 +83,7 @@ def purge_dead_letters(topic: str) -> Call[Changed]:
     return Call("POST", target, reads(Changed), body(all=True), JSON, is_repeatable=False)
 
 
-def redrive_one(topic: str, dead_letter_id: str) -> Call[Redriven]:
+def redrive_one(topic: str, dead_letter_id: str, *, to: str | None = None) -> Call[Redriven]:
     """Moves the dead letter with this id back to its topic. It is not retried after an unknown outcome."""
-    target = path("v1", "topics", topic, "dead-letters", dead_letter_id, "redrive")
+    target = path("v1", "topics", topic, "dead-letters", dead_letter_id, "redrive", to=to)
     return Call("POST", target, reads(Redriven), is_repeatable=False)

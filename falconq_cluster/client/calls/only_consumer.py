@@ -13,6 +13,7 @@ import msgspec
 
 from falconq_cluster import only_consumer as rule
 from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import path, reads_field
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, TopicNotFound, problem_of
@@ -59,6 +60,22 @@ def for_only_consumer(topic: str, build: Callable[[str], Call[T] | T], *, may_cr
 def only_consumer(topic: str, *, may_create: bool = False) -> Call[str]:
     """Like `for_only_consumer`, but returns the consumer's name."""
     return for_only_consumer(topic, str, may_create=may_create)
+
+
+def consumer_of_stream(topic: str) -> Call[str]:
+    """Returns the consumer of an event stream that names none. Raises: BadRequest on a work queue or an SQS queue.
+
+    The stream then uses the name, so that it keeps its consumer when it reconnects after the topic has gained another.
+    """
+    lookup = topics.topic(topic, fresh=True)
+
+    def read(reply: Reply) -> Any:
+        if topics.removes_finished_jobs(lookup.read(reply)):
+            error = rule.refusal_of_stream(topic)
+            raise BadRequest(error.message, details=error.details)
+        return only_consumer(topic, may_create=True)
+
+    return Call("GET", lookup.target, read)
 
 
 def _with_names(topic: str, follow: Callable[[list[str]], Call[T] | T], *, may_be_missing: bool) -> Call[T]:

@@ -93,3 +93,8 @@ def _topic(shown: dict[str, Any]) -> Topic:
         lost_dead_letter_count=stored.get("lostDeadLetters", 0),
         consumer_count=stored.get("consumers", 0),
     )
+
+
+def removes_finished_jobs(found: Topic) -> bool:
+    """Returns whether the topic is a work queue or an SQS queue, in which an acknowledged job can't be read again."""
+    return bool(found.settings.get("workQueue")) or found.sqs_queue is not None

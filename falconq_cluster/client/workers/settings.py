@@ -19,7 +19,6 @@ from falconq_cluster.client.calls import consumers, topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
-from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.client.workers.options import LEASE_MS
@@ -38,10 +37,6 @@ IN_FLIGHT_MIN = 1_000
 """No job is leased ahead if `maxInFlight` is below this, its default. Such a low limit is meant for running jobs."""
 SHARES = 4
 """One worker leases at most `maxInFlight / SHARES` jobs beyond its concurrency."""
-_ADDS_CONSUMER = (
-    "This worker adds the consumer %s to the work queue %s, which has one already. Each consumer runs every job. "
-    "If that is a mistake, give all workers the same consumer, and delete the other with 'falconq consumer delete'."
-)
 
 
 @dataclass(slots=True)
@@ -117,11 +112,6 @@ class Settings:
 
         reads = ask(topics.topic(source.topic, fresh=fresh)), ask(consumers.consumer(*source, fresh=fresh))
         topic, consumer = await asyncio.gather(*reads)
-        if isinstance(topic, Topic) and isinstance(consumer, ConsumerNotFound) and _may_gain_second_consumer(topic):
-            # Ask again, because the topic may count this very consumer if another worker has just created it.
-            consumer = await ask(consumers.consumer(*source, fresh=True))
-            if isinstance(consumer, ConsumerNotFound):
-                log.warning(_ADDS_CONSUMER, source.consumer, source.topic)
         known = self._known[source.topic]
         known.lease_ms = 0
         if isinstance(topic, Topic):
@@ -134,11 +124,6 @@ class Settings:
             known.ahead_count = _ahead_count(topic, consumer)
         else:
             known.ahead_count = None if isinstance(consumer, TopicNotFound | ConsumerNotFound) else 0
-
-
-def _may_gain_second_consumer(topic: Topic) -> bool:
-    """Returns whether the topic is a work queue that has a consumer, and to which a pull would add another."""
-    return bool(topic.consumer_count and topic.settings.get("workQueue") and topic.settings.get("autoCreateConsumers"))
 
 
 def _ahead_count(topic: Topic, consumer: Consumer) -> int:

@@ -90,7 +90,8 @@ def _with_consumer(route: Route, service: Broker) -> Route:
     """Returns the route with a handler that first validates the path's consumer, or finds the one that `-` means."""
 
     async def handle_unnamed(request: Request) -> Response:
-        name = await service.only_consumer(request.topic, request.deadline_ms)
+        is_stream = route.operation(request.method).is_stream
+        name = await service.only_consumer(request.topic, request.deadline_ms, is_for_stream=is_stream)
         request.variables = {**request.variables, "consumer": name}
         acts_on(consumer=name)
         return await route.handler(request)

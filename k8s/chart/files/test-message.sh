@@ -7,7 +7,7 @@ message=hello-$(date +%s)-$$
 falconq topic set "$topic" autoCreateConsumers=true consumerStart=earliest > /dev/null
 trap 'falconq topic delete "$topic" --yes > /dev/null' EXIT
 falconq publish "$topic" "$message" > /dev/null
-delivered=$(falconq consume "$topic" test)
+delivered=$(falconq consume "$topic" test --all)
 case $delivered in
   *"$message"*) echo "Published and read a test message." ;;
   *) echo "The test message was published, but was not delivered." >&2; exit 1 ;;

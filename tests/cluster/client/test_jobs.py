@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import os
 import pickle
-import pty
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -29,8 +26,9 @@ from falconq_cluster.client import (
     NoResult,
     WaitTimeout,
 )
+from falconq_cluster.client.calls.dead_letters import redrive_one
 from falconq_cluster.client.errors import BadRequest, RouteNotFound, UnknownField
-from tests.cluster.support.processes import Node, free_ports, node_environment
+from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -338,8 +336,8 @@ def test_the_commands_redrive_and_delete_only_the_selected_dead_letters(client, 
     for each in client.pull(topic, "analytics", count=10):
         each.reject(f"bad {each.message}")
     assert json.loads(falconq("dlq", "list", topic, "--error", "bad b", "--json").stdout)["message"] == "b"
-    assert falconq("dlq", "redrive", topic, "--key", "a", "--to", "failed").stderr == ""
-    assert "--to failed" in falconq("dlq", "redrive", topic, ids[1]).stderr
+    assert falconq("dlq", "redrive", topic, "--key", "a").stderr == ""
+    assert falconq("dlq", "redrive", topic, ids[1], "--to", "all").stderr == ""
     assert [each.message for each in client.pull(topic, "analytics", count=10)] == ["a", "b"]
     assert [each.message for each in client.pull(topic, "billing", count=10)] == ["b"]
     falconq("dlq", "delete", topic, "--yes", code=2)
@@ -351,7 +349,7 @@ def test_the_commands_redrive_and_delete_only_the_selected_dead_letters(client, 
 
 def test_the_id_of_a_publish_leads_to_the_dead_letter_also_after_a_redrive(client, topic, falconq):
     [job_id] = publish(client, topic, "luck")
-    for words in (("redrive",), ("redrive", "--to", "failed"), ("redrive",), ("delete", "--yes")):
+    for words in (("redrive",), ("redrive", "--to", "all"), ("redrive",), ("delete", "--yes")):
         client.pull(topic, "c")[0].reject("bad")
         assert json.loads(falconq("dlq", "show", topic, job_id, "--json").stdout)["message"] == "luck"
         falconq("dlq", *words, topic, job_id)
@@ -391,43 +389,31 @@ def test_the_commands_say_why_a_consumer_needs_attention_and_what_a_redrive_leav
     wait_for("it says why", lambda: "(dead letters)" in falconq("consumer", "show", topic, "c").stdout)
     assert "(dead letters)" in falconq("consumer", "list", topic).stdout
     client.delete_consumer(topic, "c")
-    assert f"{topic}/c" in falconq("dlq", "redrive", topic, "--to", "failed").stderr
+    assert f"{topic}/c" in falconq("dlq", "redrive", topic).stderr
 
 
-def redrive_on_terminal(node, topic, *options, typed):
-    """Returns the exit code of the command, which gets this answer to any question."""
-    command = [sys.executable, "-m", "falconq_cluster", "dlq", "redrive", topic, *options, "--url", node.url]
-    ours, theirs = pty.openpty()
-    with os.fdopen(ours, "wb", buffering=0) as keyboard, os.fdopen(theirs, "wb") as terminal:
-        keyboard.write(typed)
-        streams = {"stdin": terminal, "stdout": terminal, "stderr": terminal}
-        return subprocess.run(command, env=node_environment({}), check=False, timeout=120, **streams).returncode
+REDRIVES = {
+    "all by the client": lambda client, _falconq, topic, _id, to: client.redrive(topic, to=to),
+    "one by the client": lambda client, _falconq, topic, id_, to: client.redrive(topic, to=to, ids=[id_]),
+    "one by its route": lambda client, _falconq, topic, id_, to: client.ask(redrive_one(topic, id_, to=to)),
+    "all by the command": lambda _, falconq, topic, _id, to: falconq("dlq", "redrive", topic, "-y", *to_option(to)),
+    "one by the command": lambda _, falconq, topic, id_, to: falconq("dlq", "redrive", topic, id_, *to_option(to)),
+}
 
 
-@pytest.mark.parametrize("layout", ["two consumers", "the failed one is deleted", "shared dead letters"])
-def test_a_redrive_asks_on_a_terminal_before_a_consumer_gets_a_finished_job_again(node, client, topic, layout):
-    named = f"{topic}-other" if layout == "shared dead letters" else topic
-    for each in {topic, named}:
-        client.put_topic(each, {"deadLetterTopic": f"{topic}-failures"})
-    publish(client, topic, 1)
-    assert drain(client, topic, lambda _: None, "billing") == 1
-    client.pull(topic, "analytics")[0].reject("bad")
-    if layout == "the failed one is deleted":
-        client.delete_consumer(topic, "analytics")
-    assert redrive_on_terminal(node, named, typed=b"\n") == 1
-    assert len(client.dead_letters(topic).dead_letters) == 1
-    assert redrive_on_terminal(node, named, typed=b"y\n") == 0
-    wait_for("billing gets it again", lambda: client.pull(topic, "billing"))
+def to_option(to):
+    return ("--to", to) if to else ()
 
 
-@pytest.mark.parametrize("options", [(), ("--to", "failed"), ("--to", "all"), ("--yes",)], ids=" ".join)
-def test_a_redrive_does_not_ask_if_it_is_harmless_or_the_user_has_chosen(node, client, topic, options):
-    publish(client, topic, 1)
-    if options:
-        client.put_consumer(topic, "billing")
-    client.pull(topic, "analytics")[0].reject("bad")
-    assert redrive_on_terminal(node, topic, *options, typed=b"n\n") == 0
-    wait_for("it is redriven", lambda: client.pull(topic, "analytics"))
+@pytest.mark.parametrize("to", [None, "all"])
+@pytest.mark.parametrize("way", REDRIVES)
+def test_a_redrive_repeats_a_finished_job_only_if_it_is_sent_to_all(client, topic, falconq, way, to):
+    [job_id] = publish(client, topic, "order")
+    client.pull(topic, "billing")[0].ack()
+    client.pull(topic, "shipping")[0].reject("bad")
+    REDRIVES[way](client, falconq, topic, job_id, to)
+    assert [each.message for each in client.pull(topic, "shipping", wait_ms=5000)] == ["order"]
+    assert [each.message for each in client.pull(topic, "billing")] == (["order"] if to else [])
 
 
 def test_the_advice_for_the_dead_letters_of_a_deleted_consumer_repeats_only_those(client, topic, falconq):
@@ -436,10 +422,10 @@ def test_the_advice_for_the_dead_letters_of_a_deleted_consumer_repeats_only_thos
     finished.ack()
     failed.reject("bad")
     client.delete_consumer(topic, "c")
-    done = falconq("dlq", "redrive", topic, "--to", "failed")
+    done = falconq("dlq", "redrive", topic)
     assert ("start=latest" in done.stderr, done.stdout) == (True, f"redriving 0 messages to topic {topic}\n")
     falconq("consumer", "create", topic, "c", "start=latest")
-    falconq("dlq", "redrive", topic, "--to", "failed")
+    falconq("dlq", "redrive", topic)
     assert [each.message for each in client.pull(topic, "c", count=2, wait_ms=5000)] == [2]
 
 
@@ -462,7 +448,7 @@ def test_the_commands_need_only_the_role_of_their_action(tmp_path):
         assert client.dead_letters("t").dead_letters == []
 
 
-def test_a_node_of_the_previous_release_redrives_to_all_and_is_named_as_the_reason_for_no_wait(tmp_path):
+def test_a_node_of_the_previous_release_is_named_as_the_reason_for_no_wait(tmp_path):
     old = Node("n1", tmp_path, *free_ports(2))
     old.start(**earlier_release(RELEASE_0_3_0, tmp_path).environment)
     try:
@@ -476,10 +462,6 @@ def test_a_node_of_the_previous_release_redrives_to_all_and_is_named_as_the_reas
                 client.cancel_jobs("t", "c", [job_id])
             with pytest.raises(RouteNotFound, match="can't delete outcomes; upgrade"):
                 client.delete_outcomes("t")
-            for words in ([job_id], []):
-                client.pull("t", "c")[0].reject()
-                done = CliRunner().invoke(app, ["dlq", "redrive", "t", *words, "--to", "all", "--url", old.url])
-                assert (done.exit_code, client.dead_letters("t").dead_letters) == (0, []), done.output
     finally:
         old.kill()
 

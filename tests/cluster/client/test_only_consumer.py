@@ -153,11 +153,34 @@ def test_the_first_worker_of_a_closed_work_queue_creates_its_consumer_and_no_oth
         client.pull("t", "mistyped")
     assert (drained(client, "t"), names(client, "t")) == ([1], ["default"])
     assert drained(client, Spread("s", 2)) == [1, 1]
-    with closing(client.events("streamed")) as events:
+    with closing(client.events("streamed", "default")) as events:
         assert next(events).message == 1
     client.put_consumer("named", "c")
     with pytest.raises(ConsumerNotFound):
         client.pull("named", "default")
+
+
+@pytest.mark.parametrize("has_consumer", [False, True])
+def test_a_stream_takes_the_jobs_of_a_work_queue_only_if_it_names_its_consumer(
+    client, falconq_async_client, has_consumer
+):
+    client.put_topic("mail", {"workQueue": True})
+    if has_consumer:
+        client.put_consumer("mail", "sender")
+    client.publish_batch("mail", [1, 2, 3, 4, 5])
+    for name in (None, "-"):  # The client refuses the first, and the node the second.
+        with pytest.raises(BadRequest, match="name the consumer"):
+            next(client.events("mail", name))
+
+    async def watch():
+        async with falconq_async_client:
+            await anext(falconq_async_client.events("mail"))
+
+    with pytest.raises(BadRequest, match="name the consumer"):
+        asyncio.run(watch())
+    assert names(client, "mail") == ["sender"] * has_consumer
+    with closing(client.events("mail", "sender")) as events:
+        assert [next(events).message for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
 def test_over_http_a_hyphen_stands_for_the_only_consumer(client):
@@ -184,16 +207,3 @@ def test_a_work_queue_warns_when_it_gains_a_second_consumer(client, caplog):
     client.put_consumer("t", "caller")
     client.put_topic("news", {"workQueue": True})
     assert ["has 2 consumers" in each.getMessage() for each in caplog.records] == [True, True]
-
-
-@pytest.mark.parametrize(("is_work_queue", "warning_count"), [(True, 1), (False, 0)])
-def test_a_worker_warns_when_it_adds_a_consumer_to_a_work_queue(client, caplog, is_work_queue, warning_count):
-    client.put_topic("t", {"workQueue": is_work_queue})
-    drained(client, "t")
-    assert not caplog.records
-    for _ in range(2):  # The second run finds its consumer.
-        worker = client.worker("t", consumer="typo")
-        worker.handler(lambda job: None)
-        worker.drain()
-    assert names(client, "t") == ["default", "typo"]
-    assert ["adds the consumer typo" in each.getMessage() for each in caplog.records] == [True] * warning_count

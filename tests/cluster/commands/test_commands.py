@@ -326,6 +326,20 @@ def test_consume_warns_when_its_reader_has_left_and_keeps_what_it_could_not_writ
     assert falconq("consume head c").stdout == "1\n2\n"
 
 
+def test_consume_takes_jobs_of_a_work_queue_into_a_pipe_only_if_it_is_told_how_many(falconq, client, tmp_path):
+    client.put_topic("piped", {"workQueue": True})
+    falconq("publish piped 1 2 3")
+    for options in ("", "--follow", "--max 1 --all"):
+        done = piped(f"consume piped {options}", stdout=subprocess.PIPE)
+        assert (done.returncode, done.stdout, b"--all" in done.stderr) == (2, b"", True), done.stderr
+    assert piped("consume piped --max 1", stdout=subprocess.PIPE).stdout == b"1\n"
+    assert piped("consume piped --all", stdout=subprocess.PIPE).stdout == b"2\n3\n"
+    falconq("publish piped 4")
+    with (tmp_path / "jobs").open("wb") as file:
+        piped("consume piped", stdout=file)
+    assert (tmp_path / "jobs").read_bytes() == b"4\n"
+
+
 def test_no_command_prints_control_characters_from_other_clients(falconq, client):
     hostile = "\x1b]0;title\x07\x9b2J\n"
     client.publish("hostile", hostile, headers={"note": "\x9b2J"}, partition_key=hostile)
@@ -459,12 +473,9 @@ def test_taking_messages_without_a_name_creates_the_default_consumer_and_keeps_t
     assert {each.consumer: each.lag_count for each in client.consumers("nameless")} == {"audit": 3, "default": 1}
 
 
-def test_a_command_sets_the_only_consumer_without_its_name_and_warns_of_a_second_one(falconq, caplog):
+def test_a_command_sets_the_only_consumer_without_its_name(falconq):
     falconq("topic set paced workQueue=true")
     assert "created consumer paced/default" in falconq("consumer set paced rate=1/min").stdout
-    falconq("consumer set paced caller rate=1/min")
-    assert "has 2 consumers" in caplog.text
-    assert "has 2 consumers" in falconq("topic show paced").stderr
 
 
 def test_a_command_without_a_name_does_not_take_an_applications_jobs(falconq, client):

@@ -72,7 +72,7 @@ async def test_a_redrive_to_the_failed_consumer_does_not_bill_twice(topic: Topic
     await topic.settle("analytics", "reject", await topic.pull("analytics"), reason="the warehouse is down")
     [dead] = (await topic.read("/consumers/analytics/jobs?status=dead&error=warehouse"))["jobs"]
     assert (dead["id"], (await topic.read("/consumers/billing/jobs?status=dead"))["jobs"]) == (order, [])
-    body = {"to": "failed"} if "redrive" in path else {"ids": [order]}
+    body = {} if "redrive" in path else {"ids": [order]}
     assert (await topic.send("POST", path, body))["count"] == 1
     again = await topic.pull("analytics")
     assert ([each["message"] for each in again], await topic.pull("billing")) == ([{"order": 7}], [])

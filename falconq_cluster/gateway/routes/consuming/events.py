@@ -77,7 +77,8 @@ EVENTS = HttpOperation(
     text="Each `message` event has an `id` and, in `data`, a delivery as returned by a pull. Messages stay leased "
     "while the stream is open; an ack settles them, and so does resuming from a later id. Idle streams receive "
     "comments as heartbeats. `full` says that `maxInFlight` messages are unsettled, and that delivery waits for them. "
-    "`goodbye` is the last event, with a `reason`: `draining` (reconnect to another node), `replaced` or `deleted`.",
+    "`goodbye` is the last event, with a `reason`: `draining` (reconnect to another node), `replaced` or `deleted`. "
+    "On a work queue or an SQS queue, the consumer must be named, and `-` is refused.",
     parameters=(SHARED, ACK, LEASE, MIN_LEVEL),
     headers=(LAST_EVENT_ID, MIN_INDEX, WORKER_INFO),
     replies=(

@@ -60,8 +60,8 @@ REDRIVEN = "dead letters redriven"
 MAX = Number(name="max", text="Maximum number of dead letters in the response.", least=1, most=1000, default=100)
 AFTER = Text(name="after", text="`next` of the previous page.", pattern=token_pattern(LETTER_POSITION))
 CONSUMER = Name(name="consumer", text="Show only those that this consumer could not process.")
-_TO = "`all` delivers a dead letter to all consumers of its topic, and `failed` only to the one that failed."
-TO = Choice(name="to", text=_TO, choices=("all", "failed"))
+_TO = "`failed` delivers a dead letter only to the consumer that failed, and `all` to every consumer of its topic."
+TO = Choice(name="to", text=_TO, choices=("failed", "all"))
 
 
 class OriginAnswer(msgspec.Struct, frozen=True):
@@ -123,7 +123,7 @@ class RedriveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         Annotated[int, msgspec.Meta(ge=1, le=RATE_MAX)] | None,
         describe("Maximum number of messages per second; default: no limit."),
     ] = None
-    to: Annotated[Literal["all", "failed"], describe(f"{_TO} Default `all`.")] = "all"
+    to: Annotated[Literal["failed", "all"], describe(f"{_TO} Default `failed`.")] = "failed"
     ids: Annotated[
         Ids | msgspec.UnsetType,
         describe(f"Up to {SELECTION_MAX} dead letters to move; default: all. Not with `max` or `rate`."),

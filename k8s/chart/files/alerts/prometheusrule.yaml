@@ -308,7 +308,7 @@ spec:
             description: >-
               In the last ten minutes, at least one message was rejected by a worker, or failed as often as its topic or
               SQS queue allows. Such a job does not run again until you retry it.
-            runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq job retry TOPIC --status dead, or for an SQS queue falconq dlq redrive TOPIC --to failed.
+            runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq job retry TOPIC --status dead, or for an SQS queue falconq dlq redrive TOPIC.
         - alert: FalconQDeadLettersExpire
           expr: min by (namespace, job, topic) (min_over_time(falconq_topic_dead_letter_expiry_seconds[1m])) < 3 * 86400
           for: 5m
