@@ -356,7 +356,7 @@ def queue(name: str, target: str = "", delay_ms: int = 0) -> SetQueue:
 
 def _import(machine: Machine) -> Iterator[bytes]:
     """Yields the entries that import one family, which stays fenced, and begin to copy a second one."""
-    source, directory = Node(), machine.state.directory
+    source, directory = Node(version=None), machine.state.directory
     source.command(*map(RaiseVersion, range(2, LATEST_VERSION + 1)))
     source.command(append("imported", "100", "101"), lease("imported", "c", 1))
     source.command(AppendMany(0, "staged", [Part(0, 0, 1, records("102"), delay_ms=1)], may_create=True))

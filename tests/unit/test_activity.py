@@ -8,7 +8,6 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
     Ordering,
@@ -23,7 +22,6 @@ from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleIt
 from falconq_cluster.machine.commands.topics import ConfigureTopic, DeleteTopic, Purge
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.stored_settings import Rate, Retention, TopicConfig, TopicSettings
-from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.activity import SERIES_WORK, STEP_WORK
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.dead_topics import NONCE, settle
@@ -153,7 +151,6 @@ async def test_a_consumer_says_whether_it_has_workers_and_when_it_will_have_caug
 
 
 async def test_jobs_are_unattended_while_they_are_due_and_no_worker_takes_them(node: Watched) -> None:
-    upgrade(node)
     node.put("t", 3)
     node.command(LeasePull(0, "t", "c", 3, 1 << 20, 200_000, 0, NONCE, 0))
     node.command(Settle(0, "t", "c", [SettleItem(SettleKind.NACK, 0, 0, NONCE, 300_000)]))
@@ -169,7 +166,6 @@ async def test_jobs_are_unattended_while_they_are_due_and_no_worker_takes_them(n
 
 
 async def test_only_a_work_queue_is_unattended_before_its_first_worker(node: Watched) -> None:
-    upgrade(node)
     given = TopicSettings(retention=Retention(acked=True), overflow="reject")
     node.command(ConfigureTopic(0, "t", 0, is_change=False, given=given, later=LaterTopicSettings(is_work_queue=True)))
     for topic in ("t", "log"):
@@ -282,10 +278,6 @@ async def test_a_failing_consumer_without_a_backlog_comes_before_those_with_one(
     assert rows == [("failing", 0), ("no_workers", 1000)]
 
 
-def upgrade(node: Watched) -> None:
-    node.command(Form("c1", {"n1": "d1"}), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
-
-
 def pass_time(node: Watched, seconds: int) -> None:
     """Lets elapsed time pass too, while a worker of `t` waits for messages."""
     for _ in range(seconds):
@@ -311,7 +303,6 @@ async def verdict(node: Watched) -> tuple[str, list[str], int, int]:
 
 
 async def test_retries_that_are_not_due_are_no_fault_of_the_workers(node: Watched) -> None:
-    upgrade(node)
     node.put("t", 3)
     first, *others = take(node, 3)
     fail(node, [first], 100_000)
@@ -324,7 +315,6 @@ async def test_retries_that_are_not_due_are_no_fault_of_the_workers(node: Watche
 
 @pytest.mark.parametrize("has_recovered", [False, True])
 async def test_one_success_does_not_hide_the_failures_of_the_same_second(node: Watched, *, has_recovered: bool) -> None:
-    upgrade(node)
     node.put("t", 21)
     pass_time(node, 3)
     node.work("t", 1)
@@ -339,7 +329,6 @@ async def test_one_success_does_not_hide_the_failures_of_the_same_second(node: W
 
 
 async def test_a_backlog_behind_a_failing_key_needs_attention_only_while_it_grows(node: Watched) -> None:
-    upgrade(node)
     node.put("t", 5)
     node.command(SetConsumer(0, "t", "c", ConsumerSettings(ordering=Ordering.PARTITION)))
     fail(node, take(node, 1), HOUR_MS)
@@ -367,7 +356,6 @@ async def test_new_dead_letters_need_attention_until_they_are_old_or_gone(node: 
 
 @pytest.mark.parametrize(("kind", "is_usual"), [(SettleKind.ACK, True), (SettleKind.RELEASE, False)])
 async def test_a_long_job_needs_attention_unless_one_like_it_has_succeeded(node, kind, is_usual):
-    upgrade(node)
     node.put("t", 1)
     offsets = take(node, 1)
     pass_time(node, 290)

@@ -15,7 +15,7 @@ from falconq_cluster.node.dead_letter_risk import risk_of
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.dead_topics import lease, settle
 from tests.unit.machine.scans import trim_now
-from tests.unit.test_activity import pass_time, take, upgrade, verdict
+from tests.unit.test_activity import pass_time, take, verdict
 from tests.unit.watched_machine import Watched
 
 FULL = FalconQError("topic_full", "topic 'next' holds 5 messages; raise the limit")
@@ -28,7 +28,6 @@ OF_TOKEN = FalconQError(
 async def node():
     async with running_gateway(admin_tokens=["of-admins"]) as rig:
         watched = Watched(rig)
-        upgrade(watched)
         watched.wait()
         yield watched
 
@@ -165,9 +164,9 @@ async def test_losses_count_for_each_consumer_for_15_minutes_also_without_worker
 
 @pytest.mark.parametrize(("is_serving", "term"), [(False, 1), (True, 2)])
 async def test_a_replay_is_no_loss_even_if_the_node_serves_before_its_leader_has_committed(node, is_serving, term):
-    restarted = Watched(node.rig)
+    restarted = Watched(node.rig, version=None)
     restarted.raft.is_serving, restarted.raft.term = is_serving, term
-    upgrade(restarted)
+    restarted.form()
     restarted.put("t", 5)
     restarted.subscribe("t")
     restarted.wait(2)

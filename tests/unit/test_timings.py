@@ -9,7 +9,6 @@ from structlog.testing import capture_logs
 
 from falconq_cluster.broker.api.activity import HISTORY_MS
 from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part, ReleaseDelayed
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
     AckRanges,
@@ -22,7 +21,6 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.dead_topics import NONCE, settle
 from tests.unit.watched_machine import Watched
@@ -40,7 +38,6 @@ class Timed(Watched):
 async def node() -> AsyncIterator[Watched]:
     async with running_gateway(admin_tokens=["of-admins"]) as rig:
         watched = Timed(rig)
-        watched.command(Form("cluster", {"n1": "disk"}), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
         with capture_logs() as watched.logs:
             yield watched
         assert not failures(watched)

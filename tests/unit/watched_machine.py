@@ -13,6 +13,7 @@ from falconq_cluster.machine.commands.append import AppendMany, Part
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node.activity import Sampler
 from falconq_cluster.node.timings import Timings
 from falconq_cluster.node.workers import Workers
@@ -26,7 +27,7 @@ from tests.unit.machine.helpers import Node
 class Watched(Node):
     """A machine with a sampler, behind a gateway."""
 
-    def __init__(self, rig: Rig) -> None:
+    def __init__(self, rig: Rig, *, version: int | None = LATEST_VERSION) -> None:
         self.rig, self.clock = rig, ManualClock()
         self.raft = SimpleNamespace(is_serving=True, is_leader=True, term=1, elapsed_ms=lambda: self.elapsed_ms)
         self.workers = Workers(set, WorkerRegistry("n1", self.clock, 0), RoomWaits(self.clock), self.clock)
@@ -35,7 +36,7 @@ class Watched(Node):
         self.sampler = Sampler(
             lambda: self.machine, self.raft, self.workers, self.timings, self.clock, series_max=8, long_job_ms=300_000
         )
-        super().__init__()
+        super().__init__(version=version)
         self.sampler.start()
 
     def apply(self, entry: bytes) -> Any:

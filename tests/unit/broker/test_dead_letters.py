@@ -36,7 +36,7 @@ def test_a_dead_letter_says_why_it_died_and_has_its_own_headers_alone() -> None:
     assert pages(node, 10) == [
         [
             DeadLetter(
-                id="4.0",
+                id="5.0",
                 message=b'"a"',
                 priority="high",
                 partition_key="k",
@@ -48,8 +48,8 @@ def test_a_dead_letter_says_why_it_died_and_has_its_own_headers_alone() -> None:
                 topic="t",
                 partition=0,
                 offset=0,
-                original_id="2.0",
-                job_id="2.0",
+                original_id="3.0",
+                job_id="3.0",
             )
         ]
     ]

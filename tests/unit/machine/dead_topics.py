@@ -8,19 +8,22 @@ from typing import Any
 from falconq_cluster.machine.commands.append import Append, Appended
 from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from tests.unit.machine.helpers import Node
+from tests.unsettled import all_unsettled
 
 NONCE = bytes(16)
 LEVELS = ("low", "mid", "high")
 
 
-def node_with(topic: str = "t", limits: MachineLimits | None = None, **settings: Any) -> Node:
-    node = Node() if limits is None else Node(limits)
+def node_with(
+    topic: str = "t", limits: MachineLimits | None = None, *, version: int = LATEST_VERSION, **settings: Any
+) -> Node:
+    node = Node(limits or MachineLimits(), version=version)
     node.add_topic(topic, TopicConfig(levels=LEVELS, **settings))
     return node
 
@@ -56,7 +59,9 @@ def put(node: Node, message: bytes, *, level: int = 0, key: str | None = None, h
 
 
 def in_hand(node: Node) -> int:
-    return len([key for key, _ in node.everything() if key[:1] == keys.LEASE])
+    """Returns the number of delivered messages that are not settled, whether they are leased or wait for a retry."""
+    topics = node.machine.state.topics.values()
+    return sum(len(all_unsettled(node.views, topic.name, name)) for topic in topics for name in topic.consumers)
 
 
 def dead_lettered(count: int, limits: MachineLimits | None = None) -> Node:

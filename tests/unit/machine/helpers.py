@@ -30,9 +30,13 @@ AT_ONCE = Retry(0, 0)
 
 
 class Node:
-    """One replica: applies entries and writes what they change."""
+    """One replica: applies entries and writes what they change.
 
-    def __init__(self, limits: MachineLimits = DEFAULT_LIMITS) -> None:
+    Its first entry forms a cluster of the given version. If the version is None, the node has applied nothing, so it
+    can replay all entries of another node, or form a cluster of its own.
+    """
+
+    def __init__(self, limits: MachineLimits = DEFAULT_LIMITS, *, version: int | None = LATEST_VERSION) -> None:
         self.store = MemoryStore()
         self.limits = limits
         self.machine = Machine.load(self.store, limits)
@@ -40,6 +44,13 @@ class Node:
         self.now_ms = START_MS
         self.stepped_ms = 0
         """How far log time has stepped ahead of elapsed time."""
+        if version is not None:
+            self.form(version)
+
+    def form(self, version: int = LATEST_VERSION) -> None:
+        """Applies the entry with which a new cluster of this version begins."""
+        self.command(Form("c1", {"n1": "d1"}), *map(RaiseVersion, range(2, version + 1)))
+        assert self.machine.cluster.version == version
 
     @property
     def elapsed_ms(self) -> int:
@@ -118,10 +129,7 @@ def node_at_once(limits: MachineLimits = DEFAULT_LIMITS) -> Node:
 
 def node_of_version(version: int = LATEST_VERSION, limits: MachineLimits = DEFAULT_LIMITS) -> Node:
     """Returns a node whose cluster has risen to this version."""
-    node = Node(limits)
-    node.command(Form("c1", {"n1": "d1"}), *map(RaiseVersion, range(2, version + 1)))
-    assert node.machine.cluster.version == version
-    return node
+    return Node(limits, version=version)
 
 
 def problems_of(node: Node) -> list[str]:

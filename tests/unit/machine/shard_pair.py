@@ -21,7 +21,7 @@ CLOCK_OFFSET_MS = 987_654_321
 
 class ShardNode(Node):
     def __init__(self, limits):
-        super().__init__(limits)
+        super().__init__(limits, version=None)
         self.export = None
 
     def apply(self, entry):

@@ -15,10 +15,10 @@ import pytest
 
 from falconq_cluster.errors import StopProcess
 from falconq_cluster.machine.commands.base import Operation
-from falconq_cluster.machine.commands.cluster import Form
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.machine.machine import NO_OP, Machine
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION
 from falconq_cluster.node.node import Node, NodeParts, NodeSettings, align_journal
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.journal.journal import Journal
@@ -65,11 +65,14 @@ class Bench:
         is_formed: bool = True,
         times: RaftTimes | None = None,
         is_on_record: bool = True,
+        version: int = LATEST_VERSION,
     ) -> None:
         self.clock = clock
         self.members = tuple(f"n{number}" for number in range(1, member_count + 1))
         self.others = self.members[1:]
         self.times = times or RaftTimes()
+        self.version = version
+        """The version of a formed cluster, and the newest one that the peers can read."""
         self.reads_version = LATEST_VERSION
         self.alone_wait_ms = 0
         self.files = Files()
@@ -95,7 +98,8 @@ class Bench:
     def form_store(self, store: MemoryStore) -> Machine:
         """Apply what forms the cluster."""
         machine = Machine.load(store)
-        form = encode_command(Command("", 0, 0, [Form(CLUSTER, self.record)]))
+        rises = map(RaiseVersion, range(2, self.version + 1))
+        form = encode_command(Command("", 0, 0, [Form(CLUSTER, self.record), *rises]))
         store.write(machine.apply(1, 0, NO_OP).changes)
         store.write(machine.apply(2, 1, encode_entry(form, START_MS, START_MS)).changes)
         return machine
@@ -226,6 +230,8 @@ class Bench:
             members=self.record,
             record_index=BASE[0] if self.record else 0,
             wall_ms=self.clock.wall_ms(),
+            reads_version=self.version,
+            cluster_version=self.version if self.record else FIRST_VERSION,
         )
 
     def connect(self, *peers: str, hello: f.Hello | None = None) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from falconq_cluster.errors import StopProcess
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.admission import Admission
 from falconq_cluster.raft.membership.configuration import Configuration
@@ -28,9 +29,9 @@ class Hand:
     restore_id: str = ""
     record: MembersRecord = FORMING
     now_ms: int = 1000
-    version: int = 1
+    version: int = LATEST_VERSION
     """The cluster's."""
-    reads_version: int = 1
+    reads_version: int = LATEST_VERSION
     logged: LoggedDisks = field(default_factory=LoggedDisks)
     stops: list[StopProcess] = field(default_factory=list)
     log: list[tuple[str, dict[str, object]]] = field(default_factory=list)
@@ -75,6 +76,8 @@ class Hand:
             retired=record.retired,
             changes=record.changes,
             started_ms=started_ms,
+            reads_version=self.reads_version,
+            cluster_version=self.version,
         )
 
     def hear(self, peer: str, disk_id: str, record: MembersRecord = FORMING, *, restore_id: str = "") -> None:

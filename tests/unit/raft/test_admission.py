@@ -112,16 +112,16 @@ def test_an_empty_node_that_listens_alone_forms_only_if_no_member_of_its_cluster
 
 def test_a_release_that_cannot_read_the_clusters_version_is_refused_by_the_others_and_stops_itself():
     ahead = Hand(record=MembersRecord("c", FORMED, 5), version=2, reads_version=2)
-    old = msgspec.structs.replace(ahead.hello("n2", "d2"), release="0.0.9")
+    old = msgspec.structs.replace(ahead.hello("n2", "d2"), release="0.0.9", reads_version=1, cluster_version=1)
     assert "release 0.0.9 on n2 reads up to 1" in refusal(ahead, old)
     assert refusal(ahead, msgspec.structs.replace(old, reads_version=3)) == ""
-    behind = Hand(record=MembersRecord("c", FORMED, 5))
+    behind = Hand(record=MembersRecord("c", FORMED, 5), version=1, reads_version=1)
     hello = msgspec.structs.replace(behind.hello("n2", "d2"), reads_version=2, cluster_version=2)
     assert "install the release that the other nodes run" in stop(behind, hello)
 
 
 def test_the_version_rises_only_while_every_member_is_connected_and_reads_the_next_one():
-    hand = Hand(record=MembersRecord("c", FORMED, 5), reads_version=2)
+    hand = Hand(record=MembersRecord("c", FORMED, 5), version=1, reads_version=2)
     versions = hand.membership.versions
 
     def heard(peer: str, reads: int) -> tuple[int | None, list[str]]:
@@ -201,7 +201,7 @@ def test_a_member_that_was_left_out_of_an_addition_ends_and_stops_none_of_the_ot
 
 
 def test_nodes_that_were_told_different_members_do_not_form(forming: Hand):
-    told = f.Hello("n2", "", "d2", True, "", dict.fromkeys(FIVE, ""), 0, 5000)
+    told = msgspec.structs.replace(forming.hello("n2", "d2"), members=dict.fromkeys(FIVE, ""))
     assert "n2 lists n1, n2, n3, n4, n5; n1 lists n1, n2, n3" in refusal(forming, told)
     assert forming.membership.hello(0).members == dict.fromkeys(FORMED, "")
 
@@ -334,7 +334,7 @@ def test_without_the_check_a_node_that_was_told_other_members_makes_majorities_o
     monkeypatch.setattr(Admission, "_of_other_members", lambda _admission, _hello: None)
     bench = make_bench()
     five = {**bench.record, "n4": disk("n4"), "n5": disk("n5")}
-    bench.connect("n2", hello=f.Hello("n2", CLUSTER, disk("n2"), False, "", five, 9, bench.clock.wall_ms()))
+    bench.connect("n2", hello=msgspec.structs.replace(bench.hello("n2"), members=five, record_index=9))
     term = bench.become_candidate("n2")
     bench.receive("n2", f.Vote(term))
     assert bench.library.leads

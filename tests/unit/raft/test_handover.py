@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft import frames as f
 from tests.unit.raft.cluster_helpers import BASE, Bench, entries
+from tests.unit.raft.conftest import MakeBench
 from tests.unit.raft.quiet_cluster import QuietCluster
 
 
@@ -116,7 +117,9 @@ def test_an_offer_lapses_when_a_later_leader_is_heard_with_it(bench: Bench):
     assert bench.library.term == 3
 
 
-def test_the_log_does_not_outgrow_the_member_that_was_offered_the_leadership(bench: Bench):
+def test_the_log_does_not_outgrow_the_member_that_was_offered_the_leadership(make_bench: MakeBench):
+    bench = make_bench(version=LATEST_VERSION - 1)
+    bench.connect()
     bench.lead()
     bench.node.raft.transfer_leadership(lambda _moved: None)
     assert bench.take(f.TimeoutNow)
@@ -128,4 +131,6 @@ def test_the_log_does_not_outgrow_the_member_that_was_offered_the_leadership(ben
         bench.advance(100)
         for peer in bench.others:
             bench.receive(peer, f.KeepaliveReply(bench.library.term, 1))
-    assert bench.events("version_proposed") == [{"version": 2}], "the leader goes on when nobody takes over"
+    assert bench.events("version_proposed") == [{"version": LATEST_VERSION}], (
+        "the leader goes on when nobody takes over"
+    )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.machine.commands.cluster import Form, SetDisk
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetDisk
 from falconq_cluster.machine.commands.codec import Command, decode_command, decode_entry, encode_command, encode_entry
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.leadership.leader import LeaderDuties
 from falconq_cluster.raft.times import RaftTimes
@@ -109,7 +110,7 @@ def test_a_cluster_is_not_formed_while_a_member_is_away(make_bench: MakeBench):
     assert not commands_behind_the_no_op(bench)
     bench.connect("n3")
     bench.advance(60)
-    assert len(commands_behind_the_no_op(bench)) == 1
+    assert [type(each) for each in commands_behind_the_no_op(bench)] == [Form, *[RaiseVersion] * (LATEST_VERSION - 1)]
 
 
 def test_what_changes_the_members_is_flushed_at_once(make_bench: MakeBench):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.cluster import Form, SetDisk
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetDisk
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.topics import DeleteTopic
 from falconq_cluster.machine.versions import LATEST_VERSION
@@ -190,7 +190,8 @@ def test_the_first_leader_forms_the_cluster_with_the_disks_of_all(make_bench: Ma
     forming_leader(bench)
     bench.ack("n2", bench.last_index)
     command = decode_command(decode_entry(bench.node.journal[-1][0])[2])
-    (form,) = command.operations
+    form, *rises = command.operations
+    assert rises == [RaiseVersion(version) for version in range(2, LATEST_VERSION + 1)]
     assert isinstance(form, Form)
     assert form.members == {"n1": bench.disk_id, "n2": disk("n2"), "n3": disk("n3")}
     assert not bench.node.raft.is_leader

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 import pytest
 
-from falconq_cluster.machine.commands.cluster import AddMember, RaiseVersion
+from falconq_cluster.machine.commands.cluster import AddMember
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command
 from falconq_cluster.raft import frames as f
 from tests.memory_store import MemoryStore
@@ -24,7 +24,6 @@ def commit(bench: Bench, *operations: AnyOperation) -> None:
 @pytest.fixture
 def leader(bench: Bench) -> Bench:
     bench.lead()
-    commit(bench, RaiseVersion(2), RaiseVersion(3))
     return bench
 
 

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.stored_settings import AGED, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import AT_ONCE, Node
 
 LEVELS = ("low", "normal", "high")
@@ -246,11 +246,10 @@ def test_what_is_set_aside_for_its_order_moves_nothing_behind_it(keys: str, expe
     assert lease(b"n" * 16) == expected
 
 
-@pytest.mark.parametrize(("version", "offsets"), [(4, [3, 1, 4]), (5, [3, 4, 1])])
+@pytest.mark.parametrize(("version", "offsets"), [(4, [3, 1, 4]), (5, [3, 4, 1]), (LATEST_VERSION, [3, 4, 1])])
 def test_a_message_does_not_inherit_the_age_of_one_whose_key_was_just_taken(version: int, offsets: list[int]) -> None:
     """Until the cluster's version rises it does, as on the members that are not upgraded yet."""
-    node, nonce = Node(), bytes(16)
-    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, version + 1)))
+    node, nonce = Node(version=version), bytes(16)
     scheduler = Scheduler(AGED, overdue_after_ms=(("low", 50), ("normal", 10)))
     node.add_topic("t", TopicConfig(1, LEVELS, scheduler=scheduler, retry=AT_ONCE))
     node.result(SetConsumer(0, "t", "c", ConsumerSettings(ordering=Ordering.KEY)))

@@ -69,7 +69,7 @@ class Model:
         self.scheduler = rng.choice(SCHEDULERS)
         settings = {"scheduler": self.scheduler, "deliveries_max": 0}
         self.node = keyed_node(self.fairness, self.limit, self.ordering, self.per_key, self.limits, **settings)
-        self.replica = Node(self.limits)
+        self.replica = Node(self.limits, version=None)
         self.stored, self.waiting = [], []
         self.in_flight = {}
         """Message -> (end of its lease or back-off, whether it is leased, whether it counts for its key), in order."""

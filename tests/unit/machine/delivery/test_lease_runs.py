@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
+from falconq_cluster.machine.commands.cluster import RaiseVersion
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, decode_command, encode_command
 from falconq_cluster.machine.commands.consumers import DeleteConsumer, Expire
 from falconq_cluster.machine.commands.deliver import (
@@ -22,6 +22,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.commands.topics import ApplyRetention, EraseDeleted, Purge
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.stored_settings import Retention, Retry, TopicConfig
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import Node, append
 from tests.unit.machine.leasing import lease_pull, places
 
@@ -29,10 +30,7 @@ NONCE = bytes(16)
 
 
 def node_of(version: int, config: TopicConfig) -> Node:
-    node = Node()
-    node.command(Form("c1", {"n1": "d1"}))
-    node.command(*(RaiseVersion(each) for each in range(2, version + 1)))
-    assert node.machine.cluster.version == version
+    node = Node(version=version)
     node.add_topic("t", config)
     return node
 
@@ -46,7 +44,9 @@ def held(node: Node) -> dict[tuple[int, int], rows.InFlightRow]:
     return {} if consumer is None else {(each.partition, each.offset): each.row for each in consumer.in_flight}
 
 
-@pytest.mark.parametrize(("version", "stored"), [(3, [keys.LEASE] * 100), (4, [keys.LEASE_RUN])])
+@pytest.mark.parametrize(
+    ("version", "stored"), [(3, [keys.LEASE] * 100), (4, [keys.LEASE_RUN]), (LATEST_VERSION, [keys.LEASE_RUN])]
+)
 def test_a_hundred_leases_are_one_key_once_all_members_can_read_it(version: int, stored: list[bytes]):
     node = node_of(version, TopicConfig())
     node.command(append(*map(str, range(100))), lease_pull(100))
@@ -57,7 +57,7 @@ def test_a_hundred_leases_are_one_key_once_all_members_can_read_it(version: int,
 
 
 def test_messages_of_an_expired_run_return_together_once_and_then_each_at_its_own_time():
-    node = node_of(4, TopicConfig())
+    node = node_of(LATEST_VERSION, TopicConfig())
     node.command(append(*map(str, range(20))), lease_pull(20))
     (backoff_ms,) = {row.backoff_ms for row in held(node).values()}
     node.now_ms += 1000 + backoff_ms - 1
@@ -68,7 +68,7 @@ def test_messages_of_an_expired_run_return_together_once_and_then_each_at_its_ow
 
 
 def test_runs_of_a_deleted_consumer_are_erased():
-    node = node_of(4, TopicConfig())
+    node = node_of(LATEST_VERSION, TopicConfig())
     node.command(append("1", "2"), lease_pull(), DeleteConsumer(0, "t", "c"))
     node.reload()
     assert node.machine.state.held_count.value == 0

@@ -15,6 +15,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import Retry, TopicConfig
 from tests.unit.machine.helpers import AT_ONCE, Node, append, node_at_once
 from tests.unit.machine.leasing import Item, lease_pull, places, settle
+from tests.unsettled import all_unsettled
 
 LIMITS = MachineLimits(lease_count_max=6, held_per_consumer_max=12)
 
@@ -102,7 +103,7 @@ def test_no_more_is_in_flight_than_the_pull_allows() -> None:
     assert places(node.result(lease_pull(in_flight_max=2))) == [(0, 2)]
 
 
-def test_a_consumer_with_too_much_in_hand_is_refused_and_gets_what_it_has_again() -> None:
+def test_a_consumer_with_too_much_in_hand_is_refused_until_its_leases_end() -> None:
     node = node_at_once(MachineLimits(held_per_consumer_max=2))
     node.publish("0", "1", "2")
     node.result(lease_pull())
@@ -110,7 +111,10 @@ def test_a_consumer_with_too_much_in_hand_is_refused_and_gets_what_it_has_again(
     assert isinstance(refused, Refused)
     assert refused.code == "leases_full"
     node.now_ms += 1000
-    assert places(node.result(lease_pull())) == [(0, 0), (0, 1)]
+    # Failed messages wait in the store, so they leave their room to new ones, with which they alternate.
+    assert places(node.result(lease_pull())) == [(0, 0), (0, 2)]
+    assert settle(node, Kind.ACK, (0, 0)) == 1
+    assert places(node.result(lease_pull())) == [(0, 1)]
 
 
 def test_all_consumers_together_have_no_more_in_hand_than_the_limit_until_one_lets_go_or_its_topic_is_deleted() -> None:
@@ -205,6 +209,7 @@ class LeasesAndModel(RuleBasedStateMachine):
             node.add_topic("t", TopicConfig(2, ("l0", "l1"), retry=AT_ONCE, deliveries_max=0))
         self.again = [False, False]  # by level, whether a failed one was given since the last fresh one
         self.failed: set[Item] = set()
+        self.released: set[Item] = set()
         self.fresh: list[tuple[int, int, int]] = []  # (level, partition, offset), as they came
         self.nexts = [0, 0]
         self.held: dict[Item, tuple[int, bytes, int]] = {}  # place -> (priority, nonce or nothing, until)
@@ -237,16 +242,21 @@ class LeasesAndModel(RuleBasedStateMachine):
         result = self.send(replace(pull, auto_commit=auto_commit))
         in_flight = sum(1 for _, owner, until in self.held.values() if owner and until > now)
         most = min(count, LIMITS.lease_count_max, count if auto_commit else 8 - in_flight)
-        ready = sorted((-p, until, place) for place, (p, _, until) in self.held.items() if until <= now)
+        ready = sorted(
+            (-p, place not in self.released, until, place) for place, (p, _, until) in self.held.items() if until <= now
+        )
         expected: list[tuple[int, Item | None]] = []  # (level, place; None for any fresh one)
-        room = most if auto_commit else LIMITS.held_per_consumer_max - len(self.held)
+        # Only leased and released messages are in memory. Any other one needs room there to be delivered.
+        room = most if auto_commit else LIMITS.held_per_consumer_max - in_flight - len(self.released)
         for level in (1, 0)[: 2 - level_min]:
-            returned = [place for negative, _, place in ready if -negative == level]
-            fresh_count = min(room, sum(1 for m in self.fresh if m[0] == level))
-            room -= fresh_count
+            returned = [place for negative, _, _, place in ready if -negative == level]
+            fresh_count = sum(1 for m in self.fresh if m[0] == level)
             was_again = self.again[level]
             self.failed |= {place for place in returned if self.held[place][1]}
-            while returned or fresh_count:
+            while returned and returned[0] in self.released:
+                expected.append((level, returned.pop(0)))
+            while room and (returned or fresh_count):
+                room -= 1
                 if returned and not (was_again and fresh_count and returned[0] in self.failed):
                     was_again = was_again or returned[0] in self.failed
                     expected.append((level, returned.pop(0)))
@@ -255,9 +265,9 @@ class LeasesAndModel(RuleBasedStateMachine):
                     expected.append((level, None))
         if isinstance(result, Refused):
             assert result.code == "leases_full"
-            assert len(self.held) == LIMITS.held_per_consumer_max
+            assert in_flight + len(self.released) == LIMITS.held_per_consumer_max
             assert not expected
-            assert any(level >= level_min for level, _, _ in self.fresh)
+            assert any(level >= level_min for level, _, _ in self.fresh) or any(-each[0] >= level_min for each in ready)
             return
         given = places(result)
         assert len(given) == min(most, len(expected)) if most > 0 else not given
@@ -270,6 +280,7 @@ class LeasesAndModel(RuleBasedStateMachine):
                 self.fresh.remove(first)
             else:
                 assert place == wanted
+            self.released.discard(place)
             if auto_commit:
                 self.held.pop(place, None)
                 self.acked.add(place)
@@ -288,6 +299,7 @@ class LeasesAndModel(RuleBasedStateMachine):
         place = data.draw(st.sampled_from(sorted(self.held)))
         was, nonce, until = self.held[place]
         now = self.node.now_ms
+        ms = 0 if kind is Kind.RELEASE else ms
         result = self.send(Settle(0, "t", "c", [SettleItem(kind, *place, nonce, ms, priority)]))
         assert isinstance(result, LeaseSettled)
         assert result.ok_count == (1 if nonce and until > now else 0)
@@ -300,6 +312,7 @@ class LeasesAndModel(RuleBasedStateMachine):
             self.held[place] = (was, nonce, now + ms)
         elif kind is Kind.RELEASE:
             self.held[place] = (was, b"", now)
+            self.released.add(place)
         else:
             self.held[place] = (was if priority < 0 else priority, b"", now + ms)
             self.failed.add(place)
@@ -313,7 +326,9 @@ class LeasesAndModel(RuleBasedStateMachine):
         if hasattr(self, "node"):
             assert self.node.everything() == self.restarting.everything()
             for node in (self.node, self.restarting):
-                assert node.machine.state.held_count.value == len(self.held)
+                found = all_unsettled(node.views, "t", "c") if node.views.consumer_exists("t", "c") else []
+                assert sorted((each.partition, each.offset) for each in found) == sorted(self.held)
+                assert node.machine.state.held_count.value == sum(not each.is_stored for each in found)
 
 
 TestLeasesAndModel = LeasesAndModel.TestCase

@@ -31,11 +31,14 @@ from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LATEST_VERSION
 from tests.unit.machine.helpers import AT_ONCE, Node
 from tests.unit.machine.scans import trim_now
 
 Position = tuple[int, int]
 NONCE = bytes(16)
+BLOCKING_VERSION = KEY_QUEUES_VERSION - 1
+"""The last version that keeps a message in flight while it waits for its key. Old logs replay by its rules."""
 
 
 def put(*named: str | None, partition: int = 0, level: int = 0) -> Append:
@@ -56,8 +59,14 @@ def places(result: Result) -> list[Position]:
     return [(r.messages.partition, r.messages.offset + n) for r in result.ranges for n in range(r.messages.count)]
 
 
-def node_with(ordering: Ordering = Ordering.KEY, *, partitions: int = 1, limits: MachineLimits | None = None) -> Node:
-    node = Node() if limits is None else Node(limits)
+def node_with(
+    ordering: Ordering = Ordering.KEY,
+    *,
+    partitions: int = 1,
+    limits: MachineLimits | None = None,
+    version: int = LATEST_VERSION,
+) -> Node:
+    node = Node(limits or MachineLimits(), version=version)
     node.add_topic("t", TopicConfig(partitions, ("low", "high"), retry=AT_ONCE))
     result = node.result(SetConsumer(0, "t", "c", ConsumerSettings(ordering=ordering)))
     assert isinstance(result, ConsumerSet)
@@ -74,7 +83,9 @@ def test_a_key_is_with_one_worker_at_a_time_and_in_order_while_other_keys_go_on(
     assert places(node.result(lease())) == [(0, 1)]
     node.result(settle(SettleKind.ACK, (0, 2), (0, 1)))
     node.reload()
-    assert places(node.result(lease())) == [(0, 4), (0, 6)]
+    assert places(node.result(lease())) == [(0, 6), (0, 4)], (
+        "the keys take turns in the order in which they became free"
+    )
     found = node.result(lease())
     assert places(found) == []
     node.result(settle(SettleKind.ACK, (0, 3), (0, 4), (0, 5), (0, 6)))
@@ -91,17 +102,20 @@ def test_what_is_set_aside_counts_as_a_first_delivery_when_it_is_given() -> None
     assert [(r.delivery_count, r.acquired_count) for r in found.ranges] == [(1, 1)]
 
 
-@pytest.mark.parametrize("kind", [SettleKind.NACK, SettleKind.RELEASE, None])
-def test_a_message_that_comes_again_blocks_its_key_until_it_is_settled(kind: SettleKind | None) -> None:
+@pytest.mark.parametrize(
+    ("kind", "wait_ms"), [(SettleKind.NACK, 500), (SettleKind.RELEASE, 500), (SettleKind.RELEASE, 0), (None, 0)]
+)
+def test_a_message_that_comes_again_blocks_its_key_until_it_is_settled(kind: SettleKind | None, wait_ms: int) -> None:
     node = node_with()
     node.result(put("a", "a", "b"))
     assert places(node.result(lease(1))) == [(0, 0)]
     if kind is None:
         node.now_ms += 1000
     else:
-        node.result(settle(kind, (0, 0), ms=500))
-    again = [(0, 0)] if kind is not SettleKind.NACK else []
-    assert places(node.result(lease())) == [*again, (0, 2)]
+        node.result(settle(kind, (0, 0), ms=wait_ms))
+    again = [] if wait_ms else [(0, 0)]
+    # A released message goes first, and a failed one waits for its key's turn.
+    assert places(node.result(lease())) == ([(0, 2), *again] if kind is None else [*again, (0, 2)])
     node.now_ms += 500
     node.reload()
     assert places(node.result(lease())) == ([] if again else [(0, 0)])
@@ -160,8 +174,9 @@ def test_an_urgent_message_of_a_free_key_goes_before_what_is_set_aside() -> None
     assert places(node.result(lease())) == [(0, 1)]
 
 
-def test_a_hot_key_is_set_aside_in_bounded_parts_and_others_are_found_behind_it() -> None:
-    node = node_with(limits=MachineLimits(blocked_max=10))
+@pytest.mark.parametrize(("version", "pull_count"), [(BLOCKING_VERSION, 10), (LATEST_VERSION, 1)])
+def test_a_hot_key_is_set_aside_in_bounded_parts_and_others_are_found_behind_it(version: int, pull_count: int) -> None:
+    node = node_with(limits=MachineLimits(blocked_max=10), version=version)
     node.result(put(*["hot"] * 100))
     node.result(put("b"))
     assert places(node.result(lease(1))) == [(0, 0)]
@@ -173,7 +188,7 @@ def test_a_hot_key_is_set_aside_in_bounded_parts_and_others_are_found_behind_it(
         pulls += 1
         assert len(applied.changes) < 20
         assert applied.events, "who waits is not told to go on"
-    assert (found, pulls) == ([(0, 100)], 10)
+    assert (found, pulls) == ([(0, 100)], pull_count)
 
 
 def test_a_consumer_with_an_order_takes_messages_under_leases_only_and_keeps_it_while_it_has_some() -> None:
@@ -203,8 +218,17 @@ def test_nothing_of_a_lane_goes_before_what_is_set_aside_of_it_but_what_is_more_
     assert not order_keys.is_free(b"a", 1, (0, 1))
 
 
-def test_the_order_of_a_key_holds_over_an_addition_of_partitions() -> None:
-    node = node_with(limits=MachineLimits(blocked_max=2))
+@pytest.mark.parametrize(
+    ("version", "first", "rest"),
+    [
+        (BLOCKING_VERSION, [(2, 0), (0, 0), (0, 1)], [(1, 1), (0, 2), (0, 3), (1, 0)]),
+        (LATEST_VERSION, [(2, 0), (0, 1), (1, 1)], [(0, 0), (0, 2), (0, 3), (1, 0)]),
+    ],
+)
+def test_the_order_of_a_key_holds_over_an_addition_of_partitions(
+    version: int, first: list[Position], rest: list[Position]
+) -> None:
+    node = node_with(limits=MachineLimits(blocked_max=2), version=version)
     node.result(put("b", "a", "a", "a"))
     node.result(put("b", level=1))
     node.add_topic("t", TopicConfig(3, ("low", "high")))
@@ -214,8 +238,9 @@ def test_the_order_of_a_key_holds_over_an_addition_of_partitions() -> None:
     assert places(node.result(lease(1))) == [(0, 4)]
     node.result(settle(SettleKind.ACK, (0, 4)))
     node.reload()
-    assert places(node.result(lease(3))) == [(2, 0), (0, 0), (0, 1)]
-    assert places(node.result(lease())) == []  # Two are set aside, and what is behind them waits.
+    assert places(node.result(lease(3))) == first
+    if version == BLOCKING_VERSION:
+        assert places(node.result(lease())) == []  # Two are set aside, and what is behind them waits.
     got: list[Position] = []
     while len(got) < 4:
         node.reload()
@@ -223,7 +248,7 @@ def test_the_order_of_a_key_holds_over_an_addition_of_partitions() -> None:
         got += found
         out = [found[0]] if found else [(0, 1)]
         node.result(settle(SettleKind.ACK, (0, 1), *out))
-    assert got == [(1, 1), (0, 2), (0, 3), (1, 0)]
+    assert got == rest
     assert [key for key, _ in node.everything() if key[:1] == keys.ADDITION]
     node.result(DeleteTopic(0, "t", 0))
     while node.machine.state.deletions:

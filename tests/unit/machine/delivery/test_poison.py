@@ -81,15 +81,18 @@ def test_a_delay_without_room_between_its_limits_is_exact() -> None:
     assert {Retry(0, 9000).wait_ms(failed, 3, 7) for failed in (1, 50)} == {0}
 
 
-def test_messages_whose_lease_ends_together_come_again_one_after_the_other() -> None:
+def test_messages_whose_leases_end_together_twice_come_again_one_after_the_other() -> None:
     node = node_with()
     node.publish(*(str(n) for n in range(100)))
     assert len(lease(node, 100)) == 100
-    node.now_ms += 1000 + 999
+    # The leases of one pull share a row, and so their first back-off.
+    node.now_ms += 1000 + 1200
+    assert len(lease(node, 100)) == 100
+    node.now_ms += 1000 + 1599
     assert lease(node, 100) == []
     sizes = []
     for _ in range(4):
-        node.now_ms += 51
+        node.now_ms += 201
         node.reload()
         sizes.append(len(lease(node, 100)))
     assert sum(sizes) == 100

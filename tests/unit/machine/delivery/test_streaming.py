@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.consumers import Seek
 from falconq_cluster.machine.commands.deliver import (
     Leased,
@@ -22,7 +21,7 @@ from falconq_cluster.machine.commands.deliver import (
 from falconq_cluster.machine.events import StreamReplaced
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.stream import LINEAGE_BYTES
-from falconq_cluster.machine.versions import OWN_LINEAGE_VERSION
+from falconq_cluster.machine.versions import LATEST_VERSION, OWN_LINEAGE_VERSION
 from tests.unit.machine.helpers import Node, node_at_once
 
 ONE, TWO = b"1" * 16, b"2" * 16
@@ -220,10 +219,11 @@ def test_a_stream_that_opens_too_late_or_wrongly_changes_nothing() -> None:
     assert not node.views.consumer_exists("t", "c")
 
 
-@pytest.mark.parametrize(("version", "again"), [(OWN_LINEAGE_VERSION - 1, []), (OWN_LINEAGE_VERSION, [1])])
+@pytest.mark.parametrize(
+    ("version", "again"), [(OWN_LINEAGE_VERSION - 1, []), (OWN_LINEAGE_VERSION, [1]), (LATEST_VERSION, [1])]
+)
 def test_the_id_of_a_lineage_acknowledges_nothing_that_a_shared_stream_got(version: int, again: list[int]) -> None:
-    node = Node()
-    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, version + 1)))
+    node = Node(version=version)
     node.publish("0", "1", "2")
     opened(node)
     opened(node, TWO, kind=SHARED)
@@ -235,7 +235,6 @@ def test_the_id_of_a_lineage_acknowledges_nothing_that_a_shared_stream_got(versi
 
 def test_the_id_of_a_shared_stream_acknowledges_nothing_of_another_when_it_opens_an_exclusive_one() -> None:
     node = Node()
-    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, OWN_LINEAGE_VERSION + 1)))
     node.publish("0", "1")
     opened(node, ONE, kind=SHARED)
     assert (pulled(node, ONE, 1, SHARED), pulled(node, TWO, 1, SHARED)) == ({1: 0}, {2: 1})

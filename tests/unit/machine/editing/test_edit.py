@@ -15,6 +15,8 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import AGED, Retention, Retry, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LATEST_VERSION
+from tests.unit.machine.dead_topics import marks
 from tests.unit.machine.edits import cancel, cancelling, change, changing, locate
 from tests.unit.machine.helpers import Node, append, pull
 from tests.unit.machine.scans import is_due, trim_now
@@ -181,13 +183,10 @@ def test_what_is_in_hand_is_read_settled_and_given_again_after_its_batch_was_spl
     settle(node, SettleKind.RELEASE, 2)
     settle(node, SettleKind.REJECT, 0)
     node.now_ms += 1
-    assert lease(node) == ["b", "c", "e"]
+    assert lease(node) == ["c", "b", "e"], "a released message goes before a failed one"
     settle(node, SettleKind.NACK, 1)
     dead = node.views.peek("t.dead", partition=0, offset=0, count=10)
-    assert [(m.message, (m.headers or b"").count(ids[place].encode())) for place, m in enumerate(dead)] == [
-        (b"a", 1),
-        (b"b", 1),
-    ]
+    assert [(m.message, marks(m)["falconq-dead-id"]) for m in dead] == [(b"a", ids[0]), (b"b", ids[1])]
 
 
 def test_an_attempt_is_repeated_as_it_was_after_its_batch_was_split_and_trimmed_in_part():
@@ -203,8 +202,9 @@ def test_an_attempt_is_repeated_as_it_was_after_its_batch_was_split_and_trimmed_
 
 
 @pytest.mark.parametrize("ordering", [Ordering.KEY, Ordering.PARTITION])
-def test_what_was_set_aside_and_never_handed_out_is_dropped_from_the_hand(ordering: Ordering):
-    node = Node()
+@pytest.mark.parametrize("version", [KEY_QUEUES_VERSION - 1, LATEST_VERSION])
+def test_what_was_set_aside_and_never_handed_out_is_dropped_from_the_hand(version: int, ordering: Ordering):
+    node = Node(version=version)
     node.publish("first")
     node.result(SetConsumer(0, "t", "c", ConsumerSettings(ordering=ordering)))
     records = b"".join(pack_record(name.encode(), "k") for name in "abcd")
@@ -213,7 +213,8 @@ def test_what_was_set_aside_and_never_handed_out_is_dropped_from_the_hand(orderi
     assert "a" not in lease(node, 1)
     given = lease(node)
     held = len(node.machine.state.topics["t"].consumers["c"].in_flight)
-    assert held > 1 + len(given)
+    blocked_count = held - 1 - len(given)
+    assert blocked_count > 0 if version < KEY_QUEUES_VERSION else blocked_count == 0
     assert cancel(node, f"{index}.2") == "done"
     assert change(node, f"{index}.3", level=1) == MessageChanged("t", 0, 1, 5, 0)
     node.reload()
@@ -225,7 +226,8 @@ def test_what_was_set_aside_and_never_handed_out_is_dropped_from_the_hand(orderi
 
 
 def test_no_more_is_dropped_from_hands_than_one_command_may_write():
-    node = Node(MachineLimits(blocked_max=2))
+    """Only the versions without key queues keep a message in flight while it waits for its key."""
+    node = Node(MachineLimits(blocked_max=2), version=KEY_QUEUES_VERSION - 1)
     node.publish("first")
     for name in "abc":
         node.result(SetConsumer(0, "t", name, ConsumerSettings(ordering=Ordering.KEY)))
@@ -351,11 +353,10 @@ def test_cancelled_messages_are_passed_over_without_counting_as_expired():
 
 
 def test_a_level_with_a_limit_is_judged_by_what_is_left_of_it_also_after_a_restart():
-    node, restarting = Node(), Node()
+    node, restarting = Node(), Node(version=None)
     config = TopicConfig(scheduler=Scheduler(AGED, overdue_after_ms=(("low", 100),)))
-    for each in (node, restarting):
-        each.add_topic("t", config)
-        each.now_ms += 1
+    node.add_topic("t", config)
+    node.now_ms += 1
     ids = published(node, *"ab")
     node.now_ms += 50
     published(node, "c")
@@ -364,7 +365,7 @@ def test_a_level_with_a_limit_is_judged_by_what_is_left_of_it_also_after_a_resta
     node.now_ms += 60
     for operation in (cancelling(node, ids[0]), cancelling(node, ids[1]), pull(1), pull(1), pull(2)):
         node.command(operation)
-    for entry in node.entries[1:]:
+    for entry in node.entries:
         restarting.reload()
         restarting.apply(entry)
     assert restarting.machine.digest == node.machine.digest

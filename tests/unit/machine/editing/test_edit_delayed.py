@@ -155,25 +155,25 @@ def test_what_a_message_that_waits_is_like_is_seen_by_its_id():
 @pytest.mark.parametrize(
     ("operation", "code"),
     [
-        (ChangeMessage(0, "x", 1, 0), "topic_not_found"),
-        (CancelMessage(0, "x", 1, 0), "topic_not_found"),
-        (ChangeMessage(1, "t", 1, 0), "expired"),
-        (CancelMessage(1, "t", 1, 0), "expired"),
-        (ChangeMessage(0, "t", 1, 5, level=1), "message_not_found"),
-        (CancelMessage(0, "t", 2, 0), "message_not_found"),
+        (ChangeMessage(0, "x", 2, 0), "topic_not_found"),
+        (CancelMessage(0, "x", 2, 0), "topic_not_found"),
+        (ChangeMessage(1, "t", 2, 0), "expired"),
+        (CancelMessage(1, "t", 2, 0), "expired"),
+        (ChangeMessage(0, "t", 2, 5, level=1), "message_not_found"),
+        (CancelMessage(0, "t", 3, 0), "message_not_found"),
         (CancelMessage(0, "t", -1, 1 << 63), "message_not_found"),
-        (ChangeMessage(0, "t", 1, 0, level=2), "unknown_priority"),
-        (ChangeMessage(0, "t", 1, 0, level=-2), "unknown_priority"),
-        (ChangeMessage(0, "t", 1, 0, due_ms=5, delay_ms=5), "bad_request"),
-        (ChangeMessage(0, "t", 1, 0, delay_ms=DELAY_MS_MAX + 1), "bad_request"),
-        (ChangeMessage(0, "t", 1, 0, due_ms=1 << 62), "bad_request"),
+        (ChangeMessage(0, "t", 2, 0, level=2), "unknown_priority"),
+        (ChangeMessage(0, "t", 2, 0, level=-2), "unknown_priority"),
+        (ChangeMessage(0, "t", 2, 0, due_ms=5, delay_ms=5), "bad_request"),
+        (ChangeMessage(0, "t", 2, 0, delay_ms=DELAY_MS_MAX + 1), "bad_request"),
+        (ChangeMessage(0, "t", 2, 0, due_ms=1 << 62), "bad_request"),
     ],
 )
 def test_what_can_not_be_done_is_refused_and_changes_nothing(
     operation: ChangeMessage | CancelMessage, code: str
 ) -> None:
     node = Node()
-    waits(node, "a", "b")
+    assert waits(node, "a", "b") == ["2.0", "2.1"]
     before = [entry for entry in node.everything() if entry[0] != b"\x01"]
     result = node.result(operation)
     assert isinstance(result, Refused)

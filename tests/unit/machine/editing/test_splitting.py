@@ -24,7 +24,7 @@ def test_a_cursor_that_was_moved_behind_what_is_trimmed_stands_after_a_split_whe
     while is_due(node.machine, "t", node.now_ms):
         node.command(trim_now(node.machine, ["t"], node.now_ms))
     assert (cursor(node).batch_offset, cursor(node).next_offset) == (0, 1)
-    assert cancel(node, f"1.{appended.first_id + 2}") == "done"
+    assert cancel(node, f"2.{appended.first_id + 2}") == "done"
     moved = cursor(node)
     assert (moved.batch_offset, moved.next_offset) == (1, 1)
     node.reload()

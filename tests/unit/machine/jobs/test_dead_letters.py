@@ -8,6 +8,7 @@ from falconq_cluster.machine.commands.consumers import Expire, Redrive, Redriven
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.events import DeadLettered, LeftUndone
+from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings
 from tests.unit.machine.dead_topics import LEVELS, NONCE, in_hand, lease, marks, node_with, put, settle, stored
@@ -30,7 +31,8 @@ def test_a_rejected_message_goes_to_the_dead_letters_with_all_it_had_and_the_rea
         "falconq-dead-topic": "t",
         "falconq-dead-partition": "0",
         "falconq-dead-offset": "1",
-        "falconq-dead-id": "3.0",
+        "falconq-dead-id": "4.0",
+        "falconq-job-id": "4.0",
         "falconq-dead-consumer": "c",
         "falconq-dead-deliveries": "1",
     }
@@ -159,7 +161,9 @@ def test_one_entry_buries_a_bounded_part_and_the_rest_is_given_to_nobody() -> No
         sizes.append(sum(event.count for event in applied.events if isinstance(event, DeadLettered)))
         left = [event for event in applied.events if isinstance(event, LeftUndone)]
         assert left == ([LeftUndone((("t", "c"),), ())] if sum(sizes) < 7 else [])
-        assert len(applied.changes) < 15
+        history_count = sum(key[:1] in keys.OF_OUTCOMES for key, _ in applied.changes)
+        assert history_count <= 2 * sizes[-1]
+        assert len(applied.changes) - history_count < 15
     assert sizes == [3, 3, 1, 0]
     assert sorted(message.message for message in stored(node)) == [str(n).encode() for n in range(10)]
     assert [marks(m)["falconq-dead-reason"] for m in stored(node)].count("r") == 5
@@ -197,7 +201,8 @@ def test_rejected_neighbours_share_their_seeks_in_the_store() -> None:
     assert len(lease(node, 100)) == 100
     before = node.machine.reader.cost.seeks
     assert settle(node, SettleKind.REJECT, *range(100)).ok_count == 100
-    assert node.machine.reader.cost.seeks - before < 20
+    # The history of each dead job takes two lookups. Reading the messages takes no seek for each.
+    assert node.machine.reader.cost.seeks - before < 2 * 100 + 20
 
 
 def test_a_reject_of_many_large_messages_looks_only_for_those_that_its_entry_moves() -> None:

@@ -29,19 +29,20 @@ from tests.unit.machine.dead_topics import (
 )
 from tests.unit.machine.edits import cancel
 from tests.unit.machine.helpers import append
-from tests.unit.machine.scans import is_due, trim_now
+from tests.unit.machine.scans import is_due, remove_settled_now, trim_now
 
 
 def test_a_redrive_gives_all_back_with_level_key_and_headers_and_once() -> None:
     node = dead_lettered(6)
-    before = len(stored(node, "t"))
+    ids = {message.message: message.id for message in stored(node, "t")}
+    before = len(ids)
     assert node.result(Redrive(0, "t", 0)) == Redriven("t", "t.dead", 6)
     node.reload()
     back = stored(node, "t")[before:]
     assert sorted((m.message, m.level, m.key) for m in back) == [(str(n).encode(), n % 3, "k") for n in range(6)]
     for message in back:
         own = {"h": "v"} if int(message.message) % 2 else {}
-        assert marks(message) == own | {"falconq-dead-consumer": "c"}
+        assert marks(message) == own | {"falconq-dead-consumer": "c", "falconq-job-id": ids[message.message]}
     assert node.result(Redrive(0, "t", 0)) == Redriven("t", "t.dead", 0)
     assert len(stored(node, "t")) == before + 6
     # What dies again is buried again, with the marks of its last death alone.
@@ -121,7 +122,10 @@ def test_a_cancelled_dead_letter_does_not_go_back() -> None:
         assert cancel(node, name, topic="t.dead") == "done"
     node.result(Redrive(0, "t", 0))
     assert [message.message for message in stored(node, "t")] == [b"0", b"1", b"2", b"1"]
-    assert node.machine.state.topics["t.dead"].retained_count == 0
+    dead_topic = node.machine.state.topics["t.dead"]
+    assert (stored(node), dead_topic.retained_count - dead_topic.tombstone_count) == ([], 0)
+    node.command(remove_settled_now(node.machine, "t.dead", node.now_ms))
+    assert dead_topic.retained_count == 0
 
 
 def test_what_dies_again_during_a_redrive_stays_until_the_next() -> None:

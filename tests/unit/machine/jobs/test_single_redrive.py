@@ -5,24 +5,20 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.cluster import RaiseVersion
 from falconq_cluster.machine.commands.consumers import Redrive, Redriven
 from falconq_cluster.machine.commands.edit import RedriveMessage
-from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, SetLimitedTopic, SetTopic
+from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic, SetTopic
 from falconq_cluster.machine.stored_settings import Quotas, Retention, TopicSettings
-from falconq_cluster.machine.versions import SINGLE_REDRIVE_VERSION
 from tests.unit.machine.dead_topics import dead_lettered, lease, marks, stored
 from tests.unit.machine.edits import cancel, split_id
 from tests.unit.machine.helpers import Node
+from tests.unit.machine.scans import remove_settled_now
 
 
 @pytest.fixture
 def node() -> Node:
     """The messages 0 to 8 are dead letters, in three record batches."""
-    node = dead_lettered(9)
-    for version in range(node.machine.cluster.version + 1, SINGLE_REDRIVE_VERSION + 1):
-        node.command(RaiseVersion(version))
-    return node
+    return dead_lettered(9)
 
 
 def redriving(node: Node, body: bytes) -> RedriveMessage:
@@ -47,7 +43,8 @@ def test_a_dead_letter_moves_once_and_a_full_redrive_moves_only_the_others(node:
     assert again.code == "message_not_found"
     [back] = stored(node, "t")[9:]
     assert (back.message, back.level, back.key) == (body, 1, "k")
-    assert marks(back) == ({} if body == b"4" else {"h": "v"}) | {"falconq-dead-consumer": "c"}
+    job_marks = {"falconq-dead-consumer": "c", "falconq-job-id": stored(node, "t")[int(body)].id}
+    assert marks(back) == ({} if body == b"4" else {"h": "v"}) | job_marks
     assert count(node) == 8
     assert node.result(Redrive(0, "t", 0)) == Redriven("t", "t.dead", 8)
     assert sorted(each.message for each in stored(node, "t")[9:]) == [b"%d" % number for number in range(9)]
@@ -67,18 +64,24 @@ def test_the_count_stays_exact_through_cancels_retention_and_a_purge(node: Node)
     cancel(node, last.id, topic="t.dead")
     assert count(node) == 7
     node.command(SetTopic(0, "t.dead", 0, is_change=True, given=TopicSettings(retention=Retention(messages=5))))
-    node.command(ApplyRetention(["t.dead"]))
-    assert count(node) == 4
+    for _ in range(3):
+        node.command(remove_settled_now(node.machine, "t.dead", node.now_ms))
+    assert count(node) == 5, "the placeholders go before any dead letter"
     node.command(Purge(0, "t.dead"))
     assert count(node) == 0
 
 
 def test_a_refused_redrive_leaves_the_dead_letter_where_it_is(node: Node) -> None:
-    lease(node, 1, topic="t.dead")
     node.command(SetLimitedTopic(0, "t", 0, is_change=True, given=TopicSettings(), quotas=Quotas(stored_bytes=1)))
     over_quota = node.result(redriving(node, b"0"))
     node.command(SetLimitedTopic(0, "t", 0, is_change=True, given=TopicSettings(), quotas=Quotas()))
-    results = [over_quota, node.result(redriving(node, b"2")), node.result(RedriveMessage(0, "t", 2, 0, 0, 0))]
+    results = [over_quota, node.result(RedriveMessage(0, "t", 2, 0, 0, 0))]
     codes = [result.code for result in results if isinstance(result, Refused)]
-    assert codes == ["quota_exceeded", "already_delivered", "message_not_found"]
+    assert codes == ["quota_exceeded", "message_not_found"]
     assert (count(node), len(stored(node, "t"))) == (9, 9)
+
+
+def test_a_dead_letter_that_a_consumer_has_received_can_be_redriven(node: Node) -> None:
+    lease(node, 1, topic="t.dead")
+    assert node.result(redriving(node, b"2")) == Redriven("t", "t.dead", 1)
+    assert (count(node), len(stored(node, "t"))) == (8, 10)

@@ -224,7 +224,7 @@ class MovedRun(Run):
             state = node.machine.state
             assert [name_of(key) for key in node.store.scan_keys(keys.TOPIC, b"\xff")] == []
             assert (state.delays.count, len(state.arrivals), state.fenced) == (0, 0, {})
-            replica = Node()
+            replica = Node(version=None)
             for entry in node.entries:
                 replica.apply(entry)
             assert replica.machine.digest == node.machine.digest, "a replica that never restarted differs"

@@ -38,7 +38,7 @@ class DivergenceError(AssertionError):
 
 class Replicas:
     def __init__(self, limits):
-        self.node, self.twin = Node(limits), Node(limits)
+        self.node, self.twin = Node(limits, version=None), Node(limits, version=None)
         self.model = Model()
         self.effects = Counter()
         """By name, the number of operations that took effect."""

@@ -22,8 +22,8 @@ def test_ids_count_on_over_the_operations_of_one_entry():
     applied = node.command(append("a", "b"), append("c", level=1), append("d", topic="other"))
     assert [result.first_id for result in applied.results if isinstance(result, Appended)] == [0, 2, 3]
     ids = [m.id for m in node.views.peek("t", partition=0, offset=0, count=10)]
-    assert ids == ["1.0", "1.1", "1.2"]
-    assert [m.id for m in node.views.peek("other", partition=0, offset=0, count=10)] == ["1.3"]
+    assert ids == ["2.0", "2.1", "2.2"]
+    assert [m.id for m in node.views.peek("other", partition=0, offset=0, count=10)] == ["2.3"]
 
 
 def test_first_message_creates_the_topic_with_one_partition_and_two_levels():

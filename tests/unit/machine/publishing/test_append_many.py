@@ -84,7 +84,7 @@ def test_one_part_is_as_an_append_of_it():
 )
 def test_what_cant_be_done_wholly_changes_nothing(operation: AppendMany, code: str):
     node = Node()
-    before = node.everything()
+    before = [pair for pair in node.everything() if pair[0] != b"\x01"]
     result = node.result(operation)
     assert isinstance(result, Refused)
     assert (result.code, bool(result.detail)) == (code, True)

@@ -43,7 +43,7 @@ def test_a_repeat_gets_the_first_result_and_appends_nothing():
 def test_a_repeat_in_the_same_command_is_one():
     node = Node()
     first, second, third = node.command(keyed("a"), keyed("a"), keyed("a", "other")).results
-    assert second == Duplicate("t", appended(first), 1)
+    assert second == Duplicate("t", appended(first), 2)
     assert isinstance(third, Appended)
     assert stored(node) == ["a", "a"]
 
@@ -57,7 +57,7 @@ def test_a_repeat_that_comes_to_another_partition_is_still_one():
 
 
 def test_a_new_topic_of_a_deleted_ones_name_knows_none_of_its_keys():
-    node, restarting = Node(), Node()
+    node, restarting = Node(), Node(version=None)
     first = appended(node.result(keyed("a")))
     node.command(DeleteTopic(0, "t", 0))
     assert appended(node.result(keyed("a"))) == first
@@ -82,7 +82,7 @@ def test_a_deleted_topics_keys_go_a_bounded_number_with_each_trim():
         assert len(node.command(EraseDeleted()).changes) <= 50 + DROPPED_PER_COMMAND_MAX + 1
         node.reload()
     assert len(node.machine.state.dedupe) == 0
-    assert {key[:1] for key, _ in node.everything()} == {keys.META}
+    assert {key[:1] for key, _ in node.everything()} == {keys.META, keys.CLUSTER}
 
 
 @pytest.mark.parametrize("other", [keyed("b"), keyed("a", level=1)])
@@ -90,7 +90,7 @@ def test_the_same_key_with_something_else_is_refused_and_the_first_stays_known(o
     node = Node()
     first = appended(node.result(keyed("a")))
     assert code_of(node.result(other)) == "key_reused"
-    assert node.result(keyed("a")) == Duplicate("t", first, 1)
+    assert node.result(keyed("a")) == Duplicate("t", first, 2)
     assert stored(node) == ["a"]
 
 
@@ -116,7 +116,7 @@ def test_a_producer_counts_from_one_and_each_sequence_is_appended_once():
     node = Node()
     results = [appended(node.result(numbered(f"{n}", n))) for n in (1, 2, 3)]
     node.reload()
-    assert node.result(numbered("3", 3)) == Duplicate("t", results[2], 3)
+    assert node.result(numbered("3", 3)) == Duplicate("t", results[2], 4)
     assert node.result(numbered("1", 1)) == Duplicate("t", None, 0)
     assert isinstance(node.result(numbered("4", 4)), Appended)
     assert stored(node) == ["1", "2", "3", "4"]

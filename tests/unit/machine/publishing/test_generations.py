@@ -81,7 +81,7 @@ def test_all_topics_together_have_a_limit_too():
 
 
 def test_rows_that_are_over_are_erased_together_a_bounded_number_with_each_command():
-    node, restarting = Node(MachineLimits(trim_keys_max=12)), Node(MachineLimits(trim_keys_max=12))
+    node, restarting = Node(MachineLimits(trim_keys_max=12)), Node(MachineLimits(trim_keys_max=12), version=None)
     for topic in range(DROPPED_PER_COMMAND_MAX + 1):
         node.command(*(keyed("m", f"{n}", topic=f"t{topic}") for n in range(30)))
     node.now_ms += 2 * WINDOW_MS

@@ -13,7 +13,7 @@ from tests.unit.machine.helpers import START_MS, Node, append
 
 
 def test_fresh_machine_has_applied_nothing():
-    node = Node()
+    node = Node(version=None)
     machine = node.machine
     assert (machine.applied_index, machine.applied_term, machine.log_time_ms) == (0, 0, 0)
     assert (machine.digest, machine.cluster_id, machine.members, machine.record_index) == (bytes(16), "", {}, 0)
@@ -23,17 +23,17 @@ def test_fresh_machine_has_applied_nothing():
 def test_noop_advances_index_and_term_but_not_time():
     node = Node()
     node.command(Tick())
-    applied = node.machine.apply(2, 7, NO_OP)
+    applied = node.machine.apply(3, 7, NO_OP)
     assert (applied.stamp_ms, applied.header, applied.results, applied.is_repeat) == (0, None, [], False)
-    assert (node.machine.applied_index, node.machine.applied_term) == (2, 7)
+    assert (node.machine.applied_index, node.machine.applied_term) == (3, 7)
     assert node.machine.log_time_ms == START_MS
 
 
-@pytest.mark.parametrize("index", [0, 1, 3])
+@pytest.mark.parametrize("index", [0, 1, 2, 4])
 def test_index_that_is_not_the_next_is_a_bug(index: int):
     node = Node()
     node.apply(NO_OP)
-    with pytest.raises(ValueError, match="can't be applied after 1"):
+    with pytest.raises(ValueError, match="can't be applied after 2"):
         node.machine.apply(index, 1, NO_OP)
 
 
@@ -45,8 +45,8 @@ def test_entry_that_is_not_readable_raises_and_changes_nothing(entry: bytes):
     node.publish("a")
     digest = node.machine.digest
     with pytest.raises(CommandError):
-        node.machine.apply(2, 1, entry)
-    assert (node.machine.applied_index, node.machine.digest) == (1, digest)
+        node.machine.apply(3, 1, entry)
+    assert (node.machine.applied_index, node.machine.digest) == (2, digest)
     assert node.publish("b").base_offset == 1
 
 
@@ -65,11 +65,11 @@ def test_epoch_is_the_index_of_the_opening_entry_and_its_repeat_changes_nothing(
     node = Node()
     node.apply(NO_OP)
     applied = node.command(OpenOrigin("n1", b"a"))
-    assert applied.events == [OriginOpened("n1", b"a", 2)]
+    assert applied.events == [OriginOpened("n1", b"a", 3)]
     again = node.command(OpenOrigin("n1", b"a"))
     assert again.events == []
     assert [key for key, _ in again.changes] == [b"\x01"]
-    assert node.open_origin("n1", b"b") == 4
+    assert node.open_origin("n1", b"b") == 5
 
 
 def sequenced(node: Node, epoch: int, sequence: int, message: str) -> bool:
@@ -114,11 +114,11 @@ def test_repeat_still_advances_log_time_and_applied_index():
     node.now_ms += 5
     assert not sequenced(node, epoch, 1, "a")
     assert node.machine.log_time_ms == START_MS + 5
-    assert node.machine.applied_index == 3
+    assert node.machine.applied_index == 4
 
 
 def test_cluster_is_formed_once():
-    node = Node()
+    node = Node(version=None)
     assert node.command(Form("", {"n1": "x"})).events == []
     applied = node.command(Form("abc", {"n2": "d2", "n1": "d1", "n3": ""}))
     assert applied.events == [MembersChanged()]
@@ -130,7 +130,7 @@ def test_cluster_is_formed_once():
 
 
 def test_disk_of_a_member_is_replaced_and_unknown_members_are_ignored():
-    node = Node()
+    node = Node(version=None)
     assert node.command(SetDisk("n1", "d")).events == []
     node.command(Form("abc", {"n1": "d1", "n2": "d2"}))
     assert node.command(SetDisk("n9", "d9")).events == []
@@ -152,7 +152,7 @@ def test_meta_row_is_the_last_change_and_tells_how_far_the_store_is():
     applied = node.command(append("a"))
     assert applied.changes[-1][0] == b"\x01"
     meta = read_meta(node.store)
-    assert (meta.applied_index, meta.applied_term, meta.log_time_ms) == (1, 1, START_MS)
+    assert (meta.applied_index, meta.applied_term, meta.log_time_ms) == (2, 1, START_MS)
     assert meta.digest == node.machine.digest
 
 

@@ -26,7 +26,7 @@ def command_of(*operations: object, sequence: int = 1, epoch: int = 0, origin: s
 
 
 def test_an_operation_that_is_not_known_is_refused_and_is_no_reason_to_stop():
-    node, restarting = Node(), Node()
+    node, restarting = Node(), Node(version=None)
     epoch = node.open_origin("n1")
     later = [99, 0, "t", {"what": "nobody knows yet"}]
     commands: list[list[object]] = [[later], [append("a"), later, append("b")], [append("c")]]

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part, ReleaseDelayed
-from falconq_cluster.machine.commands.cluster import Form, SetDisk, Tick
+from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetDisk, Tick
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import (
     ConsumerSettings,
@@ -34,6 +34,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.dedupe import DIGEST_BYTES
 from falconq_cluster.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.edits import cancelling, changing
 from tests.unit.machine.helpers import Node, append, pull
 from tests.unit.machine.scans import trim_now
@@ -44,9 +45,9 @@ LIMITS = MachineLimits(release_keys_max=8, trim_keys_max=10, trim_batches_max=5,
 def history(seed: int, length: int) -> Node:
     """A node that applied a random history of everything there is."""
     random = Random(seed)
-    node = Node(LIMITS)
+    node = Node(LIMITS, version=None)
     node.apply(NO_OP)
-    node.command(Form("cid", {"n1": "d1", "n2": "d2"}))
+    node.command(Form("cid", {"n1": "d1", "n2": "d2"}), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
     epoch = node.open_origin("n1")
     for sequence in range(1, length):
         node.now_ms += random.choice([0, 1, 20_000])
@@ -145,7 +146,7 @@ def _set_topic(random: Random, topic: str) -> SetTopic:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_same_history_gives_the_same_bytes(seed: int):
-    one, other = history(seed, 120), Node(LIMITS)
+    one, other = history(seed, 120), Node(LIMITS, version=None)
     for entry in one.entries:
         other.apply(entry)
     assert other.machine.digest == one.machine.digest
@@ -154,7 +155,7 @@ def test_same_history_gives_the_same_bytes(seed: int):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_restart_after_any_entry_changes_nothing_that_follows(seed: int):
-    one, other = history(seed, 120), Node(LIMITS)
+    one, other = history(seed, 120), Node(LIMITS, version=None)
     for entry in one.entries:
         other.apply(entry)
         other.reload()
@@ -165,10 +166,10 @@ def test_restart_after_any_entry_changes_nothing_that_follows(seed: int):
 def test_restart_from_a_copy_of_the_store_continues_the_history():
     node = history(9, 60)
     cut = 30
-    other = Node(LIMITS)
+    other = Node(LIMITS, version=None)
     for entry in node.entries[:cut]:
         other.apply(entry)
-    copy = Node(LIMITS)
+    copy = Node(LIMITS, version=None)
     copy.store.write(other.everything())
     copy.machine = Machine.load(copy.store, LIMITS)
     assert copy.machine.applied_index == cut

@@ -68,7 +68,7 @@ def test_a_limit_that_a_command_says_is_kept_exactly_and_named(
     name: str, code: str, operations: list[AnyOperation]
 ) -> None:
     # One topic is there, with one partition, and the limit is 4: of partitions and topics three more, else four.
-    node, restarting = Node(), Node()
+    node, restarting = Node(), Node(version=None)
     node.publish(*"abcdefgh")
     results = node.command(WithinCapacity(Capacity(**{name: 4})), *operations).results
     assert results[0] == Done()

@@ -105,7 +105,7 @@ def test_a_start_that_can_not_be_honoured_is_refused_and_names_seek() -> None:
 
 def test_only_a_consumer_that_a_pull_created_expires_by_itself_and_an_event_says_so() -> None:
     node = Node()
-    node.publish("0")
+    node.add_topic("t", TopicConfig())
     node.result(put())
     node.command(pull(consumer="pulled"))
     node.now_ms += EXPIRE_AFTER_MS - 1

@@ -100,7 +100,7 @@ def test_a_seek_to_any_offset_gives_all_from_there_on_and_counts_what_waits(seed
         if random.random() < 0.1:
             node.reload()
     node.result(made())
-    other = Node()
+    other = Node(version=None)
     for entry in node.entries:
         other.apply(entry)
     for offset in range(max(counts) + 2):
@@ -135,10 +135,14 @@ def test_a_seek_ends_the_leases_and_forgets_what_was_in_hand_and_given() -> None
     assert lost.failed[0][1] == "lease_lost"
     node.reload()
     assert node.consume(attempt="a") == ["1", "2"]
-    tables = [prefix for prefix in keys.OF_CONSUMERS if prefix != keys.PROGRESS][:4]
-    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in tables] == [2, 2, 2, 0]
+    tables = [keys.CURSOR, keys.ATTEMPT, keys.LEASE, keys.LEASE_RUN]
+    assert [len([k for k, _ in node.everything() if k[:1] == prefix]) for prefix in tables] == [2, 2, 0, 1]
     trimmed(node)
-    assert [key[:1] for key, _ in node.everything() if key[:1] in keys.OF_CONSUMERS] == [keys.CURSOR, keys.ATTEMPT]
+    assert [key[:1] for key, _ in node.everything() if key[:1] in keys.OF_CONSUMERS] == [
+        keys.CURSOR,
+        keys.ATTEMPT,
+        keys.START,
+    ]
     node.reload()
     assert node.consume() == []
 

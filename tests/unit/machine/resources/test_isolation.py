@@ -8,7 +8,7 @@ import pytest
 
 from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, Part, ReleaseDelayed
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
+from falconq_cluster.machine.commands.cluster import RaiseVersion
 from falconq_cluster.machine.commands.consumers import Redrive
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
@@ -17,6 +17,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views
 from tests.unit.machine.dead_topics import lease, node_with, put, settle, stored
 from tests.unit.machine.helpers import Node
@@ -24,10 +25,8 @@ from tests.unit.machine.helpers import Node
 RECORD = pack_record(b"1" * 80)
 
 
-def node_at(version: int) -> Node:
-    node = node_with(limits=MachineLimits(delayed_max=9, trim_keys_max=4))
-    node.command(Form("c", {"n1": "disk"}), *(RaiseVersion(each) for each in range(2, version + 1)))
-    return node
+def node_at(version: int = LATEST_VERSION) -> Node:
+    return node_with(limits=MachineLimits(delayed_max=9, trim_keys_max=4), version=version)
 
 
 def delays(node: Node, count: int = 1, *, ms: int = 1000) -> bool:
@@ -36,7 +35,14 @@ def delays(node: Node, count: int = 1, *, ms: int = 1000) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("version", "its_dead_letters", "target"), [(5, "", "bank"), (6, "", "t"), (6, "t.dead", "bank")]
+    ("version", "its_dead_letters", "target"),
+    [
+        (5, "", "bank"),
+        (6, "", "t"),
+        (6, "t.dead", "bank"),
+        (LATEST_VERSION, "", "t"),
+        (LATEST_VERSION, "t.dead", "bank"),
+    ],
 )
 def test_a_redrive_follows_a_header_only_to_a_topic_that_shares_the_dead_letters(
     version: int, its_dead_letters: str, target: str
@@ -50,7 +56,7 @@ def test_a_redrive_follows_a_header_only_to_a_topic_that_shares_the_dead_letters
     assert [name for name in ("t", "bank") if stored(node, name)] == [target]
 
 
-@pytest.mark.parametrize(("version", "has_room"), [(5, True), (6, False)])
+@pytest.mark.parametrize(("version", "has_room"), [(5, True), (6, False), (LATEST_VERSION, False)])
 def test_delayed_messages_count_as_stored(version: int, *, has_room: bool) -> None:
     node = node_at(version)
     node.machine.state.topics["t"].quotas = Quotas(stored_bytes=100)
@@ -75,7 +81,7 @@ def test_their_bytes_are_right_after_the_rise_a_cancellation_a_restart_and_their
     assert counted() == 3 * len(RECORD)
 
 
-@pytest.mark.parametrize(("version", "has_room"), [(5, False), (6, True)])
+@pytest.mark.parametrize(("version", "has_room"), [(5, False), (6, True), (LATEST_VERSION, True)])
 def test_a_deleted_topic_leaves_its_room_for_delayed_messages_to_others(version: int, *, has_room: bool) -> None:
     node = node_at(version)
     assert all(delays(node, ms=ms) for ms in [1000, *[10**10] * 8])
@@ -94,7 +100,7 @@ def reject_all(node: Node) -> None:
     node.now_ms += 1
 
 
-@pytest.mark.parametrize(("version", "left"), [(6, []), (7, [b'"foreign"'])])
+@pytest.mark.parametrize(("version", "left"), [(6, []), (7, [b'"foreign"']), (LATEST_VERSION, [b'"foreign"'])])
 def test_a_topic_with_the_name_of_deleted_dead_letters_keeps_its_messages(version: int, left: list[bytes]) -> None:
     node = node_at(version)
     node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(dead_letter_topic="jobs")))
@@ -109,7 +115,7 @@ def test_a_topic_with_the_name_of_deleted_dead_letters_keeps_its_messages(versio
     assert [each.message for each in stored(node, "jobs")] == left
 
 
-@pytest.mark.parametrize(("version", "changed_count"), [(6, 10), (7, 2)])
+@pytest.mark.parametrize(("version", "changed_count"), [(6, 10), (7, 2), (LATEST_VERSION, 2)])
 def test_changes_of_a_message_stay_within_the_quota(version: int, changed_count: int) -> None:
     node = node_at(version)
     node.machine.state.topics["t"].quotas = Quotas(stored_bytes=3 * len(RECORD))
@@ -120,8 +126,9 @@ def test_changes_of_a_message_stay_within_the_quota(version: int, changed_count:
     assert node.machine.state.topics["t"].retained_bytes == (1 + changed_count) * len(RECORD)
 
 
-@pytest.mark.parametrize(("version", "left_count"), [(6, 0), (7, 3)])
+@pytest.mark.parametrize(("version", "left_count"), [(6, 0), (7, 3), (LATEST_VERSION, 4)])
 def test_a_redrive_ends_at_the_quota_and_leaves_the_other_dead_letters(version: int, left_count: int) -> None:
+    """At the latest version, a redriven copy is larger, because a header holds its job's id."""
     node = node_at(version)
     node.result(Append(0, "t", 0, 0, 5, RECORD * 5, may_create=False))
     reject_all(node)
@@ -135,23 +142,23 @@ def test_a_redrive_ends_at_the_quota_and_leaves_the_other_dead_letters(version: 
 
 
 def test_dead_letters_count_once_for_those_who_publish_to_their_topic() -> None:
-    node = node_at(7)
+    node = node_at()
     put(node, b"1")
     reject_all(node)
-    both = sum(topic.retained_bytes for topic in node.machine.state.topics.values())
+    both = sum(topic.retained_bytes + topic.outcomes.size_bytes for topic in node.machine.state.topics.values())
     assert [Views(node.machine, node.store).stored_bytes([pattern])[0] for pattern in ("t", "t*")] == [both, both]
 
 
 @pytest.mark.parametrize("size", [10, 5000])
 def test_nodes_that_store_another_last_byte_have_another_hash(size: int) -> None:
-    nodes = node_at(7), node_at(7), node_at(7)
+    nodes = node_at(), node_at(), node_at()
     for node, last in zip(nodes, (b"1", b"1", b"2"), strict=True):
         put(node, b"1" * size + last)
     assert nodes[0].machine.digest == nodes[1].machine.digest != nodes[2].machine.digest
 
 
 def test_a_change_counts_the_size_of_its_message_and_not_the_average_of_its_batch() -> None:
-    node, records = node_at(7), pack_record(b"1" * 5000) + 99 * pack_record(b"1")
+    node, records = node_at(), pack_record(b"1" * 5000) + 99 * pack_record(b"1")
     node.machine.state.topics["t"].quotas = Quotas(stored_bytes=len(records) + 1000)
     node.result(Append(0, "t", 0, 0, 100, records, may_create=False))
     change = partial(ChangeMessage, 0, "t", node.machine.applied_index, partition=0, level=1)

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.cluster import AddMember, CountMember, DropMember, Form, RemoveMember
+from falconq_cluster.machine.commands.cluster import (
+    AddMember,
+    CountMember,
+    DropMember,
+    Form,
+    RaiseVersion,
+    RemoveMember,
+)
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Result, decode_command, encode_command
 from falconq_cluster.machine.format.rows import ClusterRow, MemberChanges, decode_row, encode_row
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import Node
 
 THREE = {"n1": "d1", "n2": "d2", "n3": "d3"}
 
 
 def formed() -> Node:
-    node = Node()
-    node.result(Form("c", THREE))
+    node = Node(version=None)
+    node.command(Form("c", THREE), *map(RaiseVersion, range(2, LATEST_VERSION + 1)))
     return node
 
 

@@ -63,7 +63,7 @@ def play(seed, steps=300):
                 node.command(trim_now(node.machine, [name for name in TARGETS if name in state.topics], node.now_ms))
             if random.random() < 0.05:
                 node.reload()
-    other = Node()
+    other = Node(version=None)
     for entry in node.entries:
         other.apply(entry)
     assert other.everything() == node.everything()

@@ -168,7 +168,7 @@ def test_added_partitions_and_levels_are_delivered_from_their_start_whatever_a_c
     node.publish("b", level=1)
     assert node.consume() == ["b", "a"]
     applied = node.command(put(partitions=3, levels=("low", "high", "urgent"), is_change=True))
-    assert [key for key, _ in applied.changes] == [keys.addition_key(1 << 20, 1), keys.topic_key("t"), keys.META]
+    assert [key for key, _ in applied.changes] == [keys.topic_key("t"), keys.addition_key(2 << 20, 1), keys.META]
     node.publish("c", level=0, partition=2)
     node.publish("d", level=2, partition=0)
     assert node.views.pending("t", "c") == [1, 0, 1]
@@ -237,12 +237,13 @@ def test_trimming_takes_a_bounded_size_with_each_command():
     for n in range(10):
         node.publish(f"{n}" * 400)
     node.result(delete())
+    (partition_row,) = (value for key, value in node.everything() if key[:1] == keys.PARTITION)
     sizes = []
     while node.machine.state.deletions:
         (event,) = node.command(EraseDeleted()).events
         assert isinstance(event, Erased)
         sizes.append(event.size_bytes)
-    assert sizes == [3 * 410] * 3 + [410]
+    assert sizes == [len(partition_row) + 3 * 410, 3 * 410, 3 * 410, 410]
 
 
 def test_what_the_trims_entry_itself_wrote_is_trimmed_by_a_later_one():
@@ -256,7 +257,7 @@ def test_what_the_trims_entry_itself_wrote_is_trimmed_by_a_later_one():
 
 
 def test_a_restart_in_the_middle_of_trimming_goes_on_where_it_was():
-    one, other = Node(MachineLimits(trim_keys_max=5)), Node(MachineLimits(trim_keys_max=5))
+    one, other = Node(MachineLimits(trim_keys_max=5)), Node(MachineLimits(trim_keys_max=5), version=None)
     for n in range(30):
         one.publish(str(n), level=n % 2)
     one.result(delete())

@@ -143,12 +143,12 @@ def test_a_deleted_topic_takes_its_delayed_messages_with_it_and_a_new_one_of_its
     node.command(DeleteTopic(0, "t", 0))
     node.command(EraseDeleted())
     node.publish("new")
-    assert [key[:1] for key in waiting(node)] == [keys.DUE, keys.DUE]
+    assert waiting(node) == []
     node.reload()
-    for left in (1, 0):
+    for _ in range(2):
         node.now_ms += 200
         node.command(ReleaseDelayed())
-        assert node.machine.state.delays.count == left
+        assert node.machine.state.delays.count == 0
     assert stored(node) == [(0, 0, "new", stored(node)[0][3])]
     assert waiting(node) == []
 

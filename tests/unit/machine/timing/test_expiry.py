@@ -172,7 +172,7 @@ def test_a_key_without_a_time_to_live_is_as_short_as_ever_and_both_are_read_back
 
 @pytest.mark.parametrize("policy", [STRICT, WEIGHTED, AGED])
 def test_a_restarted_node_passes_over_the_same_as_the_others(policy: str):
-    one, other = Node(), Node()
+    one, other = Node(), Node(version=None)
     one.add_topic("t", TopicConfig(partitions=2))
     scheduler = Scheduler(policy, overdue_after_ms=(("low", 10), ("high", 30)) if policy == AGED else ())
     one.result(SetTopic(0, "t", 0, True, TopicSettings(scheduler=scheduler)))

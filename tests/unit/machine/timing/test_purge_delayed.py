@@ -84,7 +84,7 @@ def test_a_purge_changes_nothing_while_too_many_deletions_wait():
 @pytest.mark.parametrize("seed", range(10))
 def test_counts_and_keys_stay_right_on_a_node_that_restarts_and_on_one_that_does_not(seed):
     chance, limits = random.Random(seed), MachineLimits(trim_keys_max=12, release_keys_max=10)
-    node, restarting = node_of_version(limits=limits), Node(limits)
+    node, restarting = node_of_version(limits=limits), Node(limits, version=None)
     for _ in range(150):
         node.now_ms += chance.choice((0, 0, 300))
         choices = (delayed("a", "b", "c"), PURGE, DeleteTopic(0, "t", 0), EraseDeleted(), ReleaseDelayed())

@@ -21,6 +21,7 @@ from falconq_cluster.machine.stored_settings import Retry, TopicConfig
 from falconq_cluster.machine.transaction import Transaction
 from tests.unit.machine.helpers import AT_ONCE, Node
 from tests.unit.machine.work import calls_of
+from tests.unsettled import all_unsettled
 
 LEASE_MS = 1_000
 
@@ -64,8 +65,9 @@ def test_leases_that_ended_at_one_moment_are_over_all_at_once():
     assert [code for _, code, _ in result.failed] == ["lease_lost"]
     assert InFlightChanged("t", "c") in applied.events
     in_flight = node.machine.state.topics["t"].consumers["c"].in_flight
-    assert {found.phase for found in in_flight} == {Phase.READY}
-    assert (in_flight.leased_count, in_flight.ready_count(0), in_flight.next_ms()) == (0, 1_200, None)
+    assert [found.phase for found in all_unsettled(node.views, "t", "c")] == [Phase.READY] * 1_200
+    in_memory_count = 1_200 - node.limits.retry_moves_max
+    assert (in_flight.leased_count, in_flight.ready_count(0), in_flight.next_ms()) == (0, in_memory_count, None)
     given: list[int] = []
     while isinstance(leased := node.result(leasing(400)), Leased) and leased.ranges:
         given += [found.messages.offset for found in leased.ranges]

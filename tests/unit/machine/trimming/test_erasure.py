@@ -59,7 +59,7 @@ def test_only_the_batches_that_attempts_name_stay_until_the_attempts_expire(rete
     node.now_ms += node.limits.attempt_ms
     drain(node)
     assert stored(node) == []
-    replica = Node(node.limits)
+    replica = Node(node.limits, version=None)
     for entry in node.entries:
         replica.apply(entry)
     assert replica.everything() == node.everything()

@@ -24,7 +24,7 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.cleanup import check_cost, is_due
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Retention, TopicSettings
-from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, OVERFLOW_VERSION, SETTLED_GAPS_VERSION
+from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION, SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views import reading
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.costs import bounded
@@ -36,7 +36,7 @@ from tests.unit.machine.scans import remove_settled_now, trim_now
 NONCE = bytes(16)
 
 
-def work_queue(version=SETTLED_GAPS_VERSION, fairness="none", partitions=1, overflow=REJECT, **limits):
+def work_queue(version=LATEST_VERSION, fairness="none", partitions=1, overflow=REJECT, **limits):
     node = node_of_version(version)
     given = TopicSettings(partitions, retention=Retention(acked=True, **limits), overflow=overflow)
     node.result(SetFairTopic(0, "t", 0, False, given, fairness=fairness))
@@ -230,7 +230,7 @@ def with_alternating_gaps(count, **settings):
 
 
 def test_the_gaps_of_an_earlier_version_are_joined_once_the_version_has_risen():
-    node = with_alternating_gaps(100)
+    node = with_alternating_gaps(100, version=JOINED_GAPS_VERSION - 1)
     assert len(batches(node)) == 101
     node.result(RaiseVersion(JOINED_GAPS_VERSION))
     node.reload()
@@ -252,7 +252,7 @@ def test_a_peek_passes_a_bounded_number_of_gaps_and_continues_where_it_stopped(m
 @pytest.mark.parametrize("fairness", ["none", "key"])
 @pytest.mark.parametrize(("offset", "lost_count"), [(0, 4), (3, 3), (5, 3), (12, 1)])
 def test_a_consumer_that_starts_among_gaps_loses_only_real_messages(fairness, offset, lost_count):
-    node = work_queue(JOINED_GAPS_VERSION, fairness)
+    node = work_queue(fairness=fairness)
     node.publish(*"0123456789abcdefghij")
     settle(node, set(lease(node, 20)) - {0, 5, 10, 15})
     sweep(node)
@@ -262,7 +262,7 @@ def test_a_consumer_that_starts_among_gaps_loses_only_real_messages(fairness, of
 
 
 def test_a_fair_consumer_passes_a_long_gap_in_bounded_steps():
-    node = work_queue(JOINED_GAPS_VERSION, "key")
+    node = work_queue(fairness="key")
     node.publish("slow")
     lease(node, 1)
     for _ in range(20):
@@ -279,7 +279,7 @@ def test_a_fair_consumer_passes_a_long_gap_in_bounded_steps():
 
 
 def test_a_limit_holds_although_one_consumer_settles_in_hundreds_of_levels_beside_an_idle_one():
-    node = work_queue(OVERFLOW_VERSION, partitions=200, overflow=DROP_OLDEST, messages=990)
+    node = work_queue(partitions=200, overflow=DROP_OLDEST, messages=990)
     node.result(SetConsumer(0, "t", "idle", ConsumerSettings()))
     for partition in range(200):
         node.publish(*"abcde", partition=partition)

@@ -242,7 +242,7 @@ def test_what_the_same_entry_wrote_is_erased_by_a_later_one():
     assert (kept(node), stored(node)) == ([], [0, 1, 2])
     trim(node)
     assert stored(node) == []
-    other = Node()
+    other = Node(version=None)
     for entry in node.entries:
         other.apply(entry)
         other.reload()

@@ -67,7 +67,7 @@ def test_what_was_given_back_waits_for_its_time_and_is_ready_then():
     assert part(node, name) == Part("c", "delayed", None, 1, node.now_ms + 500)
     node.now_ms += 500
     node.command(Expire([("t", "c")], []))
-    assert part(node, name) == Part("c", "ready", 0, 1, 0)
+    assert part(node, name) == Part("c", "ready", None, 1, 0), "the messages ahead of a stored retry are not counted"
     lease(node, 1)
     node.now_ms += 1000
     assert part(node, name).state == "ready"

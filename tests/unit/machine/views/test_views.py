@@ -89,7 +89,7 @@ def test_messages_come_with_their_place_key_headers_and_time():
     node.command(Append(0, "t", 0, 1, 2, pack_record(b"1") + record, may_create=True))
     (_, message) = node.read(node.pull())
     assert (message.message, message.key, message.headers) == (b'{"a":1}', "user-7", b'{"h":"x"}')
-    assert (message.id, message.level, message.offset, message.partition) == ("1.1", 1, 1, 0)
+    assert (message.id, message.level, message.offset, message.partition) == ("2.1", 1, 1, 0)
     assert message.timestamp_ms == START_MS
 
 
