@@ -117,7 +117,7 @@ def run(settings: Settings) -> int:
     for doubt in settings.doubts():
         log.warning("setting_doubtful", reason=doubt)
     try:
-        topic_defaults_from(settings, lambda doubt: log.warning("setting_doubtful", reason=f"topic_defaults: {doubt}"))
+        topic_defaults_from(settings)  # Invalid defaults must stop the node before it touches its data.
         if nesting := check_start(settings.data_dir):
             log.warning("setting_doubtful", reason=nesting)
         _make_data_dir(settings)

@@ -165,13 +165,12 @@ def page_rules(settings: Settings) -> PageRules:
     )
 
 
-def topic_defaults_from(settings: Settings, warn: Callable[[str], object] | None = None) -> TopicDefaults | None:
+def topic_defaults_from(settings: Settings) -> TopicDefaults | None:
     """Raises: ConfigurationError."""
     return read_topic_defaults(
         settings.topic_defaults,
         partitions_max=settings.partitions_per_topic_max,
         keep_outcome_ms_max=settings.keep_outcome_ms_max,
-        warn=warn,
     )
 
 

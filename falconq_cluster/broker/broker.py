@@ -64,7 +64,7 @@ from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
-from falconq_cluster.broker.room.fill import drops_for_size, fill_of, lost_dead_letter_count
+from falconq_cluster.broker.room.fill import fill_of, lost_dead_letter_count
 from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError, bad_field, copied, detached
@@ -92,9 +92,8 @@ from falconq_cluster.machine.commands.topics import (
     TopicSet,
 )
 from falconq_cluster.machine.operations.consumers import later_mistakes
-from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT
-from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NEW_TOPIC, TopicSettings
 from falconq_cluster.machine.views.leases import LeasesView
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
 from falconq_cluster.only_consumer import DEFAULT, choose, refusal_of_stream
@@ -398,10 +397,10 @@ class Broker:
         if topic is None:
             limits = self._engine.limits
             retention = limits.topic_defaults and limits.topic_defaults.given.retention
-            return TopicBefore(replace(retention, acked=False) if retention else Retention(limits.retention_default_ms))
+            return TopicBefore(replace(retention, acked=False) if retention else NEW_TOPIC.retention)
         is_ordered = any(each.config.ordering for each in topic.consumers.values())
         default_level = level_of(None, topic.config.levels, topic.default_priority)
-        return TopicBefore(topic.config.retention, default_level, is_ordered, bool(topic.later.is_work_queue))
+        return TopicBefore(topic.config.retention, default_level, is_ordered)
 
     async def _create_topic(self, topic: str, deadline_ms: int) -> None:
         """Creates the topic as a publish would. One that exists stays as it is."""
@@ -450,13 +449,11 @@ class Broker:
         state = self._engine.views().state
         if (topic := state.topics.get(info.topic)) is None:
             return info
-        letters = dead_letters_of(state, topic)
         info = replace(
             info,
             consumer_count=len(topic.consumers),
             outcome_bytes=topic.outcomes.size_bytes,
             lost_dead_letter_count=lost_dead_letter_count(state, topic),
-            may_drop_dead_letters=letters is not None and (drops_for_size(letters) or letters.config.retention.ms > 0),
             fill=fill_of(state, topic),
         )
         return with_queue(state, info)

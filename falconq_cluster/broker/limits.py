@@ -28,7 +28,7 @@ from falconq_cluster.machine.commands.codec import OPERATION_BYTES_MAX, Result
 from falconq_cluster.machine.commands.deliver import Leased, Range, SettleItem, SettleKind
 from falconq_cluster.machine.commands.schedules import RunOutcome
 from falconq_cluster.machine.format.rows import TopicRow
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.machine.stored_settings import NEW_TOPIC, TopicConfig
 from falconq_cluster.raft.ports import Unfit
 
 _DEFAULTS = Settings.model_construct()
@@ -114,11 +114,10 @@ class BrokerLimits:
     """The setting `topic_defaults`, or None if it is empty."""
     capacity: Capacity = field(default_factory=Capacity)
     """The limits on what the cluster stores. This node sends them in its commands, for the machine to enforce."""
-    retention_default_ms: int = _DEFAULTS.retention_default_ms
 
     def new_topic_row(self) -> TopicRow:
         """Returns the topic that a publish would create, against which a request is checked while it is missing."""
-        return TopicRow(0, 0, TopicConfig()) if self.topic_defaults is None else self.topic_defaults.row()
+        return TopicRow(0, 0, NEW_TOPIC) if self.topic_defaults is None else self.topic_defaults.row()
 
     def no_leader(self, text: str) -> FalconQError:
         """The refusal of a request that found no leader."""

@@ -16,8 +16,8 @@ from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.topics import MISSING_VERSION, SetTopic
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
-from falconq_cluster.machine.operations.work_queues import for_work_queue, suits_work_queue
-from falconq_cluster.machine.stored_settings import TopicConfig, TopicSettings, with_settings
+from falconq_cluster.machine.operations.work_queues import for_work_queue, retention_of_log, suits_work_queue
+from falconq_cluster.machine.stored_settings import NEW_TOPIC, TopicSettings, with_settings
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class TopicDefaults:
 
     def row(self) -> TopicRow:
         """Returns a topic with these settings, against which a request can be checked before it creates one."""
-        row = TopicRow(0, 0, with_settings(TopicConfig(), self.given))
+        row = TopicRow(0, 0, with_settings(NEW_TOPIC, self.given))
         row.store_later(LATER_TOPIC_DEFAULTS.updated(self.later))
         return row
 
@@ -43,13 +43,16 @@ class TopicDefaults:
     def fill(self, given: TopicSettings, later: LaterTopicSettings) -> tuple[TopicSettings, LaterTopicSettings]:
         """Adds the defaults to the settings of a request that creates a topic.
 
-        Defaults that describe a work queue are not for a request that asks for another kind of topic, such as a log
-        with an age limit. Those that refer to priorities are not for a request with priorities of its own.
+        Defaults that refer to priorities are not for a request with priorities of its own.
         """
-        named = asdict(for_work_queue(given) if self.later.is_work_queue else given)
         own, own_later = self.given, self.later
+        if own_later.is_work_queue and later.is_work_queue is False:
+            own = replace(own, retention=own.retention and retention_of_log(own.retention))
+        elif own_later.is_work_queue:
+            given = for_work_queue(given)
         if given.levels is not None:
             own, own_later = replace(own, scheduler=None), replace(own_later, default_priority=None)
-        filled = replace(own, **{name: value for name, value in named.items() if value is not None})
-        is_work_queue = later.is_work_queue is not False and suits_work_queue(with_settings(TopicConfig(), filled))
-        return (given, later) if self.later.is_work_queue and not is_work_queue else (filled, own_later.updated(later))
+        filled = replace(own, **{name: value for name, value in asdict(given).items() if value is not None})
+        later = own_later.updated(later)
+        is_work_queue = later.is_work_queue and suits_work_queue(with_settings(NEW_TOPIC, filled))
+        return filled, replace(later, is_work_queue=is_work_queue)

@@ -51,7 +51,7 @@ from falconq_cluster.tasks.queues import (
     purge_queue,
 )
 
-EXCHANGE_SETTINGS = {"retention": {"ms": 600_000}, "consumerStart": "latest"}
+EXCHANGE_SETTINGS = {"retention": {"ms": 600_000}, "overflow": "drop-oldest", "consumerStart": "latest"}
 """Broadcasts and replies are only for the queues that are already listening."""
 SUBSCRIPTION = {"start": "latest", "expireAfterMs": 600_000}
 MAILBOX = ".pidbox"

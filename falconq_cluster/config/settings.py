@@ -34,7 +34,7 @@ from falconq_cluster.config.sources import (
     UrlField,
     load_from_all_sources,
 )
-from falconq_cluster.defaults import RESERVE_PERCENT, RESERVE_PERCENT_MAX, RETENTION_DEFAULT_MS
+from falconq_cluster.defaults import RESERVE_PERCENT, RESERVE_PERCENT_MAX
 from falconq_cluster.tls import TlsFiles
 
 KIB = 1024
@@ -317,12 +317,6 @@ class Settings(FromAllSources):
     )
 
     # Capacity.
-    retention_default_ms: int = Field(
-        RETENTION_DEFAULT_MS,
-        ge=0,
-        le=316_224_000_000,
-        description="How long new topics keep messages by default. 0 means forever.",
-    )
     reserve_percent: int = Field(
         RESERVE_PERCENT,
         ge=1,

@@ -16,19 +16,18 @@ from falconq_cluster.client.calls import cluster
 from falconq_cluster.client.calls.building import Ask, as_dictionary
 from falconq_cluster.declarations.topic_defaults import read_topic_defaults
 from falconq_cluster.declarations.topic_file import DEPTH_MAX
-from falconq_cluster.declarations.yaml_documents import Warn
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
 from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS
-from falconq_cluster.machine.stored_settings import TopicConfig, with_settings
+from falconq_cluster.machine.stored_settings import NEW_TOPIC, with_settings
 
 
-def defaults_of_config(text: str, warn: Warn) -> TopicDefaults | None:
+def defaults_of_config(text: str) -> TopicDefaults | None:
     """Reads the defaults from a node's TOML file. The cluster checks its own limits. Raises: ValueError."""
     value = tomllib.loads(text).get("topic_defaults", "")
     try:
         typed = value if isinstance(value, str) else json.dumps(value, default=str)
-        return read_topic_defaults(typed, partitions_max=sys.maxsize, keep_outcome_ms_max=sys.maxsize, warn=warn)
+        return read_topic_defaults(typed, partitions_max=sys.maxsize, keep_outcome_ms_max=sys.maxsize)
     except ConfigurationError as error:
         raise ValueError(str(error)) from error
 
@@ -42,13 +41,9 @@ def with_own_defaults(ask: Ask, settings: Mapping[str, Any], defaults: TopicDefa
     given, later = read_settings(msgspec.json.encode(settings), depth_max=DEPTH_MAX)
     if defaults is not None:
         given, later = defaults.fill(given, later)
-    config = with_settings(TopicConfig(), given)
+    config = with_settings(NEW_TOPIC, given)
     topic = TopicInfo(
         topic="", config=config, later=LATER_TOPIC_DEFAULTS.updated(later), created_ms=0, version=0, index=0
     )
     names = {*running, *(defaults.shown if defaults else ())}
-    # A topic without a retention gets the age limit of the node's `retention_default_ms`, which is not known here.
-    is_left_alone = "retention" not in running or (running.get("workQueue") and not later.is_work_queue)
-    if given.retention is None and is_left_alone:
-        names.discard("retention")
     return {**settings, **{name: setting.shown(topic) for name, setting in SETTINGS.items() if name in names}}

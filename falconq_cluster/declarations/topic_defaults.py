@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Callable
 
 import msgspec
 
@@ -17,16 +16,14 @@ from falconq_cluster.machine.operations.topics import config_mistakes, unknown_l
 _DEPTH_MAX = 8
 
 
-def read_topic_defaults(
-    text: str, *, partitions_max: int, keep_outcome_ms_max: int, warn: Callable[[str], object] | None = None
-) -> TopicDefaults | None:
+def read_topic_defaults(text: str, *, partitions_max: int, keep_outcome_ms_max: int) -> TopicDefaults | None:
     """Reads a JSON object or `name=value` words, and returns None if there are no settings. Raises: ConfigurationError.
 
     What would make the node refuse every new topic is refused here, at its start.
     """
     try:
         is_json = text.startswith("{")
-        shown = converted(json.loads(text), warn) if is_json else settings_of_arguments(shlex.split(text), warn)
+        shown = converted(json.loads(text)) if is_json else settings_of_arguments(shlex.split(text))
         given, later = read_settings(msgspec.json.encode(shown), depth_max=_DEPTH_MAX)
     except (ValueError, FalconQError) as error:
         raise ConfigurationError(f"topic_defaults: {error}") from error

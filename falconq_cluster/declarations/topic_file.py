@@ -195,11 +195,11 @@ def _document(document: object, source: str, warn: Warn) -> Document:
         if "consumer" in settings:
             consumers[UNNAMED] = settings.pop("consumer")
         schedules = as_mapping(settings.pop("schedules", None), f"'schedules' of topic {topic}", "{nightly: {…}}")
-        found.append(_validated(Wanted(topic, None, settings), warn))
+        found.append(_validated(Wanted(topic, None, settings)))
         for consumer, values in consumers.items():
             wanted = Wanted(topic, consumer, {})
             wanted = replace(wanted, settings=as_mapping(values, wanted.name, _CONSUMER_EXAMPLE))
-            found.append(_validated(wanted, warn))
+            found.append(_validated(wanted))
         found += [_schedule(topic, name, values, set_name) for name, values in schedules.items()]
     return Document(source, found, set_name)
 
@@ -229,11 +229,11 @@ def _queues(typed: dict[str, Any], warn: Warn) -> list[Wanted]:
     return [Wanted(topic_of(name), None, settings, name) for name, settings in queues.items()]
 
 
-def _validated(typed: Wanted, warn: Warn) -> Wanted:
+def _validated(typed: Wanted) -> Wanted:
     """Converts the values, and checks everything that does not depend on the state of the cluster."""
     try:
         check_name(typed.topic if typed.consumer in (None, UNNAMED) else typed.consumer)
-        settings = converted(typed.settings, lambda text: warn(f"{typed.name}: {text}"))
+        settings = converted(typed.settings)
         body = msgspec.json.encode(settings)
         if typed.consumer is None:
             read_settings(body, depth_max=DEPTH_MAX)

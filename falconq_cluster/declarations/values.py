@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -18,11 +18,9 @@ from falconq_cluster.units import parse_duration_ms, parse_number, parse_rate, p
 POSITIONS = "earliest, latest, offset:17, or a time such as 2026-01-31T12:00:00Z"
 _WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _CHOICES = frozenset({"policy", "overflow", "ordering", "consumerStart", "fairness"})
-_BARE_MINUTES = re.compile(r"(?:^|,)\s*([0-9]{1,9})\s*m\s*(?:,|$)")
-_USUAL_MINUTES_MAX = 60
 
 
-def settings_of_arguments(words: Sequence[str], warn: Callable[[str], object] | None = None) -> dict[str, Any]:
+def settings_of_arguments(words: Sequence[str]) -> dict[str, Any]:
     """Converts `name=value` arguments, whose values are text or JSON. Raises ValueError."""
     pairs = []
     for word in words:
@@ -36,7 +34,7 @@ def settings_of_arguments(words: Sequence[str], warn: Callable[[str], object] | 
             except (ValueError, RecursionError) as error:
                 raise ValueError(f"the value of {name} is not valid JSON: {error}") from error
         pairs.append((name, value))
-    return converted(_without_repeats(pairs), warn)
+    return converted(_without_repeats(pairs))
 
 
 def _without_repeats(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
@@ -48,7 +46,7 @@ def _without_repeats(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def converted(settings: Mapping[str, Any], warn: Callable[[str], object] | None = None) -> dict[str, Any]:
+def converted(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings with JSON values. Raises ValueError, which names the setting."""
     result = {}
     for name, value in settings.items():
@@ -58,11 +56,6 @@ def converted(settings: Mapping[str, Any], warn: Callable[[str], object] | None 
             raise ValueError(f"{name}: {error}") from error
         except RecursionError:
             raise ValueError(f"{name}: it is nested too deeply") from None
-    # nginx and Docker write megabytes as `256m`. As an age, that is unusual for a work queue, or above an hour.
-    minutes = _BARE_MINUTES.search(text) if isinstance(text := settings.get("retention"), str) else None
-    if warn and minutes and (result.get("workQueue") or int(minutes[1]) > _USUAL_MINUTES_MAX):
-        number = minutes[1]
-        warn(f"retention: {number}m drops messages after {number} minutes; write {number}MiB if you mean a size")
     return result
 
 

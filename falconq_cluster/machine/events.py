@@ -78,6 +78,12 @@ class TopicOverfull(msgspec.Struct, frozen=True, gc=False):
     topic: str
 
 
+class TopicRefusedWrite(msgspec.Struct, frozen=True, gc=False):
+    """A log had no room for a write, so the leader removes its settled messages early."""
+
+    topic: str
+
+
 class InFlightChanged(msgspec.Struct, frozen=True, gc=False):
     """A consumer's messages in flight, or their leases, changed: long polls may have messages to deliver."""
 
@@ -230,6 +236,7 @@ Event = (
     | TopicPurged
     | LevelGrew
     | TopicOverfull
+    | TopicRefusedWrite
     | InFlightChanged
     | ConsumerUnlinked
     | ConsumerExpired

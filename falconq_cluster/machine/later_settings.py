@@ -116,7 +116,7 @@ class LaterTopicSettings(LaterSettings, frozen=True):
     ] = None
     default_priority: Annotated[str | None, Declared("defaultPriority", DEFAULT_PRIORITY_VERSION, "")] = None
     is_work_queue: Annotated[bool | None, Declared("workQueue", WORK_QUEUES_VERSION, False)] = None
-    """A work queue always has `retention.acked` and the overflow `reject` (machine/operations/work_queues.py)."""
+    """Whether it has `retention.acked` and the overflow `reject` (machine/operations/work_queues.py)."""
     keep_outcome_ms: Annotated[
         DurationMs | None, Declared("keepOutcomeMs", WORK_QUEUES_VERSION, 0, (0, KEEP_MS_MAX))
     ] = None

@@ -85,6 +85,7 @@ from falconq_cluster.machine.commands.topics import (
     DeleteTopic,
     DropOverflow,
     EraseDeleted,
+    NeedRoom,
     Purge,
     RemoveSettled,
     SetTopic,
@@ -451,6 +452,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return Refused("operation_unknown", "a member does not support the operation; upgrade all nodes")
         case ApplyRetention():
             apply_retention(tx, operation)
+        case NeedRoom():
+            tx.freed_early = frozenset(operation.topics)
         case RemoveSettled():
             remove_settled(tx, operation)
         case DropOverflow():

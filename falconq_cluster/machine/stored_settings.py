@@ -40,8 +40,8 @@ _MASK_64 = 2**64 - 1
 _NAME_CHARS_MAX = 200
 DEAD_SUFFIX = ".dead"
 """Names with this ending are reserved for dead-letter topics."""
-DEAD_LETTER_RETENTION_MS = 14 * 86_400_000
-"""Dead letters are kept for two weeks unless their topic says otherwise: long enough for a holiday. Published."""
+RETENTION_DEFAULT_MS = 14 * 86_400_000
+"""The age limit of a new topic. Older cluster versions have the same one, so it is frozen."""
 DROP_OLDEST, REJECT, DROP_LOWEST = "drop-oldest", "reject", "drop-lowest"
 OVERFLOWS = (DROP_OLDEST, REJECT, DROP_LOWEST)
 """What happens when a topic is full."""
@@ -105,7 +105,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a topic retains, over all its partitions; 0 is no limit."""
 
     ms: DurationMs = 0
-    """Maximum age of a message, in log time."""
+    """Maximum age of a message, in log time. With the overflow `reject`, it applies only to settled ones (P15)."""
     bytes: int = 0
     """Total size of the packed records."""
     messages: int = 0
@@ -160,7 +160,7 @@ NO_RATE = Rate()
 
 
 class TopicConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The settings of a topic; the defaults are those of a topic that a publish creates."""
+    """The settings of a topic. The defaults of the fields are frozen, and those of a new topic are in `NEW_TOPIC`."""
 
     partitions: int = 1
     levels: tuple[str, ...] = ("low", "high")
@@ -185,6 +185,10 @@ class TopicConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The start position of a consumer that a pull or event stream creates."""
 
 
+NEW_TOPIC = TopicConfig(retention=Retention(ms=RETENTION_DEFAULT_MS), overflow=REJECT)
+"""The settings of a topic that nobody has configured."""
+
+
 class TopicSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The settings that a request contains."""
 
@@ -206,11 +210,6 @@ class TopicSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def dead_letter_topic(topic: str, config: TopicConfig) -> str:
     """The topic's dead-letter topic. A long name is cut to leave room for the suffix."""
     return config.dead_letter_topic or topic[: _NAME_CHARS_MAX - len(DEAD_SUFFIX)] + DEAD_SUFFIX
-
-
-def dead_letter_config(levels: tuple[str, ...]) -> TopicConfig:
-    """The default settings of a dead-letter topic, for a topic with these levels."""
-    return TopicConfig(levels=levels, retention=Retention(ms=DEAD_LETTER_RETENTION_MS))
 
 
 def with_default_names(topic: str, config: TopicConfig) -> TopicConfig:

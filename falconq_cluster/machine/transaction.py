@@ -8,13 +8,12 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
 
 import msgspec
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.events import Event, UniqueKeysChanged, ValuesErased
 from falconq_cluster.machine.format import keys, rows
@@ -26,6 +25,7 @@ from falconq_cluster.machine.state.key_store import KeyStore
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.levels import Cursor, PartitionState, cursor_row
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import (
     FLOWS_VERSION,
     JOB_FACTS_VERSION,
@@ -120,6 +120,7 @@ class Transaction:
         "edit_bytes",
         "elapsed_ms",
         "events",
+        "freed_early",
         "grown",
         "id_index",
         "index",
@@ -169,7 +170,9 @@ class Transaction:
         self.edit_bytes = 0
         """Bytes of the batches rewritten to edit single messages (P12)."""
         self.retention_default_ms = RETENTION_DEFAULT_MS
-        """The retention of a new topic whose settings name none."""
+        """Before cluster version 14, the retention of a new topic whose settings name none."""
+        self.freed_early: Container[str] = ()
+        """The logs whose settled messages the entry may remove whatever their age (machine/operations/keeping.py)."""
         self.claim = NEW_WORK
         """The current operation's right to exceed limits, for example by using their reserve (machine/room/)."""
         self.remembered: dict[tuple[int, str, bool], Remembered | None] = {}

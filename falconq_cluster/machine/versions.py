@@ -14,6 +14,7 @@ What only old versions or their data need has the version in its name. None of i
   operations/directory.py, and `expect_before_v10` in shards/moves/target.py.
 - Before version 11: `_may_be_there_before_v11` in operations/dead_letters/history.py.
 - Before version 12: `_topic_before_v12` and `_consumer_before_v12` in broker/settings_operations.py.
+- Before version 14: operations/abandoned_before_v14.py, and operations/dead_letters/defaults_before_v14.py.
 - The modules named legacy.py convert data from before release 0.1.0.
 """
 
@@ -25,7 +26,7 @@ from falconq_cluster import __version__
 from falconq_cluster.errors import ConfigurationError, FalconQError
 
 FIRST_VERSION = 1
-LATEST_VERSION = 13
+LATEST_VERSION = 14
 """The version that this release reads and writes. Raise it for the first change after a release that needs one.
 
 - Version 2 adds quotas of topics and access tokens, and appends of many messages with keys.
@@ -36,8 +37,8 @@ LATEST_VERSION = 13
   letters came from.
 - In version 7 (release 0.1.0), redrives and changes of messages stay within quotas, dead letters never join an ordinary
   topic, the rolling hash takes checksums of large values, and an event's id acknowledges only its own stream lineage.
-- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0), 11 (release 0.5.0), 12 (release 0.6.0) and 13
-  (release 0.7.0) add what the constants with those values describe below.
+- Versions 8 (release 0.2.0), 9 (release 0.3.0), 10 (release 0.4.0), 11 (release 0.5.0), 12 (release 0.6.0), 13
+  (release 0.7.0) and 14 (release 0.9.0) add what the constants with those values describe below.
 """
 LEASE_RUNS_VERSION = BINARY_VERSION = 4
 AGED_ORDER_VERSION = 5
@@ -213,6 +214,15 @@ LINK_PROBES_VERSION = 12
 """All members know the frames with which followers replace a slow leader (raft/elections/slow_links.py)."""
 SCHEDULED_FLOWS_VERSION = 13
 """The leader can have a schedule's run skipped because the steps of the previous run have not ended."""
+KEPT_MESSAGES_VERSION = 14
+"""A message stays until every consumer has finished it, unless its topic names an overflow that drops.
+
+See machine/operations/keeping.py, and old_defaults.py for the topics from before.
+"""
+NAMED_EXPIRY_VERSION = 14
+"""A consumer expires only if it was given an expiry."""
+SOLE_CONSUMER_VERSION = 14
+"""A pull creates only the first consumer of a work queue."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from falconq_cluster.broker.room.fill import drops_for_size
+from falconq_cluster.machine.operations.keeping import keeps_unfinished
 from falconq_cluster.machine.operations.retention import levels_of, needed_by
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import Cursor
@@ -16,7 +17,7 @@ from falconq_cluster.storage.store import Reader
 
 
 class Risk(NamedTuple):
-    """Each field is None if the topic has no such limit."""
+    """Each field is None if the topic has no such limit that drops letters."""
 
     expiry_ms: int | None
     """The time until the oldest needed letter reaches the age limit. It is also None without such a letter."""
@@ -44,7 +45,7 @@ def risk_of(state: State, reader: Reader, letters: TopicState, now_ms: int, *, r
         elif level.retained_count and (found := _unsettled(reader, letters, level_id)) is not None:
             needed.append(found)
     expiry_ms = fill = None
-    if retention.ms and needed:
+    if retention.ms and needed and not keeps_unfinished(state, letters):
         expiry_ms = max(retention.ms - max(state.clock.age_ms(each.first_ms, now_ms) for each in needed), 0)
     if drops_for_size(letters):
         count, size = sum(each.letter_count for each in needed), sum(each.size_bytes for each in needed)

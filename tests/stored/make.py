@@ -44,6 +44,7 @@ from falconq_cluster.machine.commands.cluster import (
 )
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
 from falconq_cluster.machine.commands.consumers import (
+    EXPIRE_AFTER_MS,
     ConfigureConsumer,
     ConsumerSettings,
     DeleteConsumer,
@@ -140,6 +141,7 @@ from falconq_cluster.machine.commands.topics import (
     ConfigureTopic,
     DeleteOutcomes,
     DeleteTopic,
+    NeedRoom,
     Purge,
     PurgeWithDelayed,
     SetFairTopic,
@@ -158,6 +160,7 @@ from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.machine.stored_settings import (
     AGED,
+    DROP_OLDEST,
     NO_QUOTAS,
     REJECT,
     WEIGHTED,
@@ -512,6 +515,19 @@ def _version_13(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     assert machine.state.topics["flows"].schedules["sync"].skipped_in_row
 
 
+def _version_14(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
+    """Yields the commands that need version 14, each with the time that passes before it."""
+    yield 0, [RaiseVersion(14)]
+    yield (
+        0,
+        [SetTopic(0, "flows", ANY_VERSION, True, TopicSettings(retention=Retention(ms=10**10), overflow=DROP_OLDEST))],
+    )
+    yield 0, [SetConsumer(0, "full", "late", ConsumerSettings(expire_after_ms=EXPIRE_AFTER_MS))]
+    yield 0, [NeedRoom(["mail"]), ApplyRetention(["mail"])]
+    assert machine.state.topics["flows"].drops_by_choice
+    assert machine.state.topics["mail"].config.overflow == REJECT
+
+
 def _erasure(machine: Machine) -> Iterator[bytes]:
     """Yields the last entries, which depend on the state that the others leave."""
     row = machine.state.topics["rated"].schedules["nightly"]
@@ -528,7 +544,7 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     for operation in _version_11(machine):
         yield encode_entry(encode_command(Command("", 0, 0, [operation])), machine.log_time_ms, machine.elapsed_ms)
-    for passed_ms, operations in chain(_version_12(machine), _version_13(machine)):
+    for passed_ms, operations in chain(_version_12(machine), _version_13(machine), _version_14(machine)):
         times = machine.stamp_ms + passed_ms, machine.elapsed_ms + passed_ms
         yield encode_entry(encode_command(Command("", 0, 0, operations)), *times)
     yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)

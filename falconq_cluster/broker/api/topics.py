@@ -46,8 +46,6 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The number of jobs that are running or due for its only consumer. Only a read of this one topic has it."""
     outcome_bytes: int = 0
     lost_dead_letter_count: int = 0
-    may_drop_dead_letters: bool = False
-    """Whether its dead-letter topic drops letters for their age or size."""
     fill: float | None = None
     """The used fraction of the topic's fullest limit that refuses publishes, or None without such a limit."""
     later: LaterTopicSettings = LATER_TOPIC_DEFAULTS
@@ -61,7 +59,6 @@ class TopicBefore(msgspec.Struct, frozen=True, gc=False):
     retention: Retention
     default_level: int = 0
     has_ordered_consumer: bool = False
-    is_work_queue: bool = False
 
 
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):

@@ -140,7 +140,7 @@ def batch_operations(
         merge.add(single, waiter)
     for merge in merges:
         merge.close()
-    within = WithinCapacity(limits.capacity, limits.retention_default_ms)
+    within = WithinCapacity(limits.capacity)
     if within != _OWN_LIMITS:
         batched.insert(0, BatchedOperation(within, []))
     return batched

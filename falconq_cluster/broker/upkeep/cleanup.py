@@ -13,8 +13,6 @@ from collections import deque
 from collections.abc import Callable
 from itertools import islice
 
-import structlog
-
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.upkeep.duty import Duty
 from falconq_cluster.clock import Clock
@@ -24,12 +22,10 @@ from falconq_cluster.machine.commands.consumers import Expire
 from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.events import LeftUndone
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.abandoned import Expiry, is_unused
+from falconq_cluster.machine.operations.abandoned import is_abandoned
 from falconq_cluster.machine.operations.cleanup import EXPIRED_MAX, check_cost, is_due
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_wait_ms
-from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.only_consumer import SHOWN_NAMES_MAX
 from falconq_cluster.raft.ports import RaftView
 
 LOOKED_AT_MAX = 2_000
@@ -48,17 +44,6 @@ class ExpirySweep(Duty):
         self._redrives: dict[str, None] = {}
         self._to_scan: deque[tuple[str, str]] = deque()
         """The topics that the current scan has yet to visit, each with the last consumer that it has scanned there."""
-        self._warned: dict[str, int] = {}
-        """The number of consumers that each work queue with several had at its last scan."""
-
-    def _warn_of_consumers(self, topic: TopicState) -> None:
-        """Logs that a work queue has gained a further consumer, which is usually a mistyped or forgotten name."""
-        count = len(topic.consumers) if topic.later.is_work_queue else 0
-        if count > self._warned.pop(topic.name, 1):
-            names = topic.consumers.after("", SHOWN_NAMES_MAX)
-            structlog.get_logger().warning("work_queue_has_several_consumers", topic=topic.name, consumers=names)
-        if count > 1:
-            self._warned[topic.name] = count
 
     def _state(self) -> State:
         return self._machine().state
@@ -68,12 +53,8 @@ class ExpirySweep(Duty):
 
     def _is_due(self, fronts: Fronts, topic: TopicState, consumer: ConsumerState) -> bool:
         state, elapsed_ms = self._state(), self._raft.elapsed_ms()
-        if is_unused(consumer, elapsed_ms) and not state.is_fenced(topic.name):
-            fronts.cost += len(consumer.cursors) + (len(topic.consumers) if topic.config.retention.acked else 0)
-            most = self._limits.capacity.consumers_per_topic_max or self._machine().limits.consumers_per_topic_max
-            expiry = Expiry(state, BufferedRows(self._machine().reader), self._raft.log_time_ms(), elapsed_ms, most)
-            if expiry.is_abandoned(topic, consumer):
-                return True
+        if is_abandoned(state, topic, consumer, elapsed_ms) and not state.is_fenced(topic.name):
+            return True
         return is_due(state, topic, consumer, elapsed_ms) or fronts.need_skipping(topic, consumer)
 
     def _next_operations(self) -> list[AnyOperation]:
@@ -137,14 +118,12 @@ class ExpirySweep(Duty):
         topics, fronts, count = self._state().topics, self._fronts(), 0
         if not self._to_scan:
             self._to_scan.extend((name, "") for name in topics)
-            self._warned = {name: number for name, number in self._warned.items() if name in topics}
         while self._to_scan and count + fronts.cost < LOOKED_AT_MAX:
             name, after = self._to_scan.popleft()
             topic = topics.get(name)
             if topic is None:
                 continue
             count += 1
-            self._warn_of_consumers(topic)
             if topic.redrive_left:
                 self._redrives[name] = None
             for found in topic.consumers.after(after, LOOKED_AT_MAX):

@@ -9,6 +9,7 @@ Rules:
 - A topic that grows too large is trimmed at once. If removing settled messages may be enough, it is first scanned for
   them. For age and settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one
   loop iteration.
+- While the disks are low, and once after a log has refused a write, its settled messages go whatever their age.
 - A topic is not scanned again until what its last scan found is applied, so that a scan knows of all settled messages
   that the topic still has (P15).
 """
@@ -22,9 +23,16 @@ from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.upkeep.duty import Duty
 from falconq_cluster.clock import Clock
 from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.topics import ApplyRetention, DropOverflow, EraseDeleted, LevelGaps, RemoveSettled
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    DropOverflow,
+    EraseDeleted,
+    LevelGaps,
+    NeedRoom,
+    RemoveSettled,
+)
 from falconq_cluster.machine.commands.topics import RetentionScan as Found
-from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged
+from falconq_cluster.machine.events import Event, TopicChanged, TopicOverfull, TopicPurged, TopicRefusedWrite
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.gaps import Budget
 from falconq_cluster.machine.operations.retention import is_far_over_size, is_over, makes_gaps, needs_room
@@ -66,6 +74,10 @@ class RetentionSweep(Duty):
         """By topic, a scan that has found settled messages behind unsettled ones, which are not proposed yet."""
         self._full: dict[str, RetentionScanner] = {}
         """Like `_settled`, but for topics that may be too large even without their settled messages."""
+        self._refusing: set[str] = set()
+        """The logs that have refused a write since their last scan began."""
+        self._early: set[str] = set()
+        """The logs whose last scan has found settled messages to remove early."""
         self._proposed: dict[str, None] = {}
         """The topics in the outstanding command. They are scanned again afterwards, as it may not remove everything."""
         self._changed: dict[str, None] = {}
@@ -92,7 +104,8 @@ class RetentionSweep(Duty):
             for _ in range(len(self._kinds)):
                 self._kinds.rotate(-1)
                 if (operation := self._kinds[-1]()) is not None:
-                    return [operation]
+                    early = [name for name in self._proposed if name in self._early]
+                    return [NeedRoom(early), operation] if early else [operation]
         return []
 
     def _begin_term(self) -> None:
@@ -174,7 +187,8 @@ class RetentionSweep(Duty):
         """
         state = self._machine().state
         for name in self._proposed:
-            may_rest = keeps_up and name in state.topics and not needs_room(state, state.topics[name])
+            is_pressed = name not in state.topics or name in self._early or needs_room(state, state.topics[name])
+            may_rest = keeps_up and not is_pressed
             if not may_rest or count >= BUSY_COUNT:
                 (self._resting if may_rest else self._changed)[name] = None
         self._proposed.clear()
@@ -206,10 +220,13 @@ class RetentionSweep(Duty):
         for event in events:
             if isinstance(event, TopicOverfull):
                 topic = state.topics.get(event.topic)
-                if topic is not None and makes_gaps(state, topic):
+                if topic is not None and (makes_gaps(state, topic) or needs_room(state, topic)):
                     self._changed[event.topic] = None
                 if topic is not None and (not makes_gaps(state, topic) or is_far_over_size(topic)):
                     self._over[event.topic] = None
+            elif isinstance(event, TopicRefusedWrite):
+                self._refusing.add(event.topic)
+                self._changed[event.topic] = None
             elif isinstance(event, TopicChanged | TopicPurged) and event.topic in state.trimmable:
                 self._changed[event.topic] = None
         self.consider()
@@ -261,9 +278,19 @@ class RetentionSweep(Duty):
             else:
                 name = self._round.popleft()
             is_waiting = any(name in each for each in (self._found, self._settled, self._full, self._proposed))
-            if name in machine.state.trimmable and not is_waiting:
-                topic, now_ms = machine.state.topics[name], self._raft.log_time_ms()
-                return RetentionScanner(machine, topic, log_time_ms=now_ms, elapsed_ms=self._raft.elapsed_ms())
+            if is_waiting:
+                continue
+            is_room_short = name in self._refusing or bool(self._raft.disks_low())
+            self._refusing.discard(name)
+            self._early.discard(name)
+            if name in machine.state.trimmable:
+                return RetentionScanner(
+                    machine,
+                    machine.state.topics[name],
+                    log_time_ms=self._raft.log_time_ms(),
+                    elapsed_ms=self._raft.elapsed_ms(),
+                    is_room_short=is_room_short,
+                )
         return None
 
     def _record(self, scan: RetentionScanner) -> None:
@@ -271,6 +298,8 @@ class RetentionSweep(Duty):
         if self._machine().state.topics.get(topic.name) is not topic:
             return
         found = scan.found
+        if scan.frees_early and (found.acked or scan.settled.found):
+            self._early.add(topic.name)
         if found.item_count or scan.gaps:
             self._found[topic.name] = found, scan.gaps
         if scan.is_full:
@@ -287,6 +316,8 @@ class RetentionSweep(Duty):
         self._found.clear()
         self._settled.clear()
         self._full.clear()
+        self._refusing.clear()
+        self._early.clear()
         self._proposed.clear()
         self._changed.clear()
         self._resting.clear()

@@ -13,11 +13,12 @@ from itertools import islice
 from falconq_cluster.broker.upkeep.duty import Duty
 from falconq_cluster.clock import Clock, until_tick_ms
 from falconq_cluster.machine.commands.cluster import Tick
+from falconq_cluster.machine.delivery.consumers import config_of
 from falconq_cluster.machine.delivery.rates import is_at_rate
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.raft.ports import RaftView
 
 CHECK_MS = 1000
@@ -107,7 +108,7 @@ class Ticks(Duty):
         for topic in state.topics.values():
             yield usual_ms if topic.redrive_left else NEVER_MS
             for consumer in topic.consumers.values():
-                yield usual_ms if _has_wait(machine, topic, consumer) else _expiry_interval_ms(consumer)
+                yield usual_ms if _has_wait(machine, topic, consumer) else _expiry_interval_ms(state, consumer)
 
 
 def _has_wait(machine: Machine, topic: TopicState, consumer: ConsumerState) -> bool:
@@ -129,6 +130,6 @@ def _has_wait(machine: Machine, topic: TopicState, consumer: ConsumerState) -> b
     return False
 
 
-def _expiry_interval_ms(consumer: ConsumerState) -> int:
-    after_ms = consumer.config.expire_after_ms
+def _expiry_interval_ms(state: State, consumer: ConsumerState) -> int:
+    after_ms = config_of(state, consumer).expire_after_ms
     return min(max(after_ms // PARTS, INTERVAL_MS_MIN), EXPIRY_INTERVAL_MS_MAX) if after_ms else NEVER_MS

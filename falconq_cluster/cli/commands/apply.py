@@ -85,7 +85,7 @@ def read_wanted(files: Sequence[Path], defaults_from: Path | None = None) -> Dec
         if defaults_from is None:
             return wanted
         try:
-            defaults = defaults_of_config(decode(defaults_from.read_bytes(), str(defaults_from)), warn)
+            defaults = defaults_of_config(decode(defaults_from.read_bytes(), str(defaults_from)))
         except ValueError as error:
             raise ValueError(f"{defaults_from}: {error}") from error
         return replace(wanted, has_own_defaults=True, defaults=defaults)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from falconq_cluster.cli.commands.topics import PAGE, Settings, of_topics
-from falconq_cluster.cli.connection import Connection, Consumer, OptionalConsumer, OptionalTopic, Topic, with_connection
+from falconq_cluster.cli.connection import Connection, OptionalConsumer, OptionalTopic, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.job_texts import age_text
 from falconq_cluster.cli.only_names import consumer_of, consumer_to_set, require_name
@@ -161,21 +161,6 @@ def list_keys(
         warn(f"the list leaves out {counted(found.unsorted, 'message')} that the consumer has yet to sort by key")
 
 
-@app.command("create", hidden=True)
-@with_connection
-def create_consumer(
-    topic: Topic, consumer: Consumer, settings: Settings = None, *, as_json: AsJson = False, connection: Connection
-) -> None:
-    """Create a consumer that does not expire, or make an existing one permanent.
-
-    This is an older form of 'falconq consumer set' with expireAfterMs=0.
-
-    Examples:
-        falconq consumer create orders billing start=latest
-    """
-    _put_consumer(connection, topic, consumer, settings or [], as_json=as_json, expireAfterMs=0)
-
-
 @app.command("set")
 @with_connection
 def set_consumer(
@@ -189,28 +174,20 @@ def set_consumer(
     """Create a consumer, or change some of its settings.
 
     A queue with one consumer needs no name for it. 'falconq consumer show' lists all settings. Durations take units,
-    such as 30s or 7d. A consumer that it creates never expires, and expireAfterMs=0 makes an existing one permanent.
+    such as 30s or 7d. A consumer never expires unless you give it an expireAfterMs.
 
     Examples:
         falconq consumer set orders rate=100/min ratePerKey=5/s,burst=10
         falconq consumer set orders billing leaseMs=2m ordering=key
     """
-    if consumer is not None and "=" in consumer:
-        settings = [consumer, *(settings or [])]
-        consumer = None
-    _put_consumer(connection, topic, consumer, settings or [], as_json=as_json)
-
-
-def _put_consumer(
-    connection: Connection, topic: str, consumer: str | None, words: list[str], *, as_json: bool, **defaults: Any
-) -> None:
     from falconq_cluster.client.calls import consumers
 
     if consumer is not None and "=" in consumer:
-        raise stop("name the CONSUMER before its settings, because this command may create it", EXIT_USAGE)
+        settings = [consumer, *(settings or [])]
+        consumer = None
     with connection.client() as client:
-        settings = defaults | settings_of_arguments(words)
-        call = consumers.put_consumer(topic, consumer_to_set(client, topic, consumer), settings)
+        given = settings_of_arguments(settings or [])
+        call = consumers.put_consumer(topic, consumer_to_set(client, topic, consumer), given)
         found, verb = client.ask(with_verb(call))
     show(found, as_json=as_json, text=f"{verb} consumer {topic}/{found.consumer}")
 

@@ -229,7 +229,7 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     from falconq_cluster.client.errors import TopicNotFound
 
     with connection.client() as client:
-        given, before = settings_of_arguments(settings or [], warn), {}
+        given, before = settings_of_arguments(settings or []), {}
         if given and not as_json:
             with contextlib.suppress(TopicNotFound):
                 before = client.topic(topic).settings

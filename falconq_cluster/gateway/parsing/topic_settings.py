@@ -51,7 +51,7 @@ OF_WORK_QUEUE = Retention(acked=True)
 _MISTAKES_MAX = 20
 _POLICIES = (stored.STRICT, stored.WEIGHTED, stored.AGED)
 _NO_LIMIT = ", or be left out for no limit"
-_NEW_TOPIC = TopicInfo(topic="", config=TopicConfig(), created_ms=0, version=0, index=0)
+_NEW_TOPIC = TopicInfo(topic="", config=stored.NEW_TOPIC, created_ms=0, version=0, index=0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -152,7 +152,12 @@ _RETENTION = values.record(
     "RetentionAnswer",
     "The retention limits of a topic. A missing limit means no limit.",
     [
-        _limit("ms", bounds.RETENTION_MS_MIN, bounds.RETENTION_MS_MAX, "Maximum age of a message, in ms."),
+        _limit(
+            "ms",
+            bounds.RETENTION_MS_MIN,
+            bounds.RETENTION_MS_MAX,
+            "Maximum age of a finished message, in ms; of any message if `overflow` drops.",
+        ),
         _limit(
             "bytes",
             bounds.RETENTION_BYTES_MIN,
@@ -278,9 +283,8 @@ _DECLARED = (
     Setting(
         WORK_QUEUE,
         values.FLAG,
-        "Whether it is a work queue, which removes finished jobs and drops no unfinished or dead one. `true` sets "
-        "`retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one or the "
-        "topic has `acked` already. `false` changes no other setting.",
+        "Whether it is a work queue, which removes finished jobs at once. This is short for `retention.acked` with the "
+        "`overflow` `reject`. `false` makes a work queue keep its finished jobs for 14 days.",
         is_always_shown=False,  # Earlier releases refuse the value false.
         attribute="is_work_queue",
     ),
@@ -293,8 +297,9 @@ _DECLARED = (
     Setting(
         "overflow",
         values.choice(stored.OVERFLOWS),
-        "What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but "
-        "never one more urgent than the new message.",
+        "With `reject`, the limits remove only messages that every consumer has finished, and a full topic refuses "
+        "publishes. The others also drop unfinished messages: the oldest ones, or the oldest of the least urgent "
+        "level, but never one more urgent than the new message.",
         attribute="overflow",
     ),
     Setting(
@@ -313,8 +318,8 @@ _DECLARED = (
     Setting(
         "autoCreateConsumers",
         values.FLAG,
-        "Whether a pull creates a missing consumer. Otherwise it is refused, unless it creates `default` as a work "
-        "queue's first consumer.",
+        "Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even "
+        "if this is false.",
         attribute="auto_create_consumers",
     ),
     Setting(

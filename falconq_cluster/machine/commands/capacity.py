@@ -13,9 +13,9 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.base import Operation
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.versions import RESERVE_VERSION
 
 
@@ -60,7 +60,7 @@ class WithinCapacity(Operation, frozen=True, tag=50):
 
     capacity: Capacity
     retention_default_ms: int = RETENTION_DEFAULT_MS
-    """The retention of the topics that those operations create; 0 keeps everything."""
+    """Before cluster version 14, the retention of the topics that those operations create; 0 keeps everything."""
 
 
 class UseReserve(Operation, frozen=True, tag=191):

@@ -82,6 +82,7 @@ from falconq_cluster.machine.commands.topics import (
     ApplyRetentionWithGaps,
     DropOverflow,
     EraseDeleted,
+    NeedRoom,
     RemoveSettled,
     TopicOperation,
     TopicResult,
@@ -158,6 +159,7 @@ NodeOperation = (
     | ApplyRetentionWithGaps
     | RemoveSettled
     | DropOverflow
+    | NeedRoom
     | RunDueSchedules
     | RewindSchedules
     | AdvanceFlows

@@ -27,7 +27,7 @@ _PARTITIONS_MAX = MachineLimits().partitions_per_topic_max
 NOTHING = -1
 """As the `count_max` of a `Redrive`, this ends the redrive that is in progress."""
 EXPIRE_AFTER_MS = 604_800_000
-"""A consumer that a pull created expires after a week without use, or later (machine/operations/abandoned.py)."""
+"""Before cluster version 14, a consumer that a pull created expired after a week without use."""
 
 
 class StartKind(IntEnum):
@@ -61,7 +61,7 @@ class Ordering(IntEnum):
 
 
 class ConsumerConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The settings of a consumer; a pull creates one with the defaults."""
+    """The settings of a consumer. The defaults of the fields are frozen, and a new one gets `CREATED_CONFIG`."""
 
     start: Start = Start()
     """Used only when the consumer is created."""
@@ -85,7 +85,7 @@ class ConsumerSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 CREATED_CONFIG = ConsumerConfig(expire_after_ms=0)
-"""The defaults of a consumer that a SetConsumer creates: what somebody set up by hand does not vanish by itself."""
+"""The defaults of a new consumer, which does not expire."""
 
 
 class SetConsumer(TopicRequest, frozen=True, tag=22):

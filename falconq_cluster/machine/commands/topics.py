@@ -12,6 +12,7 @@ from falconq_cluster.machine.stored_settings import Quotas, TopicConfig, TopicSe
 from falconq_cluster.machine.versions import (
     DEFAULT_PRIORITY_VERSION,
     ERASURE_GAPS_VERSION,
+    KEPT_MESSAGES_VERSION,
     KEY_QUEUES_VERSION,
     LATER_SETTINGS_VERSION,
     OUTCOME_ROOM_VERSION,
@@ -253,6 +254,13 @@ class DropOverflow(Operation, frozen=True, tag=130):
 
     since: ClassVar[int] = OVERFLOW_VERSION
     topics: list[FullTopic]
+
+
+class NeedRoom(Operation, frozen=True, tag=199):
+    """Let the following operation of this command remove the settled messages of these logs, whatever their age."""
+
+    since: ClassVar[int] = KEPT_MESSAGES_VERSION
+    topics: list[str]
 
 
 class Purge(TopicRequest, frozen=True, tag=41):

@@ -3,14 +3,17 @@
 Rules:
 - A consumer that a pull creates starts where its topic's `consumer_start` says; others at the first retained message,
   until their creator places them.
+- A pull creates only the first consumer of a work queue. With a mistyped name, a second one would repeat every job.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.consumers import ConsumerConfig, Start, StartKind
+from falconq_cluster.machine.commands.consumers import CREATED_CONFIG, EXPIRE_AFTER_MS, ConsumerConfig, Start, StartKind
 from falconq_cluster.machine.commands.deliver import LeaseRange, Range
 from falconq_cluster.machine.delivery.facts import note_success
 from falconq_cluster.machine.delivery.key_queues import KeyQueues
@@ -26,10 +29,15 @@ from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.machine.state.names import is_name
-from falconq_cluster.machine.state.state import ConsumerState, TopicState, consumer_of_row
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState, consumer_of_row
 from falconq_cluster.machine.stored_settings import LATEST, Retry
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import IDLE_CONSUMERS_VERSION, JOINED_GAPS_VERSION
+from falconq_cluster.machine.versions import (
+    IDLE_CONSUMERS_VERSION,
+    JOINED_GAPS_VERSION,
+    NAMED_EXPIRY_VERSION,
+    SOLE_CONSUMER_VERSION,
+)
 
 USED_GRAIN_MS = 60_000
 """A consumer's time of last use is updated at most this often, because each update writes to the store."""
@@ -54,20 +62,36 @@ def refusal_of_pulled(tx: Transaction, topic: TopicState, name: str) -> Refused 
     if not topic.config.auto_create_consumers:
         text = f"topic {topic.name!r} has no consumer {name[:200]!r}, and 'autoCreateConsumers' of the topic is false"
         return Refused("consumer_not_found", f"{text}; check the name, or create the consumer with PUT")
+    if topic.later.is_work_queue and topic.consumers and tx.state.cluster.version >= SOLE_CONSUMER_VERSION:
+        text = (
+            f"the work queue {topic.name!r} has the consumer {topic.consumers.sorted_names[0]!r}, and no consumer "
+            f"{name[:200]!r}; check the name, or create a further consumer with PUT if each is to run every job"
+        )
+        return Refused("consumer_not_found", text)
     return refusal_of_new(tx, topic, name)
 
 
 def create_pulled(tx: Transaction, topic: TopicState, name: str) -> ConsumerState:
     """Add a consumer that a pull or event stream names; `refusal_of_pulled` must have accepted it."""
     consumer = create_consumer(tx, topic, name)
+    if tx.state.cluster.version >= NAMED_EXPIRY_VERSION:
+        consumer.config = CREATED_CONFIG
     if topic.config.consumer_start == LATEST:
-        consumer.config = ConsumerConfig(Start(StartKind.LATEST))
+        consumer.config = replace(consumer.config, start=Start(StartKind.LATEST))
         for partition in topic.partitions:
             if partition.next_offset:
                 consumer.cursors[partition.number] = end_cursors(partition)
                 tx.cursors_changed(topic, consumer, partition.number)
     note_start(tx, topic, consumer)
     return consumer
+
+
+def config_of(state: State, consumer: ConsumerState) -> ConsumerConfig:
+    """Returns the consumer's settings, without the expiry of a week that was the default before cluster version 14."""
+    is_old_default = consumer.config.expire_after_ms == EXPIRE_AFTER_MS and not consumer.expires_by_choice
+    if is_old_default and state.cluster.version >= NAMED_EXPIRY_VERSION:
+        return replace(consumer.config, expire_after_ms=0)
+    return consumer.config
 
 
 def end_cursors(partition: PartitionState) -> list[Cursor]:
@@ -197,7 +221,7 @@ def _is_held(tx: Transaction, topic: TopicState, run: LeaseRun, offset: int, non
 
 def note_ranges(tx: Transaction, topic: TopicState, ranges: Iterable[Range]) -> None:
     """Notes that a consumer no longer needs these messages, so that the leader checks whether it can remove them."""
-    for each in ranges if topic.config.retention.acked else ():
+    for each in ranges:
         topic.note_settled(each.partition, each.level, each.batch_offset, each.offset + each.count, tx.elapsed_ms)
 
 

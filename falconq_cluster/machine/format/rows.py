@@ -424,6 +424,8 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
 
     It bounds what those keys add (machine/room/paused_backlog.py).
     """
+    drops_by_choice: bool = False
+    """Whether its overflow drops messages and was set in cluster version 14 or later, so that it is no old default."""
 
     def is_awaited(self, elapsed_ms: int) -> bool:
         """Whether an open flow may need one of its jobs in order to end."""
@@ -774,6 +776,8 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     """All pauses of single keys are over by this time. It is 0 once no key's row has a pause."""
     has_taken_in_turn: bool = False
     """Whether the queues of its partition keys may still list messages that were cancelled for this consumer."""
+    expires_by_choice: bool = False
+    """Whether it was given an expiry in cluster version 14 or later, so that a week is not the old default."""
 
     @property
     def later_settings(self) -> LaterConsumerSettings:

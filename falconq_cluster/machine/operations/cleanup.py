@@ -17,14 +17,15 @@ from falconq_cluster.machine.delivery.retries import store_idle
 from falconq_cluster.machine.delivery.retry_index import has_unsorted, sort_due
 from falconq_cluster.machine.delivery.skipping import skip_undeliverable
 from falconq_cluster.machine.events import ConsumerExpired, ExpireApplied, InFlightChanged, LeftUndone
-from falconq_cluster.machine.operations.abandoned import Expiry
+from falconq_cluster.machine.operations.abandoned import is_abandoned
+from falconq_cluster.machine.operations.abandoned_before_v14 import ExpiryBeforeV14
 from falconq_cluster.machine.operations.consumers import delete_consumer
 from falconq_cluster.machine.operations.dead_letters.dead_letters import dead_letter_failed
 from falconq_cluster.machine.operations.dead_letters.redrive import redrive_on
 from falconq_cluster.machine.operations.sqs.moves import move_on
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import STORED_RETRIES_VERSION
+from falconq_cluster.machine.versions import NAMED_EXPIRY_VERSION, STORED_RETRIES_VERSION
 
 ATTEMPTS_LATE_MS = 60_000
 """`Expire` forgets a pull's remembered result (an attempt) this long after it has expired. It can wait, because a
@@ -100,8 +101,7 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
     if consumer.in_flight.first_dead() is not None:
         dead_letter_failed(tx, topic, consumer)
         return consumer.in_flight.first_dead() is not None
-    expiry = Expiry(tx.state, tx.key_store.rows, tx.log_time_ms, tx.elapsed_ms, tx.limits.consumers_per_topic_max)
-    if expiry.is_abandoned(topic, consumer):
+    if _has_expired(tx, topic, consumer):
         delete_consumer(tx, topic, consumer)
         tx.events.append(ConsumerExpired(topic.name, consumer.name, tx.elapsed_ms - consumer.used_ms))
         return False
@@ -123,6 +123,14 @@ def _expire_consumer(tx: Transaction, topic: TopicState, consumer: ConsumerState
         return True
     is_left = has_over(consumer, tx.elapsed_ms) or _has_retry_work(tx.state, topic, consumer, tx.elapsed_ms)
     return is_left or has_index_work(tx.state, topic, consumer)
+
+
+def _has_expired(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> bool:
+    if tx.state.cluster.version >= NAMED_EXPIRY_VERSION:
+        return is_abandoned(tx.state, topic, consumer, tx.elapsed_ms)
+    most = tx.limits.consumers_per_topic_max
+    expiry = ExpiryBeforeV14(tx.state, tx.key_store.rows, tx.log_time_ms, tx.elapsed_ms, most)
+    return expiry.is_abandoned(topic, consumer)
 
 
 def _find(state: State, topic_name: str, name: str) -> tuple[TopicState, ConsumerState] | None:

@@ -32,12 +32,14 @@ from falconq_cluster.machine.commands.consumers import (
     with_consumer_settings,
 )
 from falconq_cluster.machine.delivery.consumers import (
+    config_of,
     counts_gaps,
     create_consumer,
     end_cursors,
     new_consumer,
     refusal_of_new,
     start_cursor,
+    used,
 )
 from falconq_cluster.machine.delivery.key_index import drop_index, erase_index
 from falconq_cluster.machine.delivery.rates import set_pause, set_rates
@@ -54,7 +56,7 @@ from falconq_cluster.machine.state.levels import Cursor, LevelState, PartitionSt
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import IN_FLIGHT_MAX, LEASE_MS_MAX, LEASE_MS_MIN, NO_RATE, Rate
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import QUEUE_ENDS_VERSION
+from falconq_cluster.machine.versions import NAMED_EXPIRY_VERSION, QUEUE_ENDS_VERSION
 
 EXPIRE_AFTER_MS_MIN = 600_000
 EXPIRE_AFTER_MS_MAX = 315_360_000_000
@@ -181,7 +183,8 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
     consumer = topic.consumers.get(operation.consumer)
     if consumer is None and operation.is_change:
         return _missing(topic, operation.consumer)
-    config = with_consumer_settings(CREATED_CONFIG if consumer is None else consumer.config, operation.given)
+    config_before = CREATED_CONFIG if consumer is None else config_of(tx.state, consumer)
+    config = with_consumer_settings(config_before, operation.given)
     later = before = CONSUMER_DEFAULTS if consumer is None else consumer.later_settings
     if config.ordering is Ordering.NONE:
         later = replace(later, messages_per_key=1)  # The setting needs an ordering, so it is reset without one.
@@ -198,7 +201,7 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
         consumer.store_later(later)
         place(tx, topic, consumer, config.start, operation.offsets)
         note_start(tx, topic, consumer)
-    elif config != consumer.config or replace(later, rate=before.rate, key_rate=before.key_rate) != before:
+    elif config != config_before or replace(later, rate=before.rate, key_rate=before.key_rate) != before:
         if config.start != consumer.config.start:
             text = f"consumer {consumer.name!r} already exists with a different 'start'"
             return Refused("already_exists", f"{text}; move it with seek, or leave 'start' out")
@@ -208,6 +211,10 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
         consumer.config = config
         consumer.store_later(later)
         tx.consumer_changed(topic, consumer)
+    if config.expire_after_ms != config_before.expire_after_ms and tx.state.cluster.version >= NAMED_EXPIRY_VERSION:
+        consumer.expires_by_choice = config.expire_after_ms > 0
+        # Empty pulls are not recorded for a consumer without an expiry, so its idle time counts from now.
+        used(tx, topic, consumer)
     _change_rates(tx, topic, consumer, later)
     tx.events.append(InFlightChanged(topic.name, consumer.name))
     return ConsumerSet(topic.name, consumer.name, is_new)
@@ -234,6 +241,7 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     # object, so they are still written under the old number.
     moved = new_consumer(tx, topic, consumer.name, created_ms=consumer.created_ms)
     moved.config, moved.is_paused = consumer.config, consumer.is_paused
+    moved.expires_by_choice = consumer.expires_by_choice
     moved.store_later(consumer.later_settings)
     if (rates := consumer.rates) is not None:  # What each partition key has used of its rate is not carried over.
         moved.rates, moved.pause = DeliveryLimits(rates.total, rates.per_key, rates.usage), consumer.pause
@@ -256,8 +264,7 @@ def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None
     topic.retry_count -= consumer.retry_count
     consumer.in_flight.forget()
     consumer.attempts.forget()
-    if topic.config.retention.acked:
-        topic.forget_settlements()
+    topic.forget_settlements()
     tx.events.append(ConsumerUnlinked(topic.name, consumer.name))
     tx.unlinked_from += (topic.name,)
 

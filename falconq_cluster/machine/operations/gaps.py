@@ -1,6 +1,7 @@
 """Gaps: with `retention.acked`, settled messages leave the store although an older message is unsettled.
 
-So do expired and cancelled messages in any topic, even if no consumer has passed them yet.
+So do those of a log that needs room, and expired and cancelled messages in any topic, even if no consumer has passed
+them yet.
 
 Cursors count the messages of a level, so a removed message must stay countable. A *gap* is a record batch without
 records or size, which stands for successive messages of its level. Readers skip it like a cancelled message.
@@ -33,7 +34,8 @@ from falconq_cluster.machine.format.job_rows import PAGE_BITS, Removal
 from falconq_cluster.machine.format.keys import CANCELLED_MS, RecordBatch
 from falconq_cluster.machine.format.records import read_batch_header
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.operations.retention import forget_tombstones, makes_gaps, removes_settled
+from falconq_cluster.machine.operations.keeping import may_free_early
+from falconq_cluster.machine.operations.retention import forget_tombstones, makes_gaps, may_remove_settled
 from falconq_cluster.machine.operations.splitting import Piece, note_edit, store_piece, take_apart
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction, index_of
@@ -127,7 +129,9 @@ def remove_settled(tx: Transaction, operation: RemoveSettled) -> None:
     budget, removed = Budget.of(tx.limits), Removed()
     for named in operation.levels:
         topic = tx.state.topics.get(named.topic)
-        if topic is not None and topic.number == named.topic_number and makes_gaps(tx.state, topic):
+        if topic is None or topic.number != named.topic_number:
+            continue
+        if makes_gaps(tx.state, topic) or may_free_early(tx.state, topic):
             remove_level(tx, topic, named, budget, removed)
     size = removed.size_bytes
     tx.events.append(Erased(tuple(removed.ranges), size, operation.is_last, removed.count, size, removed.hole_count))
@@ -194,7 +198,7 @@ class _LevelChange:
         if not settled:
             return True
         # The settings or the consumers may have changed since the scan.
-        may_go = removes_settled(self._tx.state, self._topic) or batch.is_expired(self._tx.log_time_ms)
+        may_go = may_remove_settled(self._tx, self._topic) or batch.is_expired(self._tx.log_time_ms)
         if not may_go or (value := self._read(batch)) is None:
             return False
         cuts = [cut for cut in cuts_of(settled, batch.record_count) if cut > trimmed_count]

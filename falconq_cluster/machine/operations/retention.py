@@ -1,6 +1,7 @@
 """Retention: messages beyond a topic's limits are trimmed, and trimmed batches are erased from the store.
 
 Rules:
+- `keeping.py` says which messages a topic's limits may remove.
 - Trimming only moves counters, and ends delivery at once; erasing deletes the keys of whole batches later.
 - Both are bounded for each command (P12).
 - The proposing node has already checked the consumers' progress (machine/views/retention_scan.py). Only consumers that
@@ -53,6 +54,8 @@ from falconq_cluster.machine.operations.forgetting import (
     needs_sweep,
     sweep_outcomes,
 )
+from falconq_cluster.machine.operations.keeping import is_crowded, keeps_unfinished, makes_room, may_free_early
+from falconq_cluster.machine.operations.old_defaults import awaits_conversion, convert
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
@@ -107,7 +110,18 @@ def settled_count(state: State, topic: TopicState, coming_count: int = 0) -> int
     0. The result is exact for one consumer, and may be too low for several.
     """
     is_over = 0 < topic.config.retention.messages < topic.retained_count + coming_count
-    return settled_by_all(topic) if is_over and removes_settled(state, topic) else 0
+    return settled_by_all(topic) if is_over and (removes_settled(state, topic) or makes_room(state, topic)) else 0
+
+
+def settled_bytes(state: State, topic: TopicState, coming_bytes: int) -> int:
+    """Like `settled_count`, for the size of the settled messages of a log.
+
+    The result is an estimate by the average size. It is at most the limit, which bounds the effect of its error.
+    """
+    most = topic.config.retention.bytes
+    if not (0 < most <= topic.retained_bytes + coming_bytes and topic.retained_count and makes_room(state, topic)):
+        return 0
+    return min(topic.retained_bytes * settled_by_all(topic) // topic.retained_count, most)
 
 
 def settled_by_all(topic: TopicState) -> int:
@@ -130,6 +144,17 @@ def left_for(topic: TopicState, consumer: ConsumerState) -> int:
 def removes_settled(state: State, topic: TopicState) -> bool:
     """Whether the topic's messages are removed once all consumers have settled them, in whatever order."""
     return topic.config.retention.acked and bool(topic.consumers) and state.cluster.version >= SETTLED_GAPS_VERSION
+
+
+def may_remove_settled(tx: Transaction, topic: TopicState) -> bool:
+    """Whether the entry may remove the topic's settled messages, whatever their age."""
+    is_early = topic.name in tx.freed_early and may_free_early(tx.state, topic)
+    return is_early or removes_settled(tx.state, topic) or is_crowded(tx.state, topic)
+
+
+def has_aged_out(state: State, topic: TopicState, level: LevelState, now_ms: int) -> bool:
+    """Whether the level's oldest message, which must exist, may be removed for its age once it is settled."""
+    return keeps_unfinished(state, topic) and _is_over_age(state, level, topic.config.retention, now_ms)
 
 
 def note_expiring(tx: Transaction, topic: TopicState) -> None:
@@ -170,8 +195,11 @@ def drops_by_scan(state: State, topic: TopicState) -> bool:
 def needs_room(state: State, topic: TopicState) -> bool:
     """Whether settled and expired messages should be removed at once.
 
-    The topic has then reached half of a limit, or has tombstones, which count toward every limit with their old size.
+    The topic is then a crowded log, has reached half of a limit, or has tombstones, which count toward every limit with
+    their old size.
     """
+    if is_crowded(state, topic):
+        return True
     retention = topic.config.retention
     return makes_gaps(state, topic) and (
         (topic.tombstone_count > 0 and topic.has_expiring)
@@ -241,6 +269,7 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
             break
         levels_left -= len(topic.partitions) * len(topic.config.levels)
         changed[topic.name] = topic
+        convert(tx, topic)
         Trimming(tx, topic, work).run()
         timers_left = forget_outcomes(tx, topic, timers_left)
         sweep_left = sweep_outcomes(tx, topic, sweep_left)
@@ -256,9 +285,11 @@ def apply_retention(tx: Transaction, operation: ApplyRetention) -> None:
 
 
 def is_over(state: State, topic: TopicState, now_ms: int, elapsed_ms: int) -> bool:
-    """Whether an `ApplyRetention` has work in the topic: outcomes to delete, or messages beyond its age or size."""
-    if has_outcomes_to_forget(topic, elapsed_ms) or needs_sweep(state, topic):
+    """Whether an `ApplyRetention` must name the topic: to delete outcomes, to convert it, or to drop messages."""
+    if has_outcomes_to_forget(topic, elapsed_ms) or needs_sweep(state, topic) or awaits_conversion(state, topic):
         return True
+    if keeps_unfinished(state, topic):
+        return False
     if not drops_by_scan(state, topic) and is_over_size(state, topic):
         return True
     if is_far_over_size(topic) and not removes_settled(state, topic):
@@ -455,8 +486,10 @@ class Trimming:
         """For each batch that was read to measure it, by its key: the batch's size up to the end of each record."""
 
     def run(self) -> None:
-        """Trim by age, then by size."""
+        """Drops messages by age, and then by size, whether they are settled or not."""
         state, retention, now_ms = self._tx.state, self._topic.config.retention, self._tx.log_time_ms
+        if keeps_unfinished(state, self._topic):
+            return
         aged = [
             each
             for each in levels_of(self._topic)
@@ -479,7 +512,7 @@ class Trimming:
         Returns upper bounds of the number and the size of the settled messages that stay because the budget ran out.
         """
         topic, left_count, left_bytes = self._topic, 0, 0
-        if not topic.config.retention.acked or not topic.consumers:
+        if not topic.consumers or not (topic.config.retention.acked or may_free_early(self._tx.state, topic)):
             return 0, 0
         newer = [consumer for consumer in topic.consumers.values() if index_of(consumer.number) > scan.index]
         checked = scan.acked[: _PAIRS_MAX // max(len(newer), 1)]
@@ -497,13 +530,19 @@ class Trimming:
 
     def _drop_before(self, level_id: _LevelId, level: LevelState, offset: int) -> int:
         """Trims the messages before the offset. Returns an upper bound of the size of those left over, or 0."""
-        while level.retained_count and offset > level.first_offset:
+        while level.retained_count and offset > level.first_offset and self._may_trim_settled(level):
             if not self._may_drop(level_id):
                 return max(level.retained_bytes, 1)
             if offset < (batch := self.first_batch(level_id, level)).end and not self._may_cut(level, batch):
                 return batch.size
             self.drop(level_id, level, offset - level.first_offset, Removal.SETTLED)
         return 0
+
+    def _may_trim_settled(self, level: LevelState) -> bool:
+        tx, topic = self._tx, self._topic
+        if topic.config.retention.acked:
+            return True
+        return may_remove_settled(tx, topic) or has_aged_out(tx.state, topic, level, tx.log_time_ms)
 
     def _may_drop(self, level_id: _LevelId) -> bool:
         """Whether the command can afford another batch of this level. The level's first one costs a seek."""

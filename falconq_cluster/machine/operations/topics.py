@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
@@ -25,13 +27,17 @@ from falconq_cluster.machine.events import TopicChanged, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import AdditionRow, DeletionRow, TopicRow
 from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings, Mistake
+from falconq_cluster.machine.operations.dead_letters.defaults_before_v14 import (
+    dead_letter_config_before_v14,
+    protect_dead_letters_before_v14,
+)
 from falconq_cluster.machine.operations.homes import not_beside
+from falconq_cluster.machine.operations.old_defaults import safe_config
 from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.operations.work_queues import (
     dead_letters_of,
-    default_for_dead_letters,
     for_work_queue,
-    protect_dead_letters,
+    retention_of_log,
     suits_work_queue,
 )
 from falconq_cluster.machine.state.names import is_name
@@ -45,7 +51,9 @@ from falconq_cluster.machine.stored_settings import (
     IN_FLIGHT_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
+    NEW_TOPIC,
     OVERFLOWS,
+    REJECT,
     RETURN_MS_MAX,
     STRICT,
     WEIGHTED,
@@ -58,6 +66,7 @@ from falconq_cluster.machine.stored_settings import (
     with_settings,
 )
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
 
 TOPICS_MAX = "topicsMax"
 """This key in a refusal's details distinguishes the limit `topics_max` from other overloads."""
@@ -85,14 +94,11 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     refusal = _refused_early(tx, operation, topic)
     if refusal is not None:
         return refusal
-    given, later = operation.given, operation.later_settings()
-    if topic is not None and topic.later.is_work_queue and later.is_work_queue is None:
-        given = for_work_queue(given)
     before = LATER_TOPIC_DEFAULTS if topic is None else topic.later_settings
-    later = before.updated(later)
-    config = with_settings(_default(tx, operation.topic) if topic is None else topic.config, given)
-    if not suits_work_queue(config):
-        later = later.updated(LaterTopicSettings(is_work_queue=False))
+    config, later = _requested_config(tx, operation, topic), before.updated(operation.later_settings())
+    is_safe_by_default = tx.state.cluster.version >= KEPT_MESSAGES_VERSION
+    if is_safe_by_default or not suits_work_queue(config):
+        later = replace(later, is_work_queue=suits_work_queue(config))
     if topic is not None and not topic.config.dead_letter_topic:
         # Responses spell out the default dead-letter topic's name. Sending that name back must not count as a change.
         config = with_default_names(operation.topic, config)
@@ -106,7 +112,7 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
         mistakes = change_mistakes(topic.config, config)
     if mistakes:
         return Refused("bad_request", " ".join(sentence for _, sentence in mistakes))
-    if named := given.dead_letter_topic:
+    if named := operation.given.dead_letter_topic:
         refusal = not_beside(tx.state, operation.topic, named) or _claim_dead_letter_topic(tx, config, later)
     if refusal is not None:
         return refusal
@@ -114,16 +120,35 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
     if topic is None:
         is_dead_letters = _owner(tx, operation.topic) is not None
         topic = create_topic(tx, operation.topic, config, is_dead_letters=is_dead_letters, later=later)
-    elif (config, later) != (topic.config, before):
+    elif (config, later) != (safe_config(tx.state, topic), before):
         if config.partitions > topic.config.partitions:
             _note_addition(tx, topic)
         topic.configure(config, tx.next_number())
         topic.store_later(later)
+        topic.drops_by_choice = _drops_by_choice(tx, config)
         tx.state.watch(topic)
         tx.put(keys.topic_key(topic.name), topic.row())
         tx.events.append(TopicChanged(topic.name))
-    protect_dead_letters(tx, topic, config_before, before)
+    if not is_safe_by_default:
+        protect_dead_letters_before_v14(tx, topic, config_before, before)
     return _answer(tx, topic, is_new=is_new)
+
+
+def _requested_config(tx: Transaction, operation: SetTopic, topic: TopicState | None) -> TopicConfig:
+    """Returns the topic's settings with those of the request, before they are validated."""
+    if topic is None:
+        return with_settings(_default(tx, operation.topic), operation.given)
+    config, given = safe_config(tx.state, topic), operation.given
+    wants_work_queue = operation.later_settings().is_work_queue
+    if topic.later.is_work_queue and wants_work_queue is None:
+        given = for_work_queue(given)
+    elif topic.later.is_work_queue and not wants_work_queue and tx.state.cluster.version >= KEPT_MESSAGES_VERSION:
+        config = replace(config, retention=retention_of_log(config.retention))
+    return with_settings(config, given)
+
+
+def _drops_by_choice(tx: Transaction, config: TopicConfig) -> bool:
+    return config.overflow != REJECT and tx.state.cluster.version >= KEPT_MESSAGES_VERSION
 
 
 def _later_mistakes(later: LaterTopicSettings, config: TopicConfig, named_priority: str | None) -> list[Mistake]:
@@ -141,12 +166,14 @@ def _later_mistakes(later: LaterTopicSettings, config: TopicConfig, named_priori
 def _default(tx: Transaction, name: str) -> TopicConfig:
     """The default settings of a new topic."""
     owner = _owner(tx, name)
-    return new_config(tx) if owner is None else default_of_dead_letters(owner)
+    return new_config(tx) if owner is None else dead_letter_config(tx, owner.config, owner.later)
 
 
-def default_of_dead_letters(owner: TopicState) -> TopicConfig:
-    """The default settings of the topic's dead-letter topic."""
-    return default_for_dead_letters(owner.config, owner.later)
+def dead_letter_config(tx: Transaction, config: TopicConfig, later: LaterTopicSettings) -> TopicConfig:
+    """Returns the default settings of the dead-letter topic of a topic with these settings."""
+    if tx.state.cluster.version < KEPT_MESSAGES_VERSION:
+        return dead_letter_config_before_v14(config, later)
+    return replace(NEW_TOPIC, levels=config.levels)
 
 
 def _owner(tx: Transaction, name: str) -> TopicState | None:
@@ -166,8 +193,7 @@ def _claim_dead_letter_topic(tx: Transaction, config: TopicConfig, later: LaterT
     if found is None:
         refusal = no_room(tx)
         if refusal is None:
-            default = default_for_dead_letters(config, later)
-            create_topic(tx, name, default, is_dead_letters=True)
+            create_topic(tx, name, dead_letter_config(tx, config, later), is_dead_letters=True)
         return refusal
     if found.sqs is not None:
         return Refused("bad_request", f"'deadLetterTopic' is {name!r}, an SQS queue; name another topic")
@@ -226,7 +252,9 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
 
 
 def new_config(tx: Transaction) -> TopicConfig:
-    """The defaults of a new topic, with the retention of the node that creates it."""
+    """Returns the defaults of a new topic. Before cluster version 14, the node that created it chose its retention."""
+    if tx.state.cluster.version >= KEPT_MESSAGES_VERSION:
+        return NEW_TOPIC
     retention_ms = min(tx.retention_default_ms, RETENTION_MS_MAX)
     return TopicConfig(retention=Retention(ms=max(retention_ms, RETENTION_MS_MIN) if retention_ms else 0))
 
@@ -241,7 +269,7 @@ def create_topic(
 ) -> TopicState:
     """Adds a topic with a new number. The caller has validated name, settings and room."""
     topic = new_topic(name, TopicRow(tx.next_number(), tx.log_time_ms, config), tx.state.held_count)
-    topic.is_dead_letters = is_dead_letters
+    topic.is_dead_letters, topic.drops_by_choice = is_dead_letters, _drops_by_choice(tx, config)
     topic.store_later(later)
     tx.state.topics[name] = topic
     tx.state.watch(topic)

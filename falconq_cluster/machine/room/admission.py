@@ -1,9 +1,9 @@
 """Admission: whether a topic has room for more messages, by its retention and its quota `storedBytes`.
 
-- Messages count toward all limits.
+- Messages count toward all limits. In a log, settled ones don't count toward the retention, since they give way.
 - Outcomes count toward `retention.bytes` only in a topic that refuses messages when it is full. In a topic that drops
   messages instead, the jobs' results are counted separately, and must stay below `retention.bytes` too.
-- The dead letters of a work queue count toward the queue's retention, since nothing else bounds them, unless the
+- The dead letters of a topic that drops nothing count toward its retention, since nothing else bounds them, unless the
   consumers of the dead-letter topic have handled them.
 """
 
@@ -16,13 +16,15 @@ from msgspec.structs import replace
 from falconq_cluster.machine.commands.append import Append, Part
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.delivery.outcomes import has_room_for_results
+from falconq_cluster.machine.events import TopicRefusedWrite
 from falconq_cluster.machine.format.job_rows import OUTCOME_BYTES
-from falconq_cluster.machine.operations.retention import levels_of, settled_by_all, settled_count
+from falconq_cluster.machine.operations.keeping import keeps_unfinished, makes_room
+from falconq_cluster.machine.operations.retention import levels_of, settled_by_all, settled_bytes, settled_count
 from falconq_cluster.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.machine.room.paused_backlog import PASSING_FACTOR_MAX, PAUSED_KEY, PausedBacklog
 from falconq_cluster.machine.room.quota_refusals import refusal_of_stored, stored_usage
 from falconq_cluster.machine.room.remedies import remedy
-from falconq_cluster.machine.room.rule import NEW_WORK, Claim, Usage, fits
+from falconq_cluster.machine.room.rule import NEW_WORK, NO_ROOM, Claim, Usage, fits
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
 from falconq_cluster.machine.transaction import Transaction
@@ -36,6 +38,8 @@ def refusal_of_full(
 ) -> Refused | None:
     """Returns a refusal if the topic has no room for these messages, of which `kept_count` are kept jobs."""
     refusal = _refusal_with_mark(tx, topic, parts, kept_count)
+    if refusal is not None and refusal.code in NO_ROOM and makes_room(tx.state, topic):
+        tx.events.append(TopicRefusedWrite(topic.name))
     if refusal is None or not tx.claim.is_accepted or not (paused := PausedBacklog(tx, topic, parts)):
         return refusal
     if (key := paused.paused_key()) is not None:
@@ -143,7 +147,7 @@ def _refusal(
     if 0 < retention.bytes < size and not (claim.is_accepted and overflow == REJECT):
         text = f"the messages have {size} bytes together, topic {topic.name!r} keeps at most {retention.bytes}"
         return Refused("body_too_large", text)
-    usages = _usages(tx.state, topic, count, above)
+    usages = _usages(tx.state, topic, (count, size), above)
     if overflow == REJECT:
         # If the topic holds outcomes, a write that would fill the byte limit exactly is refused too.
         has_outcomes = usages[1].remains > 0 and topic.outcomes.size_bytes > 0 and not claim.freed_bytes
@@ -165,22 +169,27 @@ def fullest(state: State, topic: TopicState) -> Usage | None:
 
 
 def _refusing_limits(state: State, topic: TopicState) -> list[Usage]:
-    usages = [stored_usage(topic), *(_usages(state, topic, 0) if topic.config.overflow == REJECT else ())]
+    usages = [stored_usage(topic), *(_usages(state, topic, (0, 0)) if topic.config.overflow == REJECT else ())]
     return [each for each in usages if each.most]
 
 
 def _usages(
-    state: State, topic: TopicState, coming_count: int, above: tuple[int | None, int | None] = (None, None)
+    state: State, topic: TopicState, coming: tuple[int, int], above: tuple[int | None, int | None] = (None, None)
 ) -> tuple[Usage, Usage]:
-    """Returns what counts toward `retention.messages`, and toward `retention.bytes`."""
-    retention = topic.config.retention
-    letter_count, remains_bytes = _unhandled_letters(state, topic) if topic.later.is_work_queue else (0, 0)
+    """Returns what counts toward `retention.messages`, and toward `retention.bytes`.
+
+    `coming` is the number and the size of the messages that are to be added.
+    """
+    retention, (coming_count, coming_bytes) = topic.config.retention, coming
+    has_letters = topic.later.is_work_queue or keeps_unfinished(state, topic)
+    letter_count, remains_bytes = _unhandled_letters(state, topic) if has_letters else (0, 0)
     if topic.config.overflow == REJECT and state.cluster.version >= OUTCOME_ROOM_VERSION:
         remains_bytes += topic.outcomes.size_bytes
     count = topic.retained_count - settled_count(state, topic, coming_count + letter_count)
+    size = topic.retained_bytes - settled_bytes(state, topic, coming_bytes + remains_bytes)
     return (
         Usage(retention.messages, count + letter_count, count, letter_count, above[0]),
-        Usage(retention.bytes, topic.retained_bytes + remains_bytes, topic.retained_bytes, remains_bytes, above[1]),
+        Usage(retention.bytes, size + remains_bytes, size, remains_bytes, above[1]),
     )
 
 
@@ -207,6 +216,8 @@ def _until_room(tx: Transaction, topic: TopicState) -> dict[str, int]:
     # Where settled or expired messages go at once, there may be room at any moment.
     if not retention.ms or not topic.retained_count or retention.acked or topic.has_expiring:
         return {}
+    if keeps_unfinished(tx.state, topic):
+        return {}  # Only its consumers can make room.
     oldest_ms = min(level.first_ms for _, level in levels_of(topic) if level.retained_count)
     return {"retryAfterMs": max(0, retention.ms - tx.state.clock.age_ms(oldest_ms, tx.log_time_ms))}
 

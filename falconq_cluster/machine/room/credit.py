@@ -11,6 +11,7 @@ from typing import TypeVar
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import record_ends
+from falconq_cluster.machine.operations.keeping import makes_room
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.room.admission import TOPIC_FULL
 from falconq_cluster.machine.room.quota_refusals import QUOTA_EXCEEDED
@@ -49,7 +50,7 @@ def claim_of_forward(
     topic, name, leases = settles
     consumer, count, size, read_bytes = topic.consumers.get(name), 0, 0, 0
     # With a second consumer, the message may stay for as long as that one likes.
-    if consumer is None or len(topic.consumers) > 1 or not removes_settled(state, topic):
+    if consumer is None or len(topic.consumers) > 1 or not (removes_settled(state, topic) or makes_room(state, topic)):
         return claim.freeing(topic.name, 0, 0)
     ends: dict[bytes, list[int]] = {}
     for partition, offset, nonce in dict.fromkeys(leases):

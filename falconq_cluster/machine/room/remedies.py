@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS
+from falconq_cluster.machine.operations.keeping import keeps_unfinished, makes_room
 from falconq_cluster.machine.operations.retention import left_for
 from falconq_cluster.machine.room.rule import Usage
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -21,7 +22,10 @@ def remedy(tx: Transaction, topic: TopicState, usage: Usage, outcome_bytes: int)
         return "most of that is delayed messages, so wait until they are due"
     if not due:
         return "send less at once"
-    if not topic.config.retention.acked:
+    is_log = not topic.config.retention.acked
+    if is_log and keeps_unfinished(tx.state, topic) and not topic.consumers:
+        return "it has no consumers, so start a worker, or let it drop old messages with the overflow drop-oldest"
+    if is_log and not makes_room(tx.state, topic):
         return "it keeps acknowledged messages, so make it a work queue"
     slowest = max(topic.consumers.values(), key=lambda each: (left_for(topic, each), each.name), default=None)
     if slowest is None:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.consumers import ConsumerConfig
-from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, in_flight_max_of, lease_ms_of
+from falconq_cluster.machine.delivery.consumers import USED_GRAIN_MS, config_of, in_flight_max_of, lease_ms_of
 from falconq_cluster.machine.delivery.failures import last_errors
 from falconq_cluster.machine.format.keys import OFFSET_MAX, batch_key, read_retry_key, retry_due_key, retry_key
 from falconq_cluster.machine.format.records import read_batch_header
@@ -197,21 +197,23 @@ class ConsumerViews:
     def is_to_be_used(self, topic: str, name: str, elapsed_ms: int) -> bool:
         """Whether a pull at this elapsed time must go through the log even if it is empty, to record the use."""
         consumer = self._find(topic, name)
-        if consumer is None or not consumer.config.expire_after_ms:
+        if consumer is None or not (after_ms := config_of(self._state, consumer).expire_after_ms):
             return False
-        return elapsed_ms - consumer.used_ms >= max(consumer.config.expire_after_ms // _USED_SHARE, USED_GRAIN_MS)
+        return elapsed_ms - consumer.used_ms >= max(after_ms // _USED_SHARE, USED_GRAIN_MS)
 
     def _find(self, topic: str, name: str) -> ConsumerState | None:
         found = self._state.topics.get(topic)
         return None if found is None else found.consumers.get(name)
 
     def _view(self, topic: TopicState, consumer: ConsumerState) -> ConsumerView:
-        view = _consumer_view(self._reader, topic, consumer, used_ms=consumer.used_ms + self._ahead_ms)
+        view = _consumer_view(self._state, self._reader, topic, consumer, used_ms=consumer.used_ms + self._ahead_ms)
         pause = consumer.pause and replace(consumer.pause, until_ms=consumer.pause.until_ms + self._ahead_ms)
         return replace(view, pause=pause) if pause else view
 
 
-def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *, used_ms: int) -> ConsumerView:
+def _consumer_view(
+    state: State, reader: Reader, topic: TopicState, consumer: ConsumerState, *, used_ms: int
+) -> ConsumerView:
     levels = range(len(topic.config.levels))
     lag = [0 for _ in levels]
     lost = [0 for _ in levels]
@@ -229,7 +231,7 @@ def _consumer_view(reader: Reader, topic: TopicState, consumer: ConsumerState, *
     return ConsumerView(
         name=consumer.name,
         created_ms=consumer.created_ms,
-        config=consumer.config,
+        config=config_of(state, consumer),
         is_paused=consumer.is_paused,
         used_ms=used_ms,
         lag=lag,

@@ -15,7 +15,15 @@ from collections.abc import Iterator
 from falconq_cluster.machine.commands import topics as keeping
 from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, FullTopic, LevelGaps
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.retention import drops_by_scan, is_over, is_over_size, makes_gaps, needed_by
+from falconq_cluster.machine.operations.keeping import is_crowded, may_free_early
+from falconq_cluster.machine.operations.retention import (
+    drops_by_scan,
+    has_aged_out,
+    is_over,
+    is_over_size,
+    makes_gaps,
+    needed_by,
+)
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
@@ -38,12 +46,16 @@ class RetentionScanner:
         log_time_ms: int,
         elapsed_ms: int,
         finds_settled: bool = True,
+        is_room_short: bool = False,
     ) -> None:
         """With `finds_settled`, the scan also looks for settled messages behind unsettled ones.
 
-        That uses up the levels' lists of recent settlements, so the caller must propose the result.
+        That uses up the levels' lists of recent settlements, so the caller must propose the result. With
+        `is_room_short`, it finds the settled messages of a log whatever their age.
         """
         self.machine, self.topic = machine, topic
+        self.frees_early = is_room_short and may_free_early(machine.state, topic)
+        """Whether the commands with the results must begin with a `NeedRoom` for the topic."""
         self.is_over = False
         """Whether the topic exceeds a limit of age or size that an ApplyRetention enforces."""
         self.is_full = False
@@ -118,14 +130,17 @@ class RetentionScanner:
         is_too_large = makes_gaps(state, topic) and is_over_size(state, topic)
         if is_too_large:
             self._appended = topic.appended
-        has_trimmed = False
+        has_trimmed, must_shrink = False, self.frees_early or is_crowded(state, topic)
+        is_any_age = must_shrink or topic.config.retention.acked
         for partition in topic.partitions:
             acked: dict[int, int] = {}
             for number, level in enumerate(partition.levels):
                 has_trimmed = has_trimmed or level.trimmed_count > 0
                 if level.erased_to < level.trimmed_base:
                     self._trimmed[partition.number, number] = level.trimmed_base
-                if topic.config.retention.acked and consumers and level.retained_count:
+                if not (consumers and level.retained_count):
+                    continue
+                if is_any_age or has_aged_out(state, topic, level, self._log_time_ms):
                     acked[number] = partition.next_offset
             if acked:
                 self._acked[partition.number] = acked
@@ -144,8 +159,17 @@ class RetentionScanner:
             if kept and self._may_erase_gaps:
                 self._see_gaps(level_id, kept)
                 yield 1 + len(kept) // _LEVELS_PER_LOOK
-        if self._finds_settled and makes_gaps(state, topic):
-            yield from self.settled.run(self._acked, is_urgent=is_too_large)
+        if self._finds_settled:
+            # A log gives up its oldest messages first, and gets gaps only once unsettled messages are in the way.
+            yield from self._see_settled(is_too_large=is_too_large, is_blocked=must_shrink and not self._acked)
+
+    def _see_settled(self, *, is_too_large: bool, is_blocked: bool) -> Iterator[int]:
+        """Looks for the settled and expired messages behind unsettled ones."""
+        topic, state = self.topic, self.machine.state
+        if not (is_blocked or makes_gaps(state, topic)):
+            topic.forget_settlements()
+        else:
+            yield from self.settled.run(self._acked, is_urgent=is_too_large, is_blocked=is_blocked)
             self.awaits_entry = self.settled.awaits_entry(self._log_time_ms)
             if drops_by_scan(state, topic):
                 self.is_full = is_too_large

@@ -146,11 +146,14 @@ class SettledScan:
     def __post_init__(self) -> None:
         self.budget = Budget.of(self.machine.limits)
 
-    def run(self, trimmable: dict[int, dict[int, int]], *, is_urgent: bool) -> Iterator[int]:
-        """`trimmable` has, by partition and level, the offsets before which all messages are about to be trimmed."""
-        is_urgent = is_urgent or needs_room(self.machine.state, self.topic)
+    def run(self, trimmable: dict[int, dict[int, int]], *, is_urgent: bool, is_blocked: bool) -> Iterator[int]:
+        """`trimmable` has, by partition and level, the offsets before which all messages are about to be trimmed.
+
+        `is_blocked` says that the topic is a log which needs room, and whose oldest messages are unsettled.
+        """
+        is_urgent = is_urgent or is_blocked or needs_room(self.machine.state, self.topic)
         due_ms = _NEVER_MS if is_urgent else self.elapsed_ms - WAIT_MS
-        self._finds_settled = bool(self.consumers) and removes_settled(self.machine.state, self.topic)
+        self._finds_settled = bool(self.consumers) and (is_blocked or removes_settled(self.machine.state, self.topic))
         if removes_expired(self.topic) and not is_far_over_size(self.topic):
             self.search = self._take_search(is_urgent=is_urgent)
         self.topic.search = None

@@ -98,7 +98,6 @@ trim_interval_ms: {"expected": "a whole number of at least 1, or a duration with
 stream_heartbeat_ms: {"expected": "a whole number from 100 to 60000, or a duration with a unit", "min": 100, "max": 60000, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 cut_off_wait_ms: {"expected": "a whole number of at least 50, or a duration with a unit", "min": 50, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 no_leader_wait_ms: {"expected": "a whole number of at least 0, or a duration with a unit", "min": 0, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
-retention_default_ms: {"expected": "a whole number from 0 to 316224000000, or a duration with a unit", "min": 0, "max": 316224000000, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 reserve_percent: {"expected": "a whole number from 1 to 1000", "min": 1, "max": 1000, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 topics_max: {"expected": "a whole number from 1 to 100000", "min": 1, "max": 100000, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 partitions_per_topic_max: {"expected": "a whole number from 1 to 256", "min": 1, "max": 256, "pattern": "[-+]?[0-9_]+(\\.0*)?"}

@@ -17,7 +17,6 @@ const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
 const PAUSES_SHOWN = 5;
-const DEFAULT_EXPIRY_MS = 7 * 864e5;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
@@ -32,7 +31,7 @@ const limit = ({ messages, perMs, burst }) => `${number(messages)} in ${duration
 
 // In a work queue, the default expiry does not apply, and no other one while jobs are unfinished.
 function expiry({ workQueue }, { expireAfterMs }) {
-  if (!expireAfterMs || (workQueue && expireAfterMs === DEFAULT_EXPIRY_MS)) return "never";
+  if (!expireAfterMs) return "never";
   return workQueue ? `${duration(expireAfterMs)}, once its jobs are finished` : duration(expireAfterMs);
 }
 

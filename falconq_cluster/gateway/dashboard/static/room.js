@@ -43,7 +43,7 @@ export function roomNotice(topic, row) {
   const lines = [
     has("lost_messages") && [
       `Retention has dropped ${count(row.newLostMessages, "message")} that somebody still needed, in the last 15 minutes. To keep the next ones, `,
-      settingsLink(topic, "raise its retention"),
+      settingsLink(topic, "set its overflow to reject"),
       ".",
     ],
     has("full") && ["The topic is full, so it refuses new messages. ", advice],

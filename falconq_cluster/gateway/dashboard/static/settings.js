@@ -96,8 +96,12 @@ export function followWorkQueue(changed) {
     }
     acked.checked = true;
     overflow.value = "reject";
-  } else if ([acked, overflow].includes(changed) && !(acked.checked && overflow.value === "reject")) {
-    workQueue.checked = false;
+  } else if (changed === workQueue) {
+    acked.checked = false;
+    age.value ||= "14d";
+    age.dispatchEvent(new Event("input", { bubbles: true }));
+  } else if ([acked, overflow].includes(changed)) {
+    workQueue.checked = acked.checked && overflow.value === "reject";
   }
 }
 

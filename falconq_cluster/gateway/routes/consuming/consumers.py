@@ -5,7 +5,6 @@ PUT and PATCH keep the settings that they do not name. PUT creates a missing con
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, Literal, assert_never
 
@@ -15,7 +14,7 @@ from msgspec.structs import replace
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.errors import FalconQError, bad_field
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
     MIN_INDEX,
@@ -42,7 +41,6 @@ from falconq_cluster.gateway.parsing.consumer_settings import (
     shown_later_settings,
 )
 from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
-from falconq_cluster.gateway.parsing.topic_warnings import warnings_of_consumers
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
@@ -157,9 +155,6 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
     workload: Annotated[
         int | msgspec.UnsetType,
         describe("For autoscalers, the number of jobs of all priorities that are running or due; absent in a list."),
-    ] = msgspec.UNSET
-    warnings: Annotated[
-        list[str] | msgspec.UnsetType, describe("What in this change is valid, but hardly means what was wanted.")
     ] = msgspec.UNSET
 
 
@@ -335,11 +330,7 @@ class ConsumerRoutes(Routes):
             is_change=is_change,
             deadline_ms=request.deadline_ms,
         )
-        info, warnings = await self._service.set_consumer(asked), []
-        if info.is_new:
-            with suppress(FalconQError):  # The topic may have been deleted just now.
-                warnings = warnings_of_consumers(await self._service.topic(topic))
-        return _response(request, info, warnings)
+        return _response(request, await self._service.set_consumer(asked))
 
     async def seek(self, request: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
@@ -372,8 +363,8 @@ class ConsumerRoutes(Routes):
         return _response(request, info)
 
 
-def _response(request: Request, info: ConsumerInfo, warnings: list[str] | None = None) -> Response:
-    shown = replace(shown_consumer(info), warnings=warnings or msgspec.UNSET)
+def _response(request: Request, info: ConsumerInfo) -> Response:
+    shown = shown_consumer(info)
     if not request.caller.may(Role.CONSUME, request.topic):  # Hide errors and reasons, which often quote messages.
         shown = replace(shown, errors=[], pause=shown.pause and replace(shown.pause, reason=None))
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}

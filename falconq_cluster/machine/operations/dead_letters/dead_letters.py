@@ -44,7 +44,7 @@ from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.operations.append import store
 from falconq_cluster.machine.operations.dead_letters.history import note_death
 from falconq_cluster.machine.operations.homes import is_foreign
-from falconq_cluster.machine.operations.topics import create_topic, default_of_dead_letters
+from falconq_cluster.machine.operations.topics import create_topic, dead_letter_config
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.sqs_queues import is_fifo
@@ -233,7 +233,7 @@ def _dead_topic_of(tx: Transaction, topic: TopicState) -> TopicState:
         tx.events.append(TopicChanged(topic.name))
         return _dead_topic_of(tx, topic)
     if dead_topic is None:
-        dead_topic = create_topic(tx, name, default_of_dead_letters(topic), is_dead_letters=True)
+        dead_topic = create_topic(tx, name, dead_letter_config(tx, topic.config, topic.later), is_dead_letters=True)
     levels = topic.config.levels
     mine = dead_topic.config.levels
     is_short = len(mine) < len(levels) and levels[: len(mine)] == mine

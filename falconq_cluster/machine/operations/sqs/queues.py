@@ -50,6 +50,7 @@ from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
     DEAD_SUFFIX,
+    DROP_OLDEST,
     IN_FLIGHT_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
@@ -107,7 +108,9 @@ def _set(tx: Transaction, topic: TopicState | None, operation: SetQueue) -> Done
     if follows_deleted and (refusal := refusal_of_deletion(tx)) is not None:
         return refusal
     if topic is None:
-        created = _set_topic(tx, operation.topic, Retention(ms=config.retention_ms, acked=True))
+        # As at Amazon, a queue drops the messages that reach its retention period.
+        retention = Retention(ms=config.retention_ms, acked=True)
+        created = _set_topic(tx, operation.topic, TopicSettings(retention=retention, overflow=DROP_OLDEST))
         if isinstance(created, Refused):
             return created
         topic = tx.state.topics[operation.topic]
@@ -146,7 +149,7 @@ def _changed(tx: Transaction, topic: TopicState, before: QueueRow, config: Queue
     if config.delay_ms < old.delay_ms and topic.delayed_count:
         row = replace(row, held_until_ms=max(row.held_until_ms, tx.log_time_ms + old.delay_ms))
     if config.retention_ms != old.retention_ms and row.owns_topic:
-        _set_topic(tx, topic.name, replace(topic.config.retention, ms=config.retention_ms))
+        _set_topic(tx, topic.name, TopicSettings(retention=replace(topic.config.retention, ms=config.retention_ms)))
     return row
 
 
@@ -159,8 +162,7 @@ def _is_valid(config: QueueConfig) -> bool:
     )
 
 
-def _set_topic(tx: Transaction, name: str, retention: Retention | None = None, fairness: str | None = None) -> object:
-    given = TopicSettings(retention=retention)
+def _set_topic(tx: Transaction, name: str, given: TopicSettings, fairness: str | None = None) -> object:
     return set_topic(tx, SetFairTopic(NO_DEADLINE, name, ANY_VERSION, is_change=False, given=given, fairness=fairness))
 
 
@@ -173,7 +175,7 @@ def _store(tx: Transaction, topic: TopicState, row: QueueRow) -> None:
 def _use_groups(tx: Transaction, topic: TopicState, row: QueueRow) -> Done:
     if not row.has_groups:
         if row.owns_topic:
-            _set_topic(tx, topic.name, fairness=BY_KEY)
+            _set_topic(tx, topic.name, TopicSettings(), fairness=BY_KEY)
         _store(tx, topic, replace(row, has_groups=True))
     return Done()
 

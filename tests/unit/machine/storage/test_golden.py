@@ -68,6 +68,7 @@ from falconq_cluster.machine.commands.topics import (
     DeleteOutcomes,
     DeleteTopic,
     EraseDeleted,
+    NeedRoom,
     Purge,
     RetentionScan,
     SetTopic,
@@ -306,6 +307,7 @@ JOB_OPERATIONS = [
         "98ccbecd03e8a174a16395c0c0c0c0c090c281b06d657373616765735f7065725f6b657902",
     ),
     (UseReserve(50, "t", is_circular=True, consumer="c"), "96ccbf32a174c3c2a163"),
+    (NeedRoom(["t"]), "92ccc791a174"),
     (
         ForwardSteps(1000, "t", "c", [(1, 2, b"n")], KEPT, {}, (1, 0), (0, 0), KEPT, steps_max=9),
         (
