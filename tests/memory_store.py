@@ -125,7 +125,7 @@ class MemoryStore(_View):
     def drop_history(self, bytes_min: int) -> None:
         """This store keeps no records of its work."""
 
-    def compact(self, start: bytes, stop: bytes) -> None:
+    def compact(self, start: bytes, stop: bytes, bytes_max: int | None = None) -> None:
         """Nothing to do: deleted keys take no space here."""
 
     def flush(self) -> None:

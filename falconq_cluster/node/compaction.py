@@ -1,7 +1,9 @@
 """Disk compaction: reclaims the space of trimmed messages and deleted outcomes, on each node independently.
 
 Rules:
-- One key range is compacted at a time, in the background. A flush, without which the journal grows, waits for no more.
+- A key range is compacted in slices, because what is rewritten needs room twice. A few deleted messages can span most
+  of the store, and a low disk has only its reserve left.
+- One slice is compacted at a time, in the background. A flush, without which the journal grows, waits for no more.
 - Compaction waits while a backup or a transfer reads a snapshot, because the store would free nothing meanwhile.
 - A stop finishes the compaction that has begun, because nothing would find its ranges again. If that outlasts the time
   that the process waits for its store, the next start recovers as after a crash.
@@ -11,8 +13,8 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections import deque
+from collections.abc import Callable, Sequence
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import CorruptionError, StopProcess
@@ -37,16 +39,47 @@ GAP_BYTES_MAX = 64 << 10
 That is done only if at most this many bytes are stored between the two ranges.
 """
 RETRY_MS = 1000
+SLICES_PER_MARK = 8
+"""A slice is this share of the free space at which the disk is low.
+
+LevelDB also rewrites the tables around a slice, and accepted work may have used half of that space.
+"""
+SLICE_BYTES_MIN, SLICE_BYTES_MAX = 2 << 20, 128 << 20
 
 _Range = tuple[bytes, bytes]
+
+
+class _Run:
+    """The ranges that a running compaction has left. Only the worker changes them."""
+
+    def __init__(self, store: Store, ranges: Sequence[_Range], slice_bytes: int) -> None:
+        self.store = store
+        self.ranges = deque(ranges)
+        self._slice_bytes = slice_bytes
+
+    def compact_slice(self) -> None:
+        start, stop = self.ranges.popleft()
+        if (rest := self.store.compact(start, stop, self._slice_bytes)) is not None:
+            self.ranges.appendleft((rest, stop))
+
+    def compact_rest(self) -> None:
+        while self.ranges:
+            self.compact_slice()
 
 
 class Compaction:
     """Collects trimmed key ranges from the broker's events and compacts them."""
 
     def __init__(
-        self, store: Callable[[], Store], background: DiskWorker, clock: Clock, fatal: Callable[[StopProcess], None]
+        self,
+        store: Callable[[], Store],
+        background: DiskWorker,
+        clock: Clock,
+        fatal: Callable[[StopProcess], None],
+        mark_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
+        """`mark_bytes` returns the free space below which the disk is low, or 0 if it never counts as low."""
+        self._mark_bytes = mark_bytes
         self._store = store
         self._background = background
         self._clock = clock
@@ -54,8 +87,7 @@ class Compaction:
         self._ranges: list[_Range] = []
         self._tables: dict[bytes, _Range] = {}
         """The deleted keys that are not record batches, as one range for each pair of a table and a topic."""
-        self._steps: Iterator[Callable[[], None]] = iter(())
-        """The steps of the running compaction that have not been submitted, one for each range."""
+        self._run: _Run | None = None
         self._size_bytes = self._hole_count = 0
         self._is_over = False
         self._is_busy = False
@@ -77,8 +109,9 @@ class Compaction:
     def stop(self) -> None:
         """Submits the rest of the running compaction at once, and starts no further one."""
         self._is_stopped = True
-        if steps := list(self._steps):
-            self._background.submit(steps, self._compacted)
+        run, self._run = self._run, None
+        if run is not None and run.store is self._store():
+            self._background.submit([run.compact_rest], self._compacted)
 
     def _add(self, trimmed: _Range) -> None:
         if not trimmed[0].startswith(keys.BATCH):
@@ -117,15 +150,20 @@ class Compaction:
             return
         ranges += (each for each in self._tables.values() if store.approximate_bytes(*each) > GAP_BYTES_MAX)
         self._ranges, self._tables, self._size_bytes, self._hole_count = [], {}, 0, 0
-        # The rest is dropped once a snapshot has replaced the store, which is then closed.
-        self._steps = (partial(store.compact, *each) for each in ranges if store is self._store())
+        self._run = _Run(store, ranges, self._slice_bytes())
         self._compact_next(None)
 
+    def _slice_bytes(self) -> int:
+        share = self._mark_bytes() // SLICES_PER_MARK or SLICE_BYTES_MAX
+        return min(max(share, SLICE_BYTES_MIN), SLICE_BYTES_MAX)
+
     def _compact_next(self, error: BaseException | None) -> None:
-        if error is None and (step := next(self._steps, None)) is not None:
-            self._background.submit([step], self._compact_next)
+        run = self._run
+        # The rest is dropped once a snapshot has replaced the store, which is then closed.
+        if error is None and run is not None and run.ranges and run.store is self._store():
+            self._background.submit([run.compact_slice], self._compact_next)
         else:
-            self._steps = iter(())
+            self._run = None
             self._compacted(error)
 
     def _compacted(self, error: BaseException | None) -> None:

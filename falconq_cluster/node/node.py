@@ -161,7 +161,9 @@ class Node:
             freeze=core.freeze,
         )
         self.driver.core.upcalls = self.engine
-        self._compaction = Compaction(lambda: self.store, parts.background, parts.clock, parts.on_fatal)
+        self._compaction = Compaction(
+            lambda: self.store, parts.background, parts.clock, parts.on_fatal, lambda: self._disk_watch.mark_bytes
+        )
         self.engine.listen(self._compaction.applied, frozenset((Erased, ValuesErased)))
         self._disk_watch = DiskWatch(
             parts.disk_space,

@@ -57,6 +57,9 @@ _LEVEL0_MARGIN = 2
 LevelDB starts compacting at 4 tables, so it is already doing so by then.
 """
 
+_SLICE_KEY_BYTES = 32
+"""A slice may end at a key that is this much longer than the end of its range, which may be a mere prefix."""
+
 _ERROR_NUMBERS = sorted(errno.errorcode)
 
 TABLE_SUFFIXES = (".ldb", ".sst")
@@ -413,7 +416,7 @@ class LevelStore(_LevelReader):
         size: int = self._source.approximate_size(start, stop)
         return size
 
-    def compact(self, start: bytes, stop: bytes) -> None:
+    def compact(self, start: bytes, stop: bytes, bytes_max: int | None = None) -> bytes | None:
         """Merges the tables of the range, so that deleted data leaves the disk now; LevelDB alone may take long.
 
         LevelDB merges level 0 again as long as it has a table that reaches the highest key of the last round. Under
@@ -422,13 +425,15 @@ class LevelStore(_LevelReader):
         """
         with self._working:
             self._check_open()
+            rest = None if bytes_max is None else _slice_end(self._database, start, stop, bytes_max)
             self._is_compacting = True
             try:
-                self._database.compact_range(start=start, stop=stop)
+                self._database.compact_range(start=start, stop=rest or stop)
             finally:
                 self._is_compacting = False
             with suppress(OSError):  # `watch_merges` tries again, and reports it.
                 self._release_merged()
+            return rest
 
     @property
     def level0_file_count(self) -> int:
@@ -503,6 +508,28 @@ def _open_database(path: str, **options: Any) -> Any:
         database.close()
         raise
     return database
+
+
+def _slice_end(database: Any, start: bytes, stop: bytes, bytes_max: int) -> bytes | None:
+    """Returns a key that ends a first slice of the range, or None if the whole range has at most `bytes_max`.
+
+    The key is found by bisection, with keys taken as numbers. A slice exceeds `bytes_max` only if it can't be divided.
+    """
+    if start >= stop or database.approximate_size(start, stop) <= bytes_max:
+        return None
+    length = max(len(start), len(stop) + _SLICE_KEY_BYTES)
+    low, high = (int.from_bytes(key.ljust(length, b"\0"), "big") for key in (start, stop))
+    while high - low > 1:
+        middle = (low + high) // 2
+        size = database.approximate_size(start, middle.to_bytes(length, "big"))
+        if size > bytes_max:
+            high = middle
+        elif size < bytes_max // 2:
+            low = middle
+        else:
+            return middle.to_bytes(length, "big")
+    end = high.to_bytes(length, "big")
+    return end if end < stop else None
 
 
 def _read_manifest(path: str) -> tuple[str, bytes]:

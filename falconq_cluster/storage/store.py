@@ -82,9 +82,11 @@ class Store(Reader, Protocol):
     def is_nearly_behind(self) -> bool:
         """Whether writes that are not urgent should be deferred, so that the urgent ones are not slowed down."""
 
-    def compact(self, start: bytes, stop: bytes) -> None:
+    def compact(self, start: bytes, stop: bytes, bytes_max: int | None = None) -> bytes | None:
         """Block until deleted data of the range takes no space. May run in another thread during `write`.
 
+        What is rewritten needs room twice until the call ends. With `bytes_max`, only a first slice of about that size
+        is compacted. Returns the key at which the rest of the range starts, or None if nothing is left.
         Raises: OSError, StoreClosedError.
         """
 

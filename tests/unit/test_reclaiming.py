@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -214,11 +215,37 @@ def test_the_store_keeps_its_records_while_a_scan_or_a_snapshot_reads_it(node):
 
 def test_many_small_deletions_between_live_keys_start_a_compaction(node: Node, monkeypatch) -> None:
     compacted = []
-    monkeypatch.setattr(LevelStore, "compact", lambda _store, start, stop: compacted.append((start, stop)))
+    monkeypatch.setattr(LevelStore, "compact", lambda _store, start, stop, _bytes_max: compacted.append((start, stop)))
     gap, count = keys.BATCH + b"a", compaction.HOLES_MAX // 200
     for number in range(200):
         node.reclaiming.applied([Erased(((gap, gap + bytes((number,))),), 0, is_over=False, hole_count=count)])
     assert compacted == [(gap, gap + bytes((199,)))]
+
+
+@pytest.mark.slow
+def test_a_few_deletions_that_span_the_store_are_compacted_in_slices(tmp_path: Path) -> None:
+    def tables() -> set[Path]:
+        return set(tmp_path.glob("*.ldb"))
+
+    def submit(steps, done) -> None:
+        before = tables()
+        AtOnce().submit(steps, lambda _error: None)
+        written.append(sum(table.stat().st_size for table in tables() - before))
+        done(None)
+
+    written: list[int] = []
+    rows = [keys.BATCH + number.to_bytes(8, "big") for number in range(1000)]
+    with closing(LevelStore.open(str(tmp_path))) as store:
+        for key in rows:
+            store.write([(key, bytes(100_000))])
+        store.compact(b"", b"\xff")
+        full_bytes = sum(table.stat().st_size for table in tables())
+        store.write([(key, None) for key in rows[::20]])
+        worker = SimpleNamespace(submit=submit)
+        reclaiming = Compaction(lambda: store, worker, ManualClock(), pytest.fail, mark_bytes=lambda: 64 * MIB)
+        reclaiming.applied([Erased(((rows[0], rows[-1]),), 50 * 100_000, is_over=True)])
+        assert sum(table.stat().st_size for table in tables()) < full_bytes - 49 * 100_000
+    assert max(written) < 32 * MIB, "one step has needed more than half of the mark"
 
 
 def compaction_of_three_ranges():
@@ -233,7 +260,7 @@ def compaction_of_three_ranges():
         return ran
 
     queue, ran = [], []
-    stores = [SimpleNamespace(has_snapshots=False, compact=lambda start, _: ran.append(start[-1:]), drop_history=id)]
+    stores = [SimpleNamespace(has_snapshots=False, compact=lambda start, *_: ran.append(start[-1:]), drop_history=id)]
     worker = SimpleNamespace(submit=lambda steps, done: queue.append((steps, done)))
     reclaiming = Compaction(lambda: stores[-1], worker, ManualClock(), pytest.fail)
     for name in (b"a", b"c", b"e"):

@@ -190,7 +190,7 @@ class SimStore(_Reads):
     def drop_history(self, bytes_min: int) -> None:
         """This store keeps no records of its work."""
 
-    def compact(self, start: bytes, stop: bytes) -> None:
+    def compact(self, start: bytes, stop: bytes, bytes_max: int | None = None) -> None:
         self._process.touch("store compact")
         self._check_not_closed()
 

@@ -87,7 +87,7 @@ class HandStore(MemoryStore):
     def flush(self) -> None:
         self._refuse(is_over=self.is_closed)
 
-    def compact(self, start: bytes, stop: bytes) -> None:
+    def compact(self, start: bytes, stop: bytes, bytes_max: int | None = None) -> None:
         self._refuse(is_over=self.is_closed)
 
     def retire(self) -> None:
