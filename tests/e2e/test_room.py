@@ -77,7 +77,7 @@ async def test_a_waiting_forward_leads_to_the_limit_to_raise(page, cluster):
 
 async def test_lost_dead_letters_show_on_their_topic(page, cluster):
     await dead_letters(cluster.http, cluster["n1"].url, "mails", 5)
-    await call(cluster, "PATCH", "mails.dead", {"retention": {"messages": 2}})
+    await call(cluster, "PATCH", "mails.dead", {"retention": {"messages": 2}, "overflow": "drop-oldest"})
     await opened(page, cluster["n1"].url, "#/topics?filter=mails")
     await expect(page.locator("tr[data-key='mails'] [data-label=Dead] small")).to_have_text("3 lost")
     await expect(page.locator("tr[data-key='mails.dead']")).to_contain_text("Lost messages")

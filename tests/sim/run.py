@@ -15,14 +15,13 @@ from dataclasses import dataclass, field
 from random import Random
 
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
 from falconq_cluster.machine.format.keys import KeptKind
 from falconq_cluster.machine.format.rows import Sweep
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.retention import removes_settled
-from falconq_cluster.machine.stored_settings import Retention
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read

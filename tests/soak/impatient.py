@@ -82,7 +82,9 @@ class Impatient(Actor):
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # The usual 1,024 are less than a wave.
         for topic in (IDLE, BUSY, PARKED):
-            await make_topic(world, topic, leaseMs=1000, maxDeliveries=0, retention={"messages": 1000})
+            await make_topic(
+                world, topic, leaseMs=1000, maxDeliveries=0, retention={"messages": 1000}, overflow="drop-oldest"
+            )
             await make_consumer(world, topic, "worker")
         self._sqs = Sqs(world, await world.create_token("publish", "consume", "manage"))
         required(await self._sqs.retry("CreateQueue", QueueName=FAMILY))

@@ -29,8 +29,8 @@ class Recent(Actor):
     features = ("batch beyond a message limit", "batch beyond a byte limit", "purge", "topic changed", "topic deleted")
 
     async def prepare(self) -> None:
-        await make_topic(self.world, self.topic, retention={"messages": self.kept})
-        await make_topic(self.world, "bin", retention={"bytes": BIN_BYTES})
+        await make_topic(self.world, self.topic, retention={"messages": self.kept}, overflow="drop-oldest")
+        await make_topic(self.world, "bin", retention={"bytes": BIN_BYTES}, overflow="drop-oldest")
 
     async def step(self, task: int) -> None:
         world = self.world

@@ -14,9 +14,9 @@ from falconq_cluster.assembly import capacity_from
 from falconq_cluster.config.addresses import Address, parse_peers
 from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.settings import Settings, load_settings
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.commands.capacity import Capacity
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.units import parse_duration_ms, parse_size
 
 ISSUER = {"jwt_issuer": "i", "jwt_keys": "https://i/keys", "jwt_roles": "sub=a -> admin"}

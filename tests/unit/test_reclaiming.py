@@ -28,7 +28,7 @@ from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.node import compaction
 from falconq_cluster.node.compaction import COMPACTED_BYTES_MIN, Compaction
@@ -96,7 +96,7 @@ def publish(node: Node, mib: int) -> Iterator[int]:
 
 @pytest.mark.slow
 def test_the_files_of_a_topic_with_a_limit_do_not_grow_with_what_is_published(node: Node) -> None:
-    given = TopicSettings(retention=Retention(bytes=16 * MIB))
+    given = TopicSettings(retention=Retention(bytes=16 * MIB), overflow=DROP_OLDEST)
     node.send(SetTopic(0, "t", 0, is_change=False, given=given))
     largest = max(publish(node, 150))
     print(f"\n150 MiB published, 16 kept: the files had {largest / MIB:.0f} MiB at most")

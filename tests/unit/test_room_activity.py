@@ -10,7 +10,7 @@ from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.topics import ConfigureTopic, Purge
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.room.quota_refusals import exceeded
-from falconq_cluster.machine.stored_settings import REJECT, Quotas, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, TopicSettings
 from falconq_cluster.node.dead_letter_risk import risk_of
 from tests.unit.gateway.rig import running_gateway
 from tests.unit.machine.dead_topics import lease, settle
@@ -119,7 +119,7 @@ async def test_topics_show_their_kind_and_fill_level_and_need_attention_before_t
         configure(node, name, Retention(messages=10, acked=True), REJECT, is_work_queue=True)
         node.put(name, count)
         node.subscribe(name)
-    configure(node, "dropping", Retention(messages=10))
+    configure(node, "dropping", Retention(messages=10), DROP_OLDEST)
     node.put("dropping", 10)
     node.put("large", 2)
     configure(node, "large", quotas=Quotas(stored_bytes=node.machine.state.topics["large"].stored_bytes * 4 // 3))
@@ -142,7 +142,7 @@ async def test_losses_count_for_each_consumer_for_15_minutes_also_without_worker
     node.subscribe("t", "absent")
     node.work("t", 2)
     take(node, 1)
-    configure(node, "t", Retention(messages=6))
+    configure(node, "t", Retention(messages=6), DROP_OLDEST)
     trim(node)
     node.wait()
     row = await topic_row(node)
@@ -170,7 +170,7 @@ async def test_a_replay_is_no_loss_even_if_the_node_serves_before_its_leader_has
     restarted.put("t", 5)
     restarted.subscribe("t")
     restarted.wait(2)
-    configure(restarted, "t", Retention(messages=2))
+    configure(restarted, "t", Retention(messages=2), DROP_OLDEST)
     trim(restarted)
     restarted.raft.is_serving, restarted.raft.term = True, 1
     restarted.wait(2)
@@ -191,13 +191,13 @@ async def test_settled_purged_and_unwanted_messages_are_no_loss(node):
     node.command(Purge(0, "t"))
     node.wait()
     trim(node)
-    configure(node, "log", Retention(messages=1))
+    configure(node, "log", Retention(messages=1), DROP_OLDEST)
     node.put("log", 5)
     trim(node, "log")
     node.subscribe("log")
     node.wait(15)
     assert node.sampler.lost == {}
-    configure(node, "t", Retention(ms=1000, acked=True))
+    configure(node, "t", Retention(ms=1000, acked=True), DROP_OLDEST)
     node.put("t", 3)
     node.wait(2)
     trim(node)
@@ -214,7 +214,7 @@ async def test_only_dead_letters_that_are_not_settled_are_at_risk(node):
         node.put("t", 1)
         node.work("t", 1, SettleKind.REJECT)
         node.wait(10)
-    configure(node, "t.dead", Retention(ms=100_000, messages=8))
+    configure(node, "t.dead", Retention(ms=100_000, messages=8), DROP_OLDEST)
     assert risk() == (60_000, 0.5)
     node.work("t.dead", 1)
     assert (risk(), risk(reads_consumers=False)) == ((70_000, 0.375), (60_000, 0.5))

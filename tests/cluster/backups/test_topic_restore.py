@@ -150,7 +150,7 @@ async def back_up_a_month_ago(tmp_path):
     node.start(LD_PRELOAD=str(build_shim(tmp_path, "clock")), DISK_SHIM_CONTROL=str(control))
     try:
         async with AsyncClient(node.url, token=TOKEN, timeout_s=DEADLINE_SECONDS) as client:
-            await client.put_topic("orders", {"retention": {"ms": HOUR_MS}})
+            await client.put_topic("orders", {"retention": {"ms": HOUR_MS}, "overflow": "drop-oldest"})
             await client.put_consumer("orders", "billing")
             await client.put_schedule("orders", "daily", "scheduled", every_ms=1000 * DAY_S)
             await client.publish_batch("orders", [*range(600), NewMessage("expired", ttl_ms=HOUR_MS)])
@@ -195,7 +195,7 @@ async def test_a_standalone_node_changes_nothing_while_it_is_only_read(tmp_path,
     real.start()
     await real.wait_ready()
     async with AsyncClient(real["n1"].url, token=TOKEN, timeout_s=DEADLINE_SECONDS) as client:
-        await client.put_topic("orders", {"maxDeliveries": 1, "retention": {"ms": SOON_MS}})
+        await client.put_topic("orders", {"maxDeliveries": 1, "retention": {"ms": SOON_MS}, "overflow": "drop-oldest"})
         await client.put_consumer("orders", "billing", {"leaseMs": SOON_MS})
         token = await client.create_token("reader", ["admin"], ttl_ms=SOON_MS)
         await client.put_schedule("orders", "often", "scheduled", every_ms=SOON_MS)

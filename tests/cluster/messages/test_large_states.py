@@ -62,7 +62,7 @@ def ids(messages):
 )
 def test_a_long_job_is_not_dropped_for_the_room_of_acknowledged_messages(client, limit, consumers, batch):
     topic = f"long-job-{len(consumers)}"
-    client.put_topic(topic, {"retention": {"acked": True, **limit}})
+    client.put_topic(topic, {"retention": {"acked": True, **limit}, "overflow": "drop-oldest"})
     for name in consumers:
         client.put_consumer(topic, name)
     client.publish(topic, "long")
@@ -85,7 +85,7 @@ def test_a_long_job_is_not_dropped_for_the_room_of_acknowledged_messages(client,
 
 
 def test_a_work_queue_drops_exactly_the_excess_of_its_unsettled_messages(client):
-    client.put_topic("excess", {"retention": {"acked": True, "bytes": MIB}})
+    client.put_topic("excess", {"retention": {"acked": True, "bytes": MIB}, "overflow": "drop-oldest"})
     client.put_consumer("excess", "workers")
     publish(client, "excess", [NewMessage("x" * 40_000), *map(NewMessage, range(99))])
     publish(client, "excess", [NewMessage("y" * 515_000), NewMessage("z" * 515_000)])

@@ -23,7 +23,7 @@ async def test_a_topic_keeps_its_newest_messages_over_a_kill_of_the_leader_and_a
     cluster: Cluster, http: Http
 ) -> None:
     nodes = list(cluster.nodes.values())
-    topic = {"retention": {"messages": KEPT}}
+    topic = {"retention": {"messages": KEPT}, "overflow": "drop-oldest"}
     assert (await http.call("PUT", f"{nodes[0].url}/v1/topics/t", json=topic)).status == 201
     numbers = iter(range(MESSAGES))
     published = 0

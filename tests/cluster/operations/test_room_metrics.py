@@ -78,7 +78,13 @@ async def test_topics_without_series_of_their_own_hide_no_full_topic_wait_or_exp
     for topic, age_ms, most in (("a", 900_000, 10), ("b", 600_000, 4), ("c", 800_000, 20)):
         await call(http, node, "PUT", f"topics/{topic}", {"quotas": {"storedBytes": 10**9}})
         await dead_letters(http, node.url, topic, 2)
-        await call(http, node, "PATCH", f"topics/{topic}.dead", {"retention": {"ms": age_ms, "messages": most}})
+        await call(
+            http,
+            node,
+            "PATCH",
+            f"topics/{topic}.dead",
+            {"retention": {"ms": age_ms, "messages": most}, "overflow": "drop-oldest"},
+        )
     async with full_pipeline(http, node.url):
         assert await rows(http, node, "waiting_for_room") == {"(other) retention": 1}
         assert (await rows(http, node, "topic_fill_ratio"))["(other)"] > 1
@@ -90,11 +96,11 @@ async def test_the_first_loss_shows_on_every_node_and_neither_a_replay_nor_an_el
     cluster = await started(make_cluster)
     nodes, leader = list(cluster.nodes.values()), await cluster.leader()
     await asyncio.gather(*(has_sampled_twice(http, node) for node in nodes))
-    await call(http, leader, "PUT", "topics/slow", {"retention": {"messages": 2}})
+    await call(http, leader, "PUT", "topics/slow", {"retention": {"messages": 2}, "overflow": "drop-oldest"})
     await call(http, leader, "PUT", "topics/slow/consumers/absent", {})
     await call(http, leader, "POST", "topics/slow/messages:batch", [{"message": 1}] * 3)
     await dead_letters(http, leader.url, "jobs", 5)
-    await call(http, leader, "PATCH", "topics/jobs.dead", {"retention": {"messages": 2}})
+    await call(http, leader, "PATCH", "topics/jobs.dead", {"retention": {"messages": 2}, "overflow": "drop-oldest"})
     for node in nodes:
         await shows(http, node, RECENTLY_LOST, {"slow": 1, "jobs.dead": 3})
     cluster.kill_all()
@@ -112,7 +118,7 @@ async def test_the_first_loss_shows_on_every_node_and_neither_a_replay_nor_an_el
 async def test_what_retention_drops_right_after_an_outage_is_a_new_loss(make_cluster, http):
     cluster = await started(make_cluster, count=1)
     node, request = cluster["n1"], partial(call, http, cluster["n1"])
-    await request("PUT", "topics/jobs", {"workQueue": True, "retention": {"ms": 3000}})
+    await request("PUT", "topics/jobs", {"retention": {"ms": 3000, "acked": True}, "overflow": "drop-oldest"})
     await request("POST", "topics/jobs/messages:batch", [{"message": 1}] * 3)
     node.kill()
     too_old_at = time.time() + 3
@@ -128,7 +134,7 @@ async def test_a_topic_that_moves_to_another_shard_brings_no_new_loss(tmp_path, 
         await shards.place(slow="shard-0")
         source, target = shards.node("shard-0"), shards.node("shard-1")
         await asyncio.gather(has_sampled_twice(http, source), has_sampled_twice(http, target))
-        await call(http, source, "PUT", "topics/slow", {"retention": {"messages": 2}})
+        await call(http, source, "PUT", "topics/slow", {"retention": {"messages": 2}, "overflow": "drop-oldest"})
         await call(http, source, "PUT", "topics/slow/consumers/absent", {})
         await call(http, source, "POST", "topics/slow/messages:batch", [{"message": 1}] * 7)
         await shows(http, source, RECENTLY_LOST, {"slow": 5})

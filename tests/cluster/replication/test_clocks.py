@@ -63,7 +63,7 @@ async def test_log_time_follows_a_majority_and_no_lease_ends_and_no_message_is_r
     await clocks.start()
     leader, (follower, _) = await cluster.leader(), await cluster.followers()
     async with AsyncClient([node.url for node in cluster.running]) as client:
-        await client.put_topic("jobs", {"retention": {"ms": HOUR_MS}})
+        await client.put_topic("jobs", {"retention": {"ms": HOUR_MS}, "overflow": "drop-oldest"})
         await client.publish_batch("jobs", ["leased", "waiting"])
         await client.publish("jobs", "delayed", delay_ms=2 * HOUR_MS)
         [leased] = await client.pull("jobs", "c", count=1, lease_ms=600_000)

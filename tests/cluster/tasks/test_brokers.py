@@ -146,6 +146,7 @@ async def test_a_worker_makes_its_consumer_permanent(url, client, queue, library
     client.publish(queue, "no task")
     if was_pulled:
         client.pull(queue, library)
+        client.put_consumer(queue, library, {"expireAfterMs": "7d"})
         assert client.consumer(queue, library).expire_after_ms > 0
     client.publish(queue, "no task")
     if library == "celery":

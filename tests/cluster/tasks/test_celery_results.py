@@ -132,7 +132,7 @@ def test_an_age_limit_is_removed_only_if_it_would_drop_results(make_app: MakeApp
     def limits() -> dict[str, int]:
         return {name: limit for name, limit in client.topic(topic).settings["retention"].items() if limit}
 
-    client.put_topic(topic, {"retention": retention})
+    client.put_topic(topic, {"retention": retention, "overflow": "drop-oldest"})
     make_app(result_expires=60).backend.mark_as_done("brief", 1)
     make_app(result_expires=None).backend.forget("brief")
     assert limits() == retention

@@ -16,7 +16,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSet
 from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
 from falconq_cluster.machine.versions import OVERFLOW_VERSION
 from falconq_cluster.machine.views.topics import Views
 from tests.costs import check_reads
@@ -45,7 +45,11 @@ class BusyQueue(Workload):
         ordering, per_key = random.choice(((Ordering.NONE, 1), (Ordering.KEY, 100)))
         retention = Retention(bytes=UNSETTLED_MAX * RECORD_BYTES, acked=True)
         given = TopicSettings(
-            in_flight_max=UNSETTLED_MAX, deliveries_max=0, retry=Retry(500, 2000), retention=retention
+            in_flight_max=UNSETTLED_MAX,
+            deliveries_max=0,
+            retry=Retry(500, 2000),
+            retention=retention,
+            overflow=DROP_OLDEST,
         )
         topic = SetFairTopic(0, TOPIC, ANY_VERSION, False, given, fairness=random.choice(("none", "key")))
         consumer = SetBatchingConsumer(

@@ -27,7 +27,6 @@ from falconq_cluster.broker.api.token_quota import TokenLimits
 from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.broker.proposals.waiters import accepted
 from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.codec import AnyOperation
@@ -39,7 +38,9 @@ from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import (
     BY_KEY,
+    DROP_OLDEST,
     NO_RATE,
+    RETENTION_DEFAULT_MS,
     UNFAIR,
     Quotas,
     Rate,
@@ -157,6 +158,7 @@ class SharedTopics(BrokerClients):
             deliveries_max=2 if self._has("leases") else 0,
             retry=Retry(0, 0),
             retention=random.choice(limits) if self._has("retention") else None,
+            overflow=DROP_OLDEST if self._has("retention") else None,
         )
         names = [*random.sample(CONSUMERS, random.randint(2, 3)), READER]
         random.shuffle(names)

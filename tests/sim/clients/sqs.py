@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from itertools import count
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE, Leased, LeaseEach, LeasePullExisting
 from falconq_cluster.machine.commands.edit import RedriveFromQueue
@@ -25,7 +24,7 @@ from falconq_cluster.machine.commands.sqs import (
 )
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import LEASE_MS_MAX
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, RETENTION_DEFAULT_MS
 from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.storage.store import StoreClosedError
 from tests.sim.clients import workload

@@ -25,7 +25,7 @@ from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
 from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetFairTopic, SetTopicWithDefault, TopicSet
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.publishers import Request
 from tests.sim.clients.workers import settlements
@@ -51,7 +51,7 @@ class Tenants(Workload):
 
     def start(self) -> None:
         retention = self._random.choice((Retention(messages=60), Retention(acked=True), Retention()))
-        given = TopicSettings(deliveries_max=0, retry=Retry(0, 0), retention=retention)
+        given = TopicSettings(deliveries_max=0, retry=Retry(0, 0), retention=retention, overflow=DROP_OLDEST)
         ordered = ConsumerSettings(ordering=Ordering.KEY)
         self._set_up(
             SetFairTopic(0, TENANTS, ANY_VERSION, is_change=False, given=given, fairness="key"),

@@ -60,7 +60,7 @@ async def rejecting(client: Client) -> None:
 
 async def dropping_oldest(client: Client) -> None:
     """The newest messages are kept, under a message limit and under a byte limit."""
-    await client.make(retention={"messages": ROOM})
+    await client.make(retention={"messages": ROOM}, overflow="drop-oldest")
     for number in range(2 * ROOM):
         await client.one({"message": number})
     await _until(client, "retention enforces its limit", lambda kept: len(kept) <= ROOM)
@@ -87,7 +87,7 @@ async def dropping_lowest(client: Client) -> None:
 
 async def ageing(client: Client) -> None:
     """A message is trimmed when it is too old, and not before."""
-    await client.make(retention={"ms": KEPT_MS})
+    await client.make(retention={"ms": KEPT_MS}, overflow="drop-oldest")
     outcome = await client.one({"message": 1})
     surely = outcome.sent + KEPT_MS / 1000 * (1 - CLOCK_SLACK)
     while True:

@@ -13,7 +13,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.delivery.results import peeked, replayed
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
-from falconq_cluster.machine.stored_settings import DROP_LOWEST, Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, Retention, TopicConfig, TopicSettings
 from falconq_cluster.machine.views.reading import ReadUnfinishedError
 from tests.unit.broker.service_rig import Rig
 from tests.unit.machine.helpers import START_MS, Node, append
@@ -99,7 +99,9 @@ def test_of_several_partitions_one_is_named():
 def test_what_is_not_kept_is_gone_and_the_lowest_offset_is_told():
     node = Node()
     node.publish(*"abcdef")
-    node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=Retention(messages=2))))
+    node.result(
+        SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=Retention(messages=2), overflow=DROP_OLDEST))
+    )
     node.command(trim_now(node.machine, ["t"], node.now_ms))
     error = refused(node, offset=3)
     assert (error.code.code, error.code.status, error.details["firstOffset"]) == ("offset_gone", 410, 4)

@@ -11,7 +11,7 @@ from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.deliver import AckRanges, LeasePull, LeaseRange
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
 from falconq_cluster.machine.views import retention_scan
 from tests.unit.broker.loopback import Loopback, Member, append, pull, settled
@@ -21,7 +21,7 @@ LOOK_MS = BrokerLimits().retention_interval_ms
 
 
 def keep(cluster: Loopback, retention: Retention, topic: str = "t") -> None:
-    given = TopicSettings(retention=retention)
+    given = TopicSettings(retention=retention, overflow=DROP_OLDEST)
     cluster["n1"].submit(SetTopic(0, topic, 0, is_change=False, given=given))
     cluster.settle()
 

@@ -29,6 +29,7 @@ from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import (
     AGED,
+    DROP_OLDEST,
     WEIGHTED,
     Retention,
     Retry,
@@ -322,7 +323,7 @@ class AmendingAndModel(RuleBasedStateMachine):
 
     @rule(messages=st.sampled_from([0, 0, 3, 8]), acked=st.booleans(), is_all=st.booleans())
     def trim(self, messages: int, acked: bool, is_all: bool) -> None:
-        given = TopicSettings(retention=Retention(messages=messages, acked=acked))
+        given = TopicSettings(retention=Retention(messages=messages, acked=acked), overflow=DROP_OLDEST)
         self.send(SetTopic(0, "t", 0, is_change=True, given=given))
         self.send(trim_now(self.node.machine, ["t"], self.node.now_ms))
         while is_all and self.is_due():
@@ -386,7 +387,7 @@ class AmendingAndModel(RuleBasedStateMachine):
         assert self.node.everything() == self.restarting.everything()
 
     def nothing_is_left_when_all_is_trimmed(self) -> None:
-        given = TopicSettings(retention=Retention(ms=1000))
+        given = TopicSettings(retention=Retention(ms=1000), overflow=DROP_OLDEST)
         self.send(SetTopic(0, "t", 0, is_change=True, given=given))
         self.node.now_ms += 10_000
         while self.is_due():

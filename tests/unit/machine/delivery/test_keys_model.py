@@ -23,7 +23,7 @@ from falconq_cluster.machine.delivery import key_index, key_queues, taken
 from falconq_cluster.machine.format.rows import RUN
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations import append
-from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler
+from falconq_cluster.machine.stored_settings import AGED, DROP_OLDEST, WEIGHTED, Retention, Scheduler
 from tests.unit.machine.helpers import Node, problems_of, pull
 from tests.unit.machine.keyed import (
     LEASE_MS,
@@ -245,7 +245,7 @@ class Model:
             self.node.result(Purge(0, "t"))
         else:
             retention = Retention(messages=self.random.choice((20, 60, 200)), acked=self.random.random() < 0.5)
-            self.node.result(set_topic(retention=retention))
+            self.node.result(set_topic(retention=retention, overflow=DROP_OLDEST))
             self.node.command(trim_now(self.node.machine, ["t"], self.node.now_ms))
         for message in [each for each in self.waiting if self.is_trimmed(each)]:
             self.waiting.remove(message)

@@ -30,7 +30,15 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import InFlightRow
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
-from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, Retention, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    AGED,
+    DROP_OLDEST,
+    WEIGHTED,
+    Retention,
+    Scheduler,
+    TopicConfig,
+    TopicSettings,
+)
 from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LATEST_VERSION
 from tests.unit.machine.helpers import AT_ONCE, Node
 from tests.unit.machine.scans import trim_now
@@ -142,7 +150,7 @@ def test_whoever_waits_is_told_when_a_key_is_free_because_its_message_was_buried
     node.now_ms += 1000
     assert told in node.command(Expire([("t", "c")], [])).events
     assert places(node.result(lease())) == [(0, 1)]
-    kept = TopicSettings(retention=Retention(messages=1), deliveries_max=0)
+    kept = TopicSettings(retention=Retention(messages=1), overflow=DROP_OLDEST, deliveries_max=0)
     node.result(SetTopic(0, "t", ANY_VERSION, is_change=True, given=kept))
     node.result(put("a"))
     assert any(told in node.command(trim_now(node.machine, ["t"], node.now_ms)).events for _ in range(2))

@@ -14,7 +14,15 @@ from falconq_cluster.machine.events import MessagesExpired
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.stored_settings import AGED, Retention, Retry, Scheduler, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    AGED,
+    DROP_OLDEST,
+    Retention,
+    Retry,
+    Scheduler,
+    TopicConfig,
+    TopicSettings,
+)
 from falconq_cluster.machine.versions import KEY_QUEUES_VERSION, LATEST_VERSION
 from tests.unit.machine.dead_topics import marks
 from tests.unit.machine.edits import cancel, cancelling, change, changing, locate
@@ -193,7 +201,9 @@ def test_an_attempt_is_repeated_as_it_was_after_its_batch_was_split_and_trimmed_
     node = Node()
     ids = published(node, *"abcdef")
     assert node.consume(3, attempt="x") == ["a", "b", "c"]
-    node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=Retention(messages=5))))
+    node.result(
+        SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=Retention(messages=5), overflow=DROP_OLDEST))
+    )
     node.command(trim_now(node.machine, ["t"], node.now_ms))
     assert cancel(node, ids[4]) == "done"
     node.command(trim_now(node.machine, ["t"], node.now_ms))
@@ -294,7 +304,7 @@ def test_parts_of_a_batch_that_was_trimmed_in_part_add_up_to_nothing_once_all_is
 
 
 def keep(node: Node, retention: Retention) -> None:
-    node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=retention)))
+    node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=retention, overflow=DROP_OLDEST)))
     while is_due(node.machine, "t", node.now_ms):
         node.command(trim_now(node.machine, ["t"], node.now_ms))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.state.levels import Cursor
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from tests.unit.machine.edits import cancel
 from tests.unit.machine.helpers import Node
 from tests.unit.machine.scans import is_due, trim_now
@@ -20,7 +20,9 @@ def test_a_cursor_that_was_moved_behind_what_is_trimmed_stands_after_a_split_whe
     node = Node()
     appended = node.publish("a", "b", "c")
     node.result(SetConsumer(0, "t", "c", ConsumerSettings()))
-    node.result(SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=Retention(messages=2))))
+    node.result(
+        SetTopic(0, "t", 0, is_change=True, given=TopicSettings(retention=Retention(messages=2), overflow=DROP_OLDEST))
+    )
     while is_due(node.machine, "t", node.now_ms):
         node.command(trim_now(node.machine, ["t"], node.now_ms))
     assert (cursor(node).batch_offset, cursor(node).next_offset) == (0, 1)

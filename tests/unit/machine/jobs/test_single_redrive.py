@@ -8,7 +8,7 @@ from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.consumers import Redrive, Redriven
 from falconq_cluster.machine.commands.edit import RedriveMessage
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic, SetTopic
-from falconq_cluster.machine.stored_settings import Quotas, Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Quotas, Retention, TopicSettings
 from tests.unit.machine.dead_topics import dead_lettered, lease, marks, stored
 from tests.unit.machine.edits import cancel, split_id
 from tests.unit.machine.helpers import Node
@@ -63,7 +63,11 @@ def test_the_count_stays_exact_through_cancels_retention_and_a_purge(node: Node)
     node.command(redriving(node, first.message))
     cancel(node, last.id, topic="t.dead")
     assert count(node) == 7
-    node.command(SetTopic(0, "t.dead", 0, is_change=True, given=TopicSettings(retention=Retention(messages=5))))
+    node.command(
+        SetTopic(
+            0, "t.dead", 0, is_change=True, given=TopicSettings(retention=Retention(messages=5), overflow=DROP_OLDEST)
+        )
+    )
     for _ in range(3):
         node.command(remove_settled_now(node.machine, "t.dead", node.now_ms))
     assert count(node) == 5, "the placeholders go before any dead letter"

@@ -84,7 +84,7 @@ from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION, MOVED_IDS_VERSION
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
@@ -458,7 +458,9 @@ class StragglerRun(Run):
         w.topic_names, w.topic = ["orders"], "orders"
         w.consumer_names = w.consumer_names[: w.pick(1, 2)]
         given = TopicSettings(
-            w.pick(1, 2), retention=Retention(0, w.pick(0, 0, 1500), w.pick(0, 0, 40, 10_000), acked=True)
+            w.pick(1, 2),
+            retention=Retention(0, w.pick(0, 0, 1500), w.pick(0, 0, 40, 10_000), acked=True),
+            overflow=DROP_OLDEST,
         )
         self._apply(SetFairTopic(0, w.topic, ANY_VERSION, False, given, fairness=w.pick("none", "key")))
         others = Seek, SetConsumer, DeleteConsumer, CancelMessage, ChangeMessage, Pull, Expire, ReleaseDelayed
@@ -488,7 +490,9 @@ class ExpiringRun(Run):
         w.consumer_names = w.consumer_names[:2]
         w.set_rate("times to live", w.pick(0.5, 0.9))
         limit = w.pick({"messages": 20}, {"messages": 100}, {"bytes": 1500})
-        given = TopicSettings(w.pick(1, 2), retention=Retention(acked=w.pick(True, False), **limit))
+        given = TopicSettings(
+            w.pick(1, 2), retention=Retention(acked=w.pick(True, False), **limit), overflow=DROP_OLDEST
+        )
         self._apply(SetFairTopic(0, w.topic, ANY_VERSION, False, given, fairness=w.pick("none", "key", "key")))
         others = Seek, SetConsumer, DeleteConsumer, ChangeMessage, Pull, ReleaseDelayed, SetClockBack, AppendManyKept
         self.weights = {AppendMany: 6, RemoveSettled: 4, ApplyRetention: 1, Settle: 1, Expire: 1, CancelMessage: 1}

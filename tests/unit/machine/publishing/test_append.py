@@ -2,11 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.append import Append, Appended
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.events import LevelGrew, TopicChanged
-from falconq_cluster.machine.stored_settings import Retention, TopicConfig
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention, TopicConfig
 from tests.unit.machine.helpers import START_MS, Node, append
 
 

@@ -1,4 +1,8 @@
-"""The default expiry of a consumer never makes its successor repeat a finished message."""
+"""The expiry of consumers.
+
+Before cluster version 14, a consumer that a pull created had a default expiry, which never made its successor repeat a
+finished message. Old logs replay by those rules.
+"""
 
 import pytest
 
@@ -16,7 +20,7 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, ConfigureTopic
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import LATEST, REJECT, Retention, TopicSettings
-from falconq_cluster.machine.versions import KEPT_CONSUMERS_VERSION, LATEST_VERSION
+from falconq_cluster.machine.versions import KEPT_CONSUMERS_VERSION, LATEST_VERSION, NAMED_EXPIRY_VERSION
 from tests.unit.machine.delays import expiring
 from tests.unit.machine.helpers import AT_ONCE, node_of_version
 from tests.unit.machine.keyed import Worker, lease, put, set_topic
@@ -24,9 +28,10 @@ from tests.unit.machine.retention import kept, trim
 from tests.unit.machine.scans import remove_settled_now
 
 DAY_MS = 86_400_000
+DEFAULT_EXPIRY_VERSION = NAMED_EXPIRY_VERSION - 1
 
 
-def with_jobs(version=LATEST_VERSION, consumers_max=10, **settings):
+def with_jobs(version=DEFAULT_EXPIRY_VERSION, consumers_max=10, **settings):
     """Returns a node with three jobs, and a worker whose pull has created its consumer and leased them."""
     node = node_of_version(version, MachineLimits(consumers_per_topic_max=consumers_max))
     node.command(set_topic(retry=AT_ONCE, **settings), lease())
@@ -80,7 +85,7 @@ def test_a_consumer_that_holds_up_a_work_queue_expires_if_the_topic_has_only_its
 @pytest.mark.parametrize("fairness", ["none", "key"])
 @pytest.mark.parametrize("has_other_settled", [True, False])
 def test_a_forgotten_consumer_expires_if_it_alone_keeps_its_finished_job_in_a_work_queue(has_other_settled, fairness):
-    node = node_of_version()
+    node = node_of_version(DEFAULT_EXPIRY_VERSION)
     node.command(set_topic(fairness, retention=Retention(acked=True)), put(*(f"a{number}" for number in range(10))))
     worker = Worker(node)
     worker.ack(worker.pull(2)[1])
@@ -97,7 +102,7 @@ def test_a_forgotten_consumer_expires_if_it_alone_keeps_its_finished_job_in_a_wo
 
 
 def test_expired_messages_that_the_leader_skips_for_an_unused_consumer_do_not_keep_it():
-    node = node_of_version()
+    node = node_of_version(DEFAULT_EXPIRY_VERSION)
     node.command(set_topic(), lease())
     node.now_ms += 2 * DAY_MS
     node.command(expiring("late", ttl_ms=1))
@@ -117,18 +122,19 @@ def test_a_consumer_expires_on_time(given):
     assert not exists_after(node, EXPIRE_AFTER_MS)
 
 
-def test_an_expiry_that_somebody_has_chosen_applies_on_time():
-    node, worker = with_jobs()
+@pytest.mark.parametrize("version", [DEFAULT_EXPIRY_VERSION, LATEST_VERSION])
+def test_an_expiry_that_somebody_has_chosen_applies_on_time(version):
+    node, worker = with_jobs(version)
     worker.ack("a1", "b1", "c1")
     node.command(SetConsumer(0, "t", "c", ConsumerSettings(expire_after_ms=DAY_MS)))
     assert not exists_after(node, DAY_MS)
 
 
-def with_slow_consumer(**later):
+def with_slow_consumer(version=DEFAULT_EXPIRY_VERSION, **later):
     """Returns a node whose consumer `c` has not finished its jobs, while `fast` has."""
-    node, _ = with_jobs(retention=Retention(acked=True), overflow=REJECT)
+    node, _ = with_jobs(version, retention=Retention(acked=True), overflow=REJECT)
     node.command(ConfigureTopic(0, "t", ANY_VERSION, False, TopicSettings(), later=LaterTopicSettings(**later)))
-    node.command(lease(10, consumer="fast", auto_commit=True))
+    node.command(SetConsumer(0, "t", "fast", ConsumerSettings()), lease(10, consumer="fast", auto_commit=True))
     return node
 
 
@@ -148,10 +154,12 @@ def test_the_week_of_a_slower_consumer_begins_when_another_one_returns():
 
 
 @pytest.mark.parametrize("expire_after_ms", [EXPIRE_AFTER_MS, DAY_MS])
-def test_no_consumer_of_a_work_queue_expires_with_unfinished_jobs(expire_after_ms):
-    node = with_slow_consumer(is_work_queue=True)
+@pytest.mark.parametrize("version", [DEFAULT_EXPIRY_VERSION, LATEST_VERSION])
+def test_no_consumer_of_a_work_queue_expires_with_unfinished_jobs(version, expire_after_ms):
+    node = with_slow_consumer(version, is_work_queue=True)
     node.command(SetConsumer(0, "t", "c", ConsumerSettings(expire_after_ms=expire_after_ms)))
     work_for_days(node, 30)
     assert exists_after(node, 0)
     node.command(Seek(0, "t", "c", Start(StartKind.LATEST)))
-    assert exists_after(node, 30 * DAY_MS) == (expire_after_ms == EXPIRE_AFTER_MS)
+    is_default = expire_after_ms == EXPIRE_AFTER_MS and version == DEFAULT_EXPIRY_VERSION
+    assert exists_after(node, 30 * DAY_MS) == is_default

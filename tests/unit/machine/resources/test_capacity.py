@@ -7,7 +7,6 @@ from dataclasses import fields, replace
 import msgspec
 import pytest
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.append import Appended, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.capacity import CEILINGS, Capacity, WithinCapacity, capacity_of, limits_within
@@ -17,7 +16,7 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, Topic
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.operations.topics import RETENTION_MS_MAX
-from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append, pull
 
 OWN = MachineLimits()

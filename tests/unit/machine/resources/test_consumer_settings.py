@@ -49,7 +49,7 @@ def test_a_consumer_that_a_pull_creates_starts_where_its_topic_says(operation: A
     node.publish("2", partition=1)
     assert not isinstance(node.result(operation), Refused)
     node.reload()
-    assert config(node) == ConsumerConfig(Start(StartKind.LATEST))
+    assert config(node) == ConsumerConfig(Start(StartKind.LATEST), expire_after_ms=0)
     node.publish("3", partition=1)
     assert node.consume() == ["3"]
 
@@ -103,11 +103,12 @@ def test_a_start_that_can_not_be_honoured_is_refused_and_names_seek() -> None:
     assert node.consume() == []
 
 
-def test_only_a_consumer_that_a_pull_created_expires_by_itself_and_an_event_says_so() -> None:
+def test_only_a_consumer_with_an_expiry_expires_and_an_event_says_so() -> None:
     node = Node()
     node.add_topic("t", TopicConfig())
     node.result(put())
     node.command(pull(consumer="pulled"))
+    node.result(SetConsumer(0, "t", "pulled", ConsumerSettings(expire_after_ms=EXPIRE_AFTER_MS)))
     node.now_ms += EXPIRE_AFTER_MS - 1
     expire = Expire([("t", "c"), ("t", "pulled")], [])
     assert not any(isinstance(event, ConsumerExpired) for event in node.command(expire).events)

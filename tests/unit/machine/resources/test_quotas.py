@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken
 from falconq_cluster.machine.commands.append import Appended, DedupeId, Duplicate
 from falconq_cluster.machine.commands.base import Done, Refused
@@ -10,7 +9,7 @@ from falconq_cluster.machine.commands.codec import Command, Result, decode_comma
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic, SetTopic, TopicSet
 from falconq_cluster.machine.format.rows import TokenRow, TopicRow, decode_row, encode_row
-from falconq_cluster.machine.stored_settings import NO_QUOTAS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, RETENTION_DEFAULT_MS, Quotas, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append
 
 NONCE = bytes(16)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.defaults import RETENTION_DEFAULT_MS
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.topics import (
@@ -19,7 +18,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.events import Erased, TopicDeleted
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.stored_settings import Retention, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention, TopicConfig, TopicSettings
 from tests.unit.machine.helpers import Node, append, pull
 
 

@@ -67,7 +67,7 @@ def test_they_also_go_first_in_a_topic_that_has_no_consumer_yet():
 
 
 def test_a_cancelled_message_goes_before_a_live_one():
-    node = keyed_node(retention=Retention(messages=3, acked=True))
+    node = keyed_node(retention=Retention(messages=3, acked=True), overflow=DROP_OLDEST)
     index = node.command(put("a1", "a2", "a3")).index
     sweep(node)
     assert cancel(node, f"{index}.1") == "done"
@@ -96,7 +96,7 @@ def test_only_the_live_excess_is_dropped_and_counts_as_lost():
 
 
 def test_an_expired_message_stays_while_a_worker_holds_it():
-    node = keyed_node(retention=Retention(messages=4))
+    node = keyed_node(retention=Retention(messages=4), overflow=DROP_OLDEST)
     node.command(put("a1"), expiring("x1", "x2", "x3", ttl_ms=100))
     worker = Worker(node)
     assert worker.pull(2) == ["a1", "x1"]
@@ -128,7 +128,9 @@ def test_a_message_that_a_step_back_has_revived_is_not_removed():
 def test_a_search_that_takes_many_commands_drops_nothing_meanwhile(monkeypatch):
     monkeypatch.setattr(expiries, "SPANS_MAX", 2)
     monkeypatch.setattr(settled_scan, "_CHUNK_COUNT", 10)
-    node = keyed_node(retention=Retention(messages=40, acked=True), limits=MachineLimits(trim_keys_max=8))
+    node = keyed_node(
+        retention=Retention(messages=40, acked=True), overflow=DROP_OLDEST, limits=MachineLimits(trim_keys_max=8)
+    )
     live = [f"a{number}" for number in range(40)]
     for number, name in enumerate(live):
         node.command(put(name), expiring("x", ttl_ms=100 + number))
@@ -142,7 +144,9 @@ def test_a_search_that_takes_many_commands_drops_nothing_meanwhile(monkeypatch):
 @pytest.mark.parametrize("acked", [True, False])
 def test_the_limit_comes_first_if_messages_expire_faster_than_they_are_removed(monkeypatch, acked):
     monkeypatch.setattr(retention, "SLACK_COUNT", 50)
-    node = keyed_node(retention=Retention(messages=20, acked=acked), limits=MachineLimits(trim_keys_max=4))
+    node = keyed_node(
+        retention=Retention(messages=20, acked=acked), overflow=DROP_OLDEST, limits=MachineLimits(trim_keys_max=4)
+    )
     for _ in range(60):
         node.now_ms += 10
         node.command(*(each for _ in range(10) for each in (put("a"), expiring("x", ttl_ms=1))))
@@ -154,7 +158,9 @@ def test_the_limit_comes_first_if_messages_expire_faster_than_they_are_removed(m
 
 def test_messages_from_before_the_upgrade_make_room_too():
     node = node_of_version(EXPIRED_GAPS_VERSION - 1)
-    node.command(set_topic(retention=Retention(messages=10)), put("a1"), expiring(*NINE, ttl_ms=100))
+    node.command(
+        set_topic(retention=Retention(messages=10), overflow=DROP_OLDEST), put("a1"), expiring(*NINE, ttl_ms=100)
+    )
     node.now_ms += 100
     node.command(RaiseVersion(EXPIRED_GAPS_VERSION), put("a2"))
     sweep(node)

@@ -121,6 +121,7 @@ def test_an_older_cluster_version_keeps_them():
 def test_a_new_consumer_and_a_seek_skip_the_gaps_and_lose_nothing(fairness):
     node, _ = with_straggler(fairness=fairness)
     sweep(node)
+    node.result(SetConsumer(0, "t", "late", ConsumerSettings()))
     assert lease(node, 2, "late") == [0, 7]
     settle(node, [0, 7], "late")
     node.result(Seek(0, "t", "c", Start(StartKind.OFFSET, 3)))
@@ -274,6 +275,7 @@ def test_a_fair_consumer_passes_a_long_gap_in_bounded_steps():
     assert [each.record_count for each in batches(node)] == [1, 20_000, 1]
     node.limits = MachineLimits(index_rows_max=2)
     node.reload()
+    node.result(SetConsumer(0, "t", "late", ConsumerSettings()))
     pulls = [lease(node, 1, "late") for _ in range(6)]
     assert (pulls[:2], [*chain(*pulls)]) == ([[0], []], [0, 20_001])
 

@@ -31,8 +31,9 @@ def test_a_full_topic_that_rejects_takes_nothing_and_changes_nothing():
     assert kept(node) == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("overflow", [REJECT, DROP_LOWEST])
-def test_whoever_finds_a_topic_full_is_told_when_its_oldest_message_goes(overflow: str):
+@pytest.mark.parametrize(("overflow", "details"), [(REJECT, {}), (DROP_LOWEST, {"retryAfterMs": 30_000})])
+def test_whoever_finds_a_topic_full_is_told_when_its_oldest_message_goes(overflow: str, details: dict[str, int]):
+    """With `reject`, an unfinished message does not go for its age, so there is no time to tell."""
     node = Node()
     topic(node, Retention(ms=60_000, messages=2), overflow)
     node.publish("a", level=1)
@@ -41,7 +42,7 @@ def test_whoever_finds_a_topic_full_is_told_when_its_oldest_message_goes(overflo
     node.now_ms += 20_000
     answer = node.result(append("c"))
     assert isinstance(answer, Refused)
-    assert (answer.code, answer.details) == ("topic_full", {"retryAfterMs": 30_000})
+    assert (answer.code, answer.details) == ("topic_full", details)
 
 
 @pytest.mark.parametrize("retention", [Retention(messages=1), Retention(ms=60_000, messages=1, acked=True)])

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Seek, SetConsumer, Start, StartKind
 from falconq_cluster.machine.commands.topics import Purge, SetTopic
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from tests.unit.machine.helpers import START_MS, Node
 from tests.unit.machine.retention import kept, lease, stored, topic, trim
 from tests.unit.machine.scans import trim_now
@@ -86,7 +86,7 @@ def test_what_a_consumer_lost_is_told_by_level() -> None:
 
 def test_a_dead_message_that_was_trimmed_is_not_buried_and_holds_up_nothing() -> None:
     node = Node()
-    settings = TopicSettings(deliveries_max=1, retention=Retention(messages=1))
+    settings = TopicSettings(deliveries_max=1, retention=Retention(messages=1), overflow=DROP_OLDEST)
     node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
     node.publish("a", "b")
     assert lease(node, 2) == [0, 1]

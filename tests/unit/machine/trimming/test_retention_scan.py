@@ -19,7 +19,7 @@ from falconq_cluster.machine.commands.deliver import LeasePull, Pulled, Settle, 
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, SetTopic
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.state.levels import Cursor
-from falconq_cluster.machine.stored_settings import Retention, TopicSettings
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from falconq_cluster.machine.views.retention_scan import RetentionScanner
 from tests.unit.machine.helpers import Node, append, pull
 from tests.unit.machine.scans import is_due, trim_now
@@ -30,8 +30,9 @@ LevelId = tuple[int, int]
 
 
 def acked_node(limits: MachineLimits = LIMITS) -> Node:
+    """The topic is no work queue, so that pulls can create several consumers."""
     node = Node(limits)
-    given = TopicSettings(PARTITIONS, ("low", "high"), retention=Retention(acked=True))
+    given = TopicSettings(PARTITIONS, ("low", "high"), retention=Retention(acked=True), overflow=DROP_OLDEST)
     node.result(SetTopic(0, "t", 0, is_change=False, given=given))
     return node
 
