@@ -1,4 +1,4 @@
-"""A consumer that is declared does not expire, even if a worker's pull has created it first."""
+"""A consumer that is declared does not expire unless its declaration says so, even if it had an expiry before."""
 
 import pytest
 from typer.testing import CliRunner
@@ -21,7 +21,7 @@ APPLY = "apply -f - --yes"
 )
 def test_a_declaration_decides_the_expiry(falconq_client, command, settings, expected):
     falconq_client.publish("shop", 1)
-    falconq_client.pull("shop", "billing")
+    falconq_client.put_consumer("shop", "billing", {"expireAfterMs": WEEK_MS})
     result = CliRunner().invoke(app, command, input=f"topics: {{shop: {{consumers: {{billing: {settings}}}}}}}")
     assert result.exit_code == 0, result.output
     assert falconq_client.consumer("shop", "billing").expire_after_ms == expected

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.operations import schedules, topics
+from falconq_cluster.machine.operations.dead_letters import dead_letters
 from falconq_cluster.machine.room import credit, quota_refusals, rule
 from falconq_cluster.machine.room.rule import Claim, Depth, Usage
-from falconq_cluster.machine.stored_settings import dead_letter_config
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, NEW_TOPIC
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.views import topics as topic_views
 from tests.sim.ablations.patches import Patches
@@ -55,7 +58,11 @@ def forgets_only_whole_pages() -> Patches:
 
 
 def drops_dead_letters() -> Patches:
+    def dropping_config(_tx, config, _later):
+        return replace(NEW_TOPIC, levels=config.levels, overflow=DROP_OLDEST)
+
     return [
-        (topics, "default_for_dead_letters", lambda config, later: dead_letter_config(config.levels)),
-        (topics, "protect_dead_letters", lambda tx, queue, config_before, before: None),
+        (topics, "dead_letter_config", dropping_config),
+        (dead_letters, "dead_letter_config", dropping_config),
+        (topics, "protect_dead_letters_before_v14", lambda tx, queue, config_before, before: None),
     ]

@@ -31,15 +31,7 @@ from falconq_cluster.machine.commands.consumers import ConsumerSettings
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import (
-    DROP_OLDEST,
-    NO_QUOTAS,
-    REJECT,
-    Quotas,
-    Retention,
-    Retry,
-    TopicSettings,
-)
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, REJECT, Quotas, Retention, Retry, TopicSettings
 from falconq_cluster.machine.versions import JOBS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
@@ -324,7 +316,7 @@ def _change_limits(queue: Queue) -> BrokerCall:
 
 
 def _limit_dead_letters(queue: Queue) -> BrokerCall:
-    return _set_topic(queue.dead_name, given=TopicSettings(retention=Retention(messages=1), overflow=DROP_OLDEST))
+    return _set_topic(queue.dead_name, given=TopicSettings(retention=Retention(messages=1)))
 
 
 def _set_consumer(queue: Queue) -> BrokerCall:

@@ -9,7 +9,14 @@ from falconq_cluster.machine.commands.codec import Command, Result, decode_comma
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic, SetTopic, TopicSet
 from falconq_cluster.machine.format.rows import TokenRow, TopicRow, decode_row, encode_row
-from falconq_cluster.machine.stored_settings import NO_QUOTAS, RETENTION_DEFAULT_MS, Quotas, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    DROP_OLDEST,
+    NO_QUOTAS,
+    RETENTION_DEFAULT_MS,
+    Quotas,
+    TopicConfig,
+    TopicSettings,
+)
 from tests.unit.machine.helpers import Node, append
 
 NONCE = bytes(16)
@@ -34,6 +41,7 @@ def refused(result: Result) -> tuple[str, str, dict[str, int]]:
 
 def test_a_topic_holds_no_more_bytes_than_its_quota():
     node = Node()
+    node.result(SetTopic(0, "t", 0, is_change=False, given=TopicSettings(overflow=DROP_OLDEST)))
     limited(node, Quotas(stored_bytes=100))
     node.publish("x" * 60)
     code, text, details = refused(node.result(append("x" * 60)))
