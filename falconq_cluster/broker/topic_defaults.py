@@ -17,7 +17,7 @@ from falconq_cluster.machine.commands.topics import MISSING_VERSION, SetTopic
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.operations.work_queues import for_work_queue, retention_of_log, suits_work_queue
-from falconq_cluster.machine.stored_settings import NEW_TOPIC, TopicSettings, with_settings
+from falconq_cluster.machine.stored_settings import NEW_TOPIC, REJECT, TopicSettings, with_settings
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,8 @@ class TopicDefaults:
         Defaults that refer to priorities are not for a request with priorities of its own.
         """
         own, own_later = self.given, self.later
-        if own_later.is_work_queue and later.is_work_queue is False:
+        wants_log = later.is_work_queue is False or given.overflow not in (None, REJECT)
+        if own_later.is_work_queue and wants_log:
             own = replace(own, retention=own.retention and retention_of_log(own.retention))
         elif own_later.is_work_queue:
             given = for_work_queue(given)

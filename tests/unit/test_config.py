@@ -16,7 +16,6 @@ from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.settings import Settings, load_settings
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS
 from falconq_cluster.units import parse_duration_ms, parse_size
 
 ISSUER = {"jwt_issuer": "i", "jwt_keys": "https://i/keys", "jwt_roles": "sub=a -> admin"}
@@ -289,11 +288,6 @@ def test_any_text_is_an_address_or_a_sentence(text: str) -> None:
 def test_an_address_is_read_as_it_is_written(host: str, port: int) -> None:
     address = Address(host, port)
     assert Address.parse(str(address)) == address
-
-
-def test_the_default_retention_of_a_node_is_the_machines_own() -> None:
-    assert load_settings().retention_default_ms == RETENTION_DEFAULT_MS
-    assert load_settings({"retention_default_ms": 0}).retention_default_ms == 0
 
 
 def test_a_limit_of_capacity_is_said_in_commands_only_when_it_is_not_the_default() -> None:

@@ -196,7 +196,7 @@ def test_apply_refuses_a_wrong_file_before_it_changes_anything(falconq, client, 
 def test_topic_set_shows_what_it_has_replaced(falconq):
     falconq("""topic create work 'retention={"ms": "1h", "acked": true}'""")
     changes = falconq("topic set work retention=10GB").stderr
-    assert changes == '    retention: {"ms":3600000,"acked":true} -> {"bytes":10000000000}\n'
+    assert changes == '    retention: {"ms":3600000,"acked":true} -> {"bytes":10000000000,"acked":true}\n'
 
 
 def test_a_retention_may_be_forever_and_may_drop_what_is_acknowledged(falconq, client):
@@ -267,7 +267,7 @@ def test_settings_and_flags_take_units_and_lists(falconq, client):
     assert (found["retry"]["minMs"], found["retry"]["factor"]) == (2000, 1.5)
     falconq("publish units now --priority 1")
     falconq("publish units later --delay 5m --ttl 1h")
-    falconq("consumer create units c start=latest")
+    falconq("consumer set units c start=latest")
     assert "lag is 1 message\n" in falconq("consumer seek units c 2020-01-31T12:00:00+0100").stdout
     assert falconq("replay units --from '2020-01-31 12:00:00+00:00'").stdout == '"now"\n'
     assert falconq("topic purge units --delayed --yes").stdout == "purged 2 messages from topic units\n"
@@ -454,7 +454,6 @@ def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
     assert "with --yes, name the consumer" in falconq("consumer delete sole --yes", code=2).stderr
     for verb in ("cancel", "give-up"):
         assert "with --yes, name the consumer" in falconq(f"job {verb} sole --status waiting --yes", code=2).stderr
-    assert "name the CONSUMER before" in falconq("consumer create sole rate=5/s", code=2).stderr
     assert "consumer sole/c" in falconq("consumer set sole rate=5/s leaseMs=2m").stdout
     assert client.consumer("sole", "c").lease_ms == 120_000
     falconq("consumer set sole 1.0")

@@ -12,8 +12,7 @@ APPLY = "apply -f - --yes"
 @pytest.mark.parametrize(
     ("command", "settings", "expected"),
     [
-        ("consumer create shop billing", "", 0),
-        ("consumer create shop billing expireAfterMs=1h", "", HOUR_MS),
+        ("consumer set shop billing expireAfterMs=1h", "", HOUR_MS),
         ("consumer set shop billing leaseMs=1m", "", WEEK_MS),
         (APPLY, "{}", 0),
         (APPLY, "{expireAfterMs: 1h}", HOUR_MS),

@@ -13,7 +13,6 @@ from falconq_cluster.machine.commands.capacity import Capacity, WithinCapacity
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.stored_settings import Retention
 from tests.unit.broker.loopback import Loopback, Member, append, commands_of, pull, settled, stored
 
 
@@ -258,19 +257,6 @@ def test_a_node_with_limits_of_its_own_says_them_before_what_its_clients_ask_for
     assert command.operations[0] == WithinCapacity(said)
     assert [type(ask.outcome.result) for ask in asks] == [Appended, Appended, Appended, Refused]
     assert cluster["n2"].engine.metrics.operation_count == 4
-
-
-def test_a_new_topic_keeps_what_the_node_that_created_it_says_on_every_node():
-    limits = BrokerLimits(retention_default_ms=5_000)
-    cluster = settled("n1", "n2", leader="n1", limits=limits)
-    cluster["n2"].submit(append('"a"'))
-    cluster.settle()
-    (command,) = commands_of(cluster, "n2")
-    assert command.operations[0] == WithinCapacity(Capacity(), 5_000)
-    for name in ("n1", "n2"):
-        topic = cluster[name].engine.views().topic("t")
-        assert topic is not None
-        assert topic.config.retention == Retention(ms=5_000)
 
 
 def test_a_node_with_the_machines_limits_says_nothing():

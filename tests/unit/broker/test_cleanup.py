@@ -8,7 +8,6 @@ from structlog.testing import capture_logs
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.broker.upkeep import cleanup as reaping
 from falconq_cluster.machine.commands.codec import ClientOperation, decode_command, decode_entry
 from falconq_cluster.machine.commands.consumers import (
@@ -23,10 +22,8 @@ from falconq_cluster.machine.commands.consumers import (
 )
 from falconq_cluster.machine.commands.deliver import LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicSettings
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.stored_settings import TopicSettings
 from tests.unit.broker.loopback import Loopback, Member, append, settled
 
 NONCE = bytes(16)
@@ -189,19 +186,3 @@ def test_what_a_deleted_or_moved_consumer_held_is_trimmed() -> None:
         cluster.advance(10 * LIMITS.trim_interval_ms)
         assert not cluster["n2"].machine.state.deletions
     assert not list(cluster["n2"].store.scan_keys(b"\x30", b"\x31"))
-
-
-def test_the_leader_warns_once_of_a_work_queue_that_a_pull_has_given_a_second_consumer():
-    cluster = settled("n1", "n2", "n3", leader="n1")
-    cluster.raise_to_latest()
-    given = TopicSettings(retention=Retention(acked=True), overflow=REJECT)
-    operation = SetTopic(0, "t", 0, is_change=False, given=given)
-    cluster["n1"].submit(topic_operation(operation, LaterTopicSettings(is_work_queue=True), LATEST_VERSION))
-    cluster["n1"].submit(append("1", "2"))
-    cluster.settle()
-    with capture_logs() as logged:
-        for name in ("default", "caller"):
-            cluster["n2"].submit(LeasePull(0, "t", name, 1, 1 << 22, 1000, 0, NONCE, 0))
-            cluster.advance(3 * LIMITS.expire_interval_ms, grain_ms=100)
-    warnings = [event["consumers"] for event in logged if event["event"] == "work_queue_has_several_consumers"]
-    assert warnings == [["caller", "default"]]

@@ -24,7 +24,7 @@ SHOWN = {
     "deadLetterTopic": "orders.dead",
     "retry": {"minMs": 1000, "maxMs": 300_000, "factor": 2},
     "retention": {"ms": 1_209_600_000},
-    "overflow": "drop-oldest",
+    "overflow": "reject",
     "dedupeWindowMs": 300_000,
     "autoCreateConsumers": True,
     "consumerStart": "earliest",
@@ -311,7 +311,7 @@ async def test_retention_and_overflow_are_passed_on_and_shown_without_what_is_no
     assert (status, shown["retention"], shown["overflow"]) == (201, body["retention"], "reject")
     assert asked(rig).given.retention == Retention(60_000, 1 << 20, 10, acked=True)
     status, shown, _ = await ask(rig, "PUT", "/v1/topics/mail", {"retention": {"messages": 5, "acked": False}})
-    assert (status, shown["retention"], shown["overflow"]) == (201, {"messages": 5}, "drop-oldest")
+    assert (status, shown["retention"], shown["overflow"]) == (201, {"messages": 5}, "reject")
 
 
 @pytest.mark.parametrize(

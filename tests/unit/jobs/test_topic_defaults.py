@@ -24,11 +24,7 @@ DEFAULTS = {
     "defaultPriority": "normal",
     "keepOutcomeMs": 3_600_000,
 }
-BUILT_IN = dict.fromkeys(DEFAULTS) | {
-    "retention": {"ms": 1_209_600_000},
-    "overflow": "drop-oldest",
-    "levels": ["low", "high"],
-}
+LOG = DEFAULTS | {"workQueue": None, "retention": {"ms": 1_209_600_000, "bytes": 1 << 20}}
 
 
 @pytest.fixture
@@ -87,13 +83,13 @@ def test_concurrent_first_publishes_all_get_the_default_priority(client):
         ({"levels": ["only"]}, DEFAULTS | {"levels": ["only"], "defaultPriority": None}),
         ({"keepOutcomeMs": 0}, DEFAULTS | {"keepOutcomeMs": None}),
         ({"workQueue": True, "retention": "forever"}, DEFAULTS | {"retention": {"acked": True}}),
-        ({"workQueue": False}, BUILT_IN),
-        ({"overflow": "drop-oldest"}, BUILT_IN),
-        ({"retention": "10m"}, BUILT_IN | {"retention": {"ms": 600_000}}),
-        ({"retention": "forever"}, BUILT_IN | {"retention": {}}),
+        ({"workQueue": False}, LOG),
+        ({"overflow": "drop-oldest"}, LOG | {"overflow": "drop-oldest"}),
+        ({"retention": "10m"}, LOG | {"retention": {"ms": 600_000}}),
+        ({"retention": "forever"}, LOG | {"retention": {}}),
     ],
 )
-def test_a_request_overrides_the_defaults_and_another_kind_of_topic_gets_none(client, asked, expected):
+def test_a_request_overrides_the_defaults_that_it_names(client, asked, expected):
     client.put_topic("new", asked)
     assert settings_of(client, "new") == expected
 
@@ -109,7 +105,7 @@ def test_an_existing_topic_and_a_topic_of_dead_letters_get_no_defaults(client):
     client.put_topic("log", {"workQueue": False})
     client.publish("log", 1)
     client.put_topic("log", {"partitions": 2})
-    assert settings_of(client, "log") == BUILT_IN
+    assert settings_of(client, "log") == LOG
     assert "workQueue" not in client.put_topic("log.dead").settings
 
 

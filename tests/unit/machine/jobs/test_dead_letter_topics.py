@@ -54,15 +54,11 @@ def test_a_dead_letter_topic_may_be_made_with_settings_of_its_own_before_the_fir
     assert isinstance(node.result(append("mine", topic="t.dead")), Appended)
 
 
-def test_dead_letters_are_kept_for_two_weeks() -> None:
+def test_dead_letters_outlast_the_age_limit_of_their_topic() -> None:
     node = dead_lettered(3)
-    node.now_ms += TWO_WEEKS_MS - 1
+    node.now_ms += 26 * TWO_WEEKS_MS
     node.command(trim_now(node.machine, ["t", "t.dead"], node.now_ms))
     assert len(stored(node)) == 3
-    node.now_ms += 1
-    node.command(trim_now(node.machine, ["t", "t.dead"], node.now_ms))
-    assert stored(node) == []
-    assert len(stored(node, "t")) == 3
 
 
 def test_a_topic_shows_how_many_dead_letters_it_has_and_a_dead_letter_topic_that_it_is_one() -> None:

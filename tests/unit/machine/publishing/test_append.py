@@ -31,7 +31,9 @@ def test_first_message_creates_the_topic_with_one_partition_and_two_levels():
     assert applied.events == [TopicChanged("t"), LevelGrew("t", 0, 1)]
     view = node.views.topic("t")
     assert view is not None
-    assert view.config == TopicConfig(1, ("low", "high"), retention=Retention(ms=RETENTION_DEFAULT_MS))
+    assert view.config == TopicConfig(
+        1, ("low", "high"), retention=Retention(ms=RETENTION_DEFAULT_MS), overflow="reject"
+    )
     assert view.created_ms == START_MS
 
 

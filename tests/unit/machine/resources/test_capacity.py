@@ -142,10 +142,10 @@ def replace_count(operation: LeasePull, count: int) -> LeasePull:
     ("said_ms", "kept_ms"),
     [(None, RETENTION_DEFAULT_MS), (0, 0), (5, 1_000), (9_000, 9_000), (1 << 60, RETENTION_MS_MAX)],
 )
-def test_a_new_topic_keeps_messages_as_long_as_its_command_says_unless_it_has_a_retention(
+def test_before_version_14_a_new_topic_has_the_retention_that_its_command_names(
     said_ms: int | None, kept_ms: int
 ) -> None:
-    node = Node()
+    node = Node(version=13)
     own = SetTopic(0, "own", ANY_VERSION, is_change=False, given=TopicSettings(retention=Retention(messages=5)))
     put = SetTopic(0, "put", ANY_VERSION, is_change=False, given=TopicSettings(lease_ms=1000))
     said: list[AnyOperation] = [] if said_ms is None else [WithinCapacity(Capacity(), said_ms)]

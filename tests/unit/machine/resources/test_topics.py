@@ -67,7 +67,8 @@ def test_a_topic_is_created_with_its_settings_and_defaults_and_put_again_without
     assert [key for key, _ in applied.changes] == [keys.META]
     view = node.views.topic("t")
     assert view is not None
-    assert (view.config, view.version) == (TopicConfig(3, retention=Retention(ms=RETENTION_DEFAULT_MS)), first.version)
+    assert view.config == TopicConfig(3, retention=Retention(ms=RETENTION_DEFAULT_MS), overflow="reject")
+    assert view.version == first.version
 
 
 def test_each_change_has_a_version_that_nothing_else_ever_has():
