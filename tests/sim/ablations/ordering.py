@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.broker.upkeep import cleanup
 from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine.commands.consumers import PauseConsumer
 from falconq_cluster.machine.commands.deliver import StreamKind
@@ -87,11 +86,11 @@ def keeps_leases_after_a_seek() -> Patches:
 
 
 def expires_early() -> Patches:
-    def unguarded(consumer: ConsumerState, now_ms: int) -> bool:
+    def unguarded(_state: object, consumer: ConsumerState, now_ms: int) -> bool:
         after_ms = consumer.config.expire_after_ms // 2
         return 0 < after_ms <= now_ms - consumer.used_ms and not consumer.in_flight.is_leased_at(now_ms)
 
-    return [(abandoned, "is_unused", unguarded), (cleanup, "is_unused", unguarded)]
+    return [(abandoned, "is_unused", unguarded)]
 
 
 def acknowledges_one_too_many() -> Patches:
