@@ -24,6 +24,7 @@ from tests.sim.clients.failover import Failover
 from tests.sim.clients.flows import Flows
 from tests.sim.clients.jobs import Jobs
 from tests.sim.clients.keyed_batches import KeyedBatches
+from tests.sim.clients.logs import Logs
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
 from tests.sim.clients.pauses import Pauses
 from tests.sim.clients.pipelines import Pipelines
@@ -145,6 +146,7 @@ KINDS: dict[str, Kind] = {
     "edits": Kind(0.5, "messages are changed and cancelled, on shared topics and on those of `retention`"),
     "delays": Kind(0.3, "delayed messages and atomic batches", DelayedBatches),
     "retention": Kind(0.3, "limits, times to live, purges and expected offsets", RetentionClients),
+    "logs": Kind(0.25, "a log keeps what a slow consumer needs, and finished messages make room", Logs),
     "large_state": Kind(0.1, "a work queue fills with thousands of retries and gaps, up to its limit", BusyQueue),
     "sqs": Kind(0.25, "SQS queues, with dead-letter queues and move tasks", SqsClients),
     "tokens": Kind(0.25, "access tokens are created and revoked, and quotas apply", TokenAdmin),
@@ -193,6 +195,7 @@ KINDS: dict[str, Kind] = {
     "hung_disk": Kind(0.3, "a disk hangs", interval_ms=USUAL),
     "failing_sync": Kind(0.25, "syncs fail", interval_ms=USUAL),
     "full_disk": Kind(0.2, "a disk is full", interval_ms=USUAL),
+    "low_disks": Kind(0.25, "all disks are low, so logs give up their finished messages", interval_ms=(4000, 12_000)),
     "wipe": Kind(0.3, "a disk is replaced by an empty one", interval_ms=(3000, 12_000)),
     "bit_flip": Kind(0.2, "a stored bit flips", interval_ms=USUAL),
     "store_damage": Kind(

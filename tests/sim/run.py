@@ -21,13 +21,16 @@ from falconq_cluster.machine.format.keys import KeptKind
 from falconq_cluster.machine.format.rows import Sweep
 from falconq_cluster.machine.machine import NO_OP, Machine
 from falconq_cluster.machine.operations.retention import removes_settled
-from falconq_cluster.machine.stored_settings import RETENTION_DEFAULT_MS, Retention
+from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.machine.stored_settings import REJECT, RETENTION_DEFAULT_MS, Retention
+from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read
 from tests.sim.clients.workload import Workload
 from tests.sim.faults.absence import bring_back, choose_dispensable, impair, keep_away
 from tests.sim.faults.clocks import AllClocks
+from tests.sim.faults.low_disks import spared_histories
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import HEALED_BYTES_PER_S, Nemesis
 from tests.sim.faults.releases import two_releases
@@ -127,6 +130,7 @@ class Run:
             stack.enter_context(small_limits())
             stack.enter_context(bounded_upkeep())
             stack.enter_context(short_expiry())
+            stack.enter_context(spared_histories())
             stack.enter_context(widening_windows(lambda: self.nemesis.has_healed))
             if self.profile.has("next_release"):
                 stack.enter_context(two_releases(self.cluster))
@@ -292,6 +296,7 @@ class Run:
         reference.check_ledger(self.clients.ledger, self.invariants.committed)
         reference.check_deliveries()
         reference.check_topics(self.clients.ledger)
+        reference.kept.check_early_removals(had_low_disks=self.cluster.had_low_disks)
         check_kept(reference.kept, reference.machine, reference.store, self.clients.ledger.requests)
         report, workloads = self.report, list(self.workloads.values())
         random = Random(f"{report.seed}/replay")
@@ -472,10 +477,15 @@ def _is_trimmed(machine: Machine, is_leader: bool) -> bool:
     return not any(
         _is_due(machine, topic.name, is_leader)
         or topic.redrive_left
-        or (topic.config.retention not in unlimited and topic.config.retention.ms and topic.retained_count)
+        or (topic.config.retention not in unlimited and _drops_for_age(state, topic) and topic.retained_count)
         or (topic.config.retention not in unlimited and topic.delayed_count)
         for topic in state.topics.values()
     )
+
+
+def _drops_for_age(state: State, topic: TopicState) -> bool:
+    may_drop = topic.config.overflow != REJECT or state.cluster.version < KEPT_MESSAGES_VERSION
+    return may_drop and topic.config.retention.ms > 0
 
 
 def _is_ready(host: Host) -> bool:

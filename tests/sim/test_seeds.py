@@ -90,6 +90,7 @@ def test_drawn_seeds_pass_a_short_run() -> None:
         (["outcomes"], {"outcomes": 30}),
         (["flows"], {"flows": 5}),
         (["full_flows"], {"full_flows": 10}),
+        (["logs", "retention", "low_disks"], {"logs": 30, "low_disks": 1}),
         (["pauses"], {"pauses": 20}),
         (["next_release"], {"forwarding": 5, "next_release": 3}),
         (["shards", "shared_topics"], {"shards": 5, "shared_topics": 100}),

@@ -304,6 +304,31 @@ ABLATIONS: dict[str, Ablation] = {
     "P15": Ablation(
         "trimmed messages stay in flight", retention.keeps_trimmed_messages_in_flight, 12, kinds=("retention", "edits")
     ),
+    "P15-age": Ablation(
+        "the age limit drops unfinished messages under `reject`",
+        retention.drops_unfinished_for_age,
+        12,
+        kinds=("logs",),
+    ),
+    "P15-early": Ablation(
+        "early removal ignores one consumer", retention.frees_early_past_one_consumer, 5, kinds=("logs",)
+    ),
+    "P15-young": Ablation(
+        "a log with room loses its finished messages", retention.frees_without_need, 12, kinds=("retention", "edits")
+    ),
+    "P15-low-disks": Ablation("finished messages stay on low disks", retention.never_frees_early, 5, kinds=("logs",)),
+    "P15-straggler": Ablation(
+        "finished messages behind a straggler fill a log",
+        retention.keeps_finished_behind_a_straggler,
+        5,
+        kinds=("logs",),
+    ),
+    "P15-upgrade": Ablation(
+        "topics keep the old default", retention.keeps_the_old_default, 5, kinds=("rolling_upgrade", "logs")
+    ),
+    "P15-consumers": Ablation(
+        "a pull adds a consumer to a work queue", retention.pulls_add_consumers, 20, kinds=("retention", "edits")
+    ),
     "erase": Ablation(
         "erased messages stay in the store", retention.keeps_rows_of_erased_messages, 12, kinds=("retention", "edits")
     ),

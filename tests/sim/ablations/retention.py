@@ -12,18 +12,20 @@ from msgspec.structs import replace
 from falconq_cluster.machine import machine as machine_module
 from falconq_cluster.machine.commands.codec import Result
 from falconq_cluster.machine.commands.edit import EditOperation
-from falconq_cluster.machine.delivery import key_turns, skipping, undeliverable
+from falconq_cluster.machine.delivery import consumers, key_turns, skipping, undeliverable
 from falconq_cluster.machine.delivery import scheduler as scheduling
 from falconq_cluster.machine.format.keys import RecordBatch, Waiting, batch_key, batches_from, delayed_key
 from falconq_cluster.machine.format.records import read_batch
 from falconq_cluster.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.machine.operations import append as appending
 from falconq_cluster.machine.operations import edit as editing
-from falconq_cluster.machine.operations import retention
+from falconq_cluster.machine.operations import keeping, old_defaults, retention
 from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.views import retention_scan
 from falconq_cluster.machine.views.retention_scan import RetentionScanner
 from falconq_cluster.machine.views.settled_scan import SettledScan
 from tests.sim.ablations.patches import Patches
@@ -53,6 +55,47 @@ def ignores_one_consumer() -> Patches:
             yield from see(self, consumer)
 
     return [(RetentionScanner, "_see_cursors", unguarded)]
+
+
+def drops_unfinished_for_age() -> Patches:
+    """As before cluster version 14, the age limit does not ask for the overflow."""
+    return [(retention, "keeps_unfinished", lambda state, topic: False)]
+
+
+def frees_early_past_one_consumer() -> Patches:
+    see = RetentionScanner._see_cursors
+
+    def unguarded(self: RetentionScanner, consumer: ConsumerState) -> Iterator[int]:
+        if not self.frees_early or consumer.name != min(self.topic.consumers):
+            yield from see(self, consumer)
+
+    return [(RetentionScanner, "_see_cursors", unguarded)]
+
+
+def frees_without_need() -> Patches:
+    """A log that has an age limit and room is treated as crowded."""
+    return [(owner, "is_crowded", keeping.makes_room) for owner in (retention, retention_scan)]
+
+
+def never_frees_early() -> Patches:
+    return [(retention_scan, "may_free_early", lambda state, topic: False)]
+
+
+def keeps_finished_behind_a_straggler() -> Patches:
+    see = RetentionScanner._see_settled
+
+    def unguarded(self: RetentionScanner, *, is_too_large: bool, is_blocked: bool) -> Iterator[int]:
+        return see(self, is_too_large=is_too_large, is_blocked=False)
+
+    return [(RetentionScanner, "_see_settled", unguarded)]
+
+
+def keeps_the_old_default() -> Patches:
+    return [(old_defaults, "safe_config", lambda state, topic: topic.config)]
+
+
+def pulls_add_consumers() -> Patches:
+    return [(consumers, "SOLE_CONSUMER_VERSION", LATEST_VERSION + 1)]
 
 
 def removes_stored_retries() -> Patches:

@@ -10,6 +10,7 @@ from functools import partial
 from random import Random
 
 from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetTopic, TopicSet
 from falconq_cluster.machine.format.records import pack_record
@@ -17,6 +18,7 @@ from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.stored_settings import (
     AGED,
     OVERFLOWS,
+    RETENTION_DEFAULT_MS,
     STRICT,
     WEIGHTED,
     Retention,
@@ -62,6 +64,8 @@ class RetentionClients(Workload):
     def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
         self._editors = Editors(cluster, self._submit, random)
+        self._is_deadly = {topic: random.random() < 0.5 for topic in RETENTION_TOPICS}
+        """Whether a topic gets dead letters. They soon fill one that refuses publishes."""
 
     def start(self) -> None:
         for topic in RETENTION_TOPICS:
@@ -76,10 +80,10 @@ class RetentionClients(Workload):
             partitions=PARTITIONS,
             levels=LEVELS,
             scheduler=scheduler,
-            deliveries_max=random.choice((0, 2)),
+            deliveries_max=random.choice((0, 2)) * self._is_deadly[topic],
             retry=AT_ONCE,
             retention=self._retention(topic),
-            overflow=random.choice(OVERFLOWS),
+            overflow=random.choice((*OVERFLOWS, None)),
         )
 
         def then(request: Request) -> None:
@@ -100,7 +104,7 @@ class RetentionClients(Workload):
     def _retention(self, topic: str) -> Retention:
         random = self._random
         if topic == "fading":
-            return Retention(ms=random.choice((0, 0, 2000)))
+            return Retention(ms=random.choice((0, RETENTION_DEFAULT_MS, 2000, 2000)))
         if topic == "done":
             return Retention(acked=random.random() < 0.8, messages=random.choice((0, 0, 30)))
         count = random.choice((3, 10, 30))
@@ -113,7 +117,7 @@ class RetentionClients(Workload):
         )
 
     def _change(self, topic: str) -> None:
-        given = TopicSettings(retention=self._retention(topic), overflow=self._random.choice(OVERFLOWS))
+        given = TopicSettings(retention=self._retention(topic), overflow=self._random.choice((*OVERFLOWS, None)))
         operation = SetTopic(0, topic, ANY_VERSION, is_change=True, given=given)
         self._submit(operation, lambda _request: self._soon(partial(self._change, topic), CHANGE_MS))
 
@@ -194,12 +198,18 @@ class RetentionClients(Workload):
 
     def _take_again(self, operation: Pull, attempt: bytes, pace_ms: int, *, tries: int) -> None:
         def then(request: Request) -> None:
+            self._create_if_missing(operation, request)
             if tries > 1 and (request.result is None or self._random.random() < RETRIES_AN_ATTEMPT):
                 self._soon(partial(self._take_again, operation, attempt, pace_ms, tries=tries - 1), 400)
             else:
                 self._soon(partial(self._take, operation.topic, operation.consumer, operation.worker), pace_ms)
 
         self._submit(operation, then, attempt)
+
+    def _create_if_missing(self, pull: Pull | LeasePull, request: Request) -> None:
+        """A pull creates only the first consumer of a work queue."""
+        if request.code == "consumer_not_found":
+            self._submit(SetConsumer(0, pull.topic, pull.consumer, ConsumerSettings()), ignore)
 
     # Workers.
 
@@ -219,6 +229,7 @@ class RetentionClients(Workload):
         )
 
         def then(request: Request) -> None:
+            self._create_if_missing(operation, request)
             leased = request.result
             if isinstance(leased, Leased) and leased.ranges:
                 self._settle_later(topic, leased, operation.lease_ms)
@@ -229,7 +240,7 @@ class RetentionClients(Workload):
     def _settle_later(self, topic: str, leased: Leased, lease_ms: int) -> None:
         random = self._random
         items = [
-            self._item(found.messages.partition, found.messages.offset + number, leased.nonce)
+            self._item(topic, found.messages.partition, found.messages.offset + number, leased.nonce)
             for found in leased.ranges
             for number in range(found.messages.count)
             if random.random() >= FORGETS
@@ -239,12 +250,12 @@ class RetentionClients(Workload):
             after_ms = random.choice((0.1, 0.5, 0.5, 0.9, 1.1)) * lease_ms
             self._world.at(int(after_ms * US_PER_MS), partial(self._submit, Settle(0, topic, WORKERS, items), ignore))
 
-    def _item(self, partition: int, offset: int, nonce: bytes) -> SettleItem:
+    def _item(self, topic: str, partition: int, offset: int, nonce: bytes) -> SettleItem:
         random = self._random
         kind = random.choices(tuple(SETTLED_AS), tuple(SETTLED_AS.values()))[0]
-        if kind is SettleKind.NACK:
+        if kind is SettleKind.NACK or (kind is SettleKind.REJECT and not self._is_deadly[topic]):
             priority = random.choice((-1, -1, 0, 2))
-            return SettleItem(kind, partition, offset, nonce, random.choice((-1, 0, 500)), priority)
+            return SettleItem(SettleKind.NACK, partition, offset, nonce, random.choice((-1, 0, 500)), priority)
         return SettleItem(kind, partition, offset, nonce, 1000 if kind is SettleKind.EXTEND else 0)
 
 

@@ -154,11 +154,14 @@ class SharedTopics(BrokerClients):
     def _create(self, topic: _Topic) -> None:
         random = self._random
         limits = Retention(messages=40), Retention(acked=True), Retention(acked=True, messages=100)
+        retention = random.choice(limits) if self._has("retention") else None
+        # On a work queue, no pull would create the visitor.
+        drops = retention is not None and (retention.acked or random.random() < 0.5)
         given = TopicSettings(
             deliveries_max=2 if self._has("leases") else 0,
             retry=Retry(0, 0),
-            retention=random.choice(limits) if self._has("retention") else None,
-            overflow=DROP_OLDEST if self._has("retention") else None,
+            retention=retention,
+            overflow=DROP_OLDEST if drops else None,
         )
         names = [*random.sample(CONSUMERS, random.randint(2, 3)), READER]
         random.shuffle(names)

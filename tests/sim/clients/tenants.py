@@ -51,7 +51,8 @@ class Tenants(Workload):
 
     def start(self) -> None:
         retention = self._random.choice((Retention(messages=60), Retention(acked=True), Retention()))
-        given = TopicSettings(deliveries_max=0, retry=Retry(0, 0), retention=retention, overflow=DROP_OLDEST)
+        overflow = self._random.choice((DROP_OLDEST, DROP_OLDEST, None)) if retention.messages else DROP_OLDEST
+        given = TopicSettings(deliveries_max=0, retry=Retry(0, 0), retention=retention, overflow=overflow)
         ordered = ConsumerSettings(ordering=Ordering.KEY)
         self._set_up(
             SetFairTopic(0, TENANTS, ANY_VERSION, is_change=False, given=given, fairness="key"),

@@ -8,9 +8,11 @@ beyond that.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 from tests.sim.faults.clocks import AllClocks
+from tests.sim.faults.low_disks import set_disks
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.mistakes import OperatorMistakes
 from tests.sim.faults.releases import Releases
@@ -66,6 +68,7 @@ class Nemesis:
         self.member_changes.heal()
         self._releases.heal()
         cluster = self._cluster
+        set_disks(cluster, is_low=False)
         for source in cluster.hosts:
             for target in cluster.hosts:
                 if source != target:
@@ -306,6 +309,12 @@ class Nemesis:
 
         self._later(self._world.random.randrange(US_PER_S, 8 * US_PER_S), repair)
         self._world.note(host.name, "disk is full", "")
+
+    def _low_disks(self) -> None:
+        set_disks(self._cluster, is_low=True)
+        self._later(
+            self._world.random.randrange(US_PER_S, 3 * US_PER_S), partial(set_disks, self._cluster, is_low=False)
+        )
 
     def _wipe(self) -> bool:
         host = self._any()

@@ -41,6 +41,7 @@ from tests.sim.models.dedupe import OnceModel
 from tests.sim.models.invariants import Committed
 from tests.sim.models.leases import QueueModel
 from tests.sim.models.ordering import OrderModel
+from tests.sim.models.overflows import OverflowModel
 from tests.sim.models.retention import KeepModel
 from tests.sim.models.tenants import TenantModel
 from tests.sim.replay import unmerged
@@ -73,6 +74,7 @@ class Reference:
         self.kept = KeepModel(self.store)
         self.orders = OrderModel(ORDERED_TOPICS)
         self.tenants = TenantModel(self.store)
+        self._overflows = OverflowModel()
         self._sequences: set[tuple[str, int, int]] = set()
         for number, (entry, term) in enumerate(zip(committed.entries, committed.terms, strict=True)):
             self._apply(number + 1, term, entry)
@@ -117,6 +119,7 @@ class Reference:
             self.kept.applied(applied, operations, views)
             self.orders.applied(applied, operations)
             self.tenants.applied(applied, operations, state, views)
+            self._overflows.applied(state, outcomes)
 
     def _read_messages(self) -> dict[bytes, list[Location]]:
         """Returns where each marker is stored, and checks for gaps in the offsets and for duplicates.
@@ -225,6 +228,7 @@ class Reference:
                     f"entries {other.index} and {request.index} both changed version {operation.if_version}"
                 )
         state = self.machine.state
+        self._overflows.check_end(state)
         if state.deletions:
             raise Violation(f"{len(state.deletions)} deleted topics are not trimmed")
         for topic in state.topics.values():

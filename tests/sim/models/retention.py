@@ -7,6 +7,9 @@ The model is given each applied entry, and checks its results:
 - Only a message that has expired, or that every consumer is done with, is replaced by a gap or left out of a limit.
 - A message is trimmed only if it is too old, if every consumer is done with it, or if the topic is over its limit. In
   the last case, the overflow policy chooses the messages, and no more are trimmed than necessary.
+- From cluster version 14 on, a topic with `reject` loses only messages that every consumer is done with. A log loses
+  those only if they are old or it exceeds a limit, or early, which takes a refusal or low disks.
+- A pull creates only the first consumer of a work queue.
 
 `retention_consumers` checks pulls, `edits` checks edits, and `retention_end` checks the final state.
 """
@@ -25,13 +28,27 @@ from falconq_cluster.machine.commands.append import (
 )
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.machine.commands.consumers import ConsumerSet
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pull, Pulled, Settle
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import ApplyRetention, DropOverflow, Purge, Purged, RemoveSettled, TopicSet
+from falconq_cluster.machine.commands.topics import (
+    ApplyRetention,
+    DropOverflow,
+    NeedRoom,
+    Purge,
+    Purged,
+    RemoveSettled,
+    TopicSet,
+)
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
-from falconq_cluster.machine.versions import EXPIRED_GAPS_VERSION, JOINED_GAPS_VERSION, SETTLED_GAPS_VERSION
+from falconq_cluster.machine.versions import (
+    EXPIRED_GAPS_VERSION,
+    JOINED_GAPS_VERSION,
+    KEPT_MESSAGES_VERSION,
+    SETTLED_GAPS_VERSION,
+)
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
@@ -42,8 +59,11 @@ from tests.sim.models.retention_consumers import Consumer, LevelId, Message, lea
 from tests.sim.models.retention_topics import Delayed, KeptTopic, record_of
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
+from tests.unit.machine.mixed.keeping import is_log
 
 PEEKED_MAX = 100_000
+BATCH_COUNT_MAX = 3
+"""A record batch has at most this many messages, and a log makes room by whole batches."""
 
 
 class KeepModel:
@@ -58,10 +78,14 @@ class KeepModel:
         self.trimmed_count = 0
         self._history_bytes: dict[str, tuple[int, int]] = {}
         """By topic, the size of its histories before and after the present entry."""
+        self._short_of_room: Sequence[str] = ()
+        """The topics for which the present entry needs room."""
+        self._freed_for_disks: list[str] = []
+        """The topics for which an entry needed room before they had refused anything."""
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
         """Checks each result of the entry. `views` shows the state after the entry. Raises Violation."""
-        self._now = self._now.after(applied)
+        self._now, self._short_of_room = self._now.after(applied), ()
         for name in self.topics.keys() & views.state.topics.keys():
             size = views.state.topics[name].outcomes.size_bytes
             self._history_bytes[name] = self._history_bytes.get(name, (0,))[-1], size
@@ -71,7 +95,15 @@ class KeepModel:
             except Violation as violation:
                 raise Violation(f"entry {applied.index} at {applied.stamp_ms}: {operation}: {violation}") from violation
 
+    def check_early_removals(self, *, had_low_disks: bool) -> None:
+        if self._freed_for_disks and not had_low_disks:
+            raise Violation(f"{self._freed_for_disks[0]} was freed early, without a refusal or a low disk")
+
     def _applied(self, operation: AnyOperation, result: Result, index: int, views: Views) -> None:
+        if isinstance(operation, NeedRoom):
+            self._short_of_room = [name for name in operation.topics if name in self.topics]
+            self._freed_for_disks += [name for name in self._short_of_room if not self.topics[name].has_refused]
+            return
         if isinstance(operation, ApplyRetention):
             for name in dict.fromkeys([*operation.topics, *(scan.topic for scan in operation.scans)]):
                 if name in self.topics:
@@ -94,7 +126,8 @@ class KeepModel:
             return
         if isinstance(result, TopicSet) and result.topic in RETENTION_TOPICS:
             new = KeptTopic(result.config, [[] for _ in range(PARTITIONS)], {}, result.topic)
-            self.topics.setdefault(result.topic, new).config = result.config
+            topic = self.topics.setdefault(result.topic, new)
+            topic.config, topic.is_work_queue = result.config, result.config.retention.acked and self.is_safe(new)
             return
         known = self.topics.get(getattr(operation, "topic", ""))
         if known is None:
@@ -104,7 +137,12 @@ class KeepModel:
             case ChangeMessage() | CancelMessage(), _:
                 amended(known, operation, result, self._now.log)
             case AppendMany(), _:
-                self._appended(known, operation, result, index + views.state.imports.id_shift, views.version)
+                self._appended(known, operation, result, index + views.state.imports.id_shift, views)
+            case _, ConsumerSet():
+                self._consumer(known, result.consumer)
+            case Pull() | LeasePull(), Refused(code="consumer_not_found"):
+                if operation.consumer in known.consumers or not (known.config.retention.acked and self.is_safe(known)):
+                    raise Violation(f"the pull should have found or created its consumer, got {result}")
             case Purge(), Purged():
                 kept = list(known.kept())
                 if result.count != len(kept):
@@ -129,14 +167,15 @@ class KeepModel:
 
     # Appends.
 
-    def _appended(self, topic: KeptTopic, operation: AppendMany, result: Result, index: int, version: int) -> None:
+    def _appended(self, topic: KeptTopic, operation: AppendMany, result: Result, index: int, views: Views) -> None:
         key = operation.dedupe_id.name if operation.dedupe_id is not None else ""
         first, kept = topic.first(key, self._now.elapsed), list(topic.kept())
-        if version >= SETTLED_GAPS_VERSION and not isinstance(result, Refused):
+        if views.version >= SETTLED_GAPS_VERSION and not isinstance(result, Refused):
             kept = [message for message in kept if not self.may_be_settled(topic, message)]
         refusal = _refusal_of(topic, operation, kept)
-        if isinstance(result, Refused) and not refusal and self._may_be_full_of_histories(topic, operation, kept):
+        if isinstance(result, Refused) and not refusal and self._may_be_full_of_remains(topic, operation, kept, views):
             refusal = "topic_full"
+        topic.has_refused |= isinstance(result, Refused) and result.code == "topic_full"
         match result:
             case Refused(code="expired"):
                 return
@@ -155,12 +194,19 @@ class KeepModel:
             case _:
                 raise Violation(f"an append returned {result}")
 
-    def _may_be_full_of_histories(self, topic: KeptTopic, operation: AppendMany, kept: Sequence[Message]) -> bool:
-        """A topic that rejects shares its bytes with the histories of dead jobs. The mixed model checks their size."""
+    def _may_be_full_of_remains(
+        self, topic: KeptTopic, operation: AppendMany, kept: Sequence[Message], views: Views
+    ) -> bool:
+        """A topic that rejects shares its limits with dead letters and their histories."""
         size = len(kept) * RECORD_BYTES + sum(len(part.records) for part in operation.parts)
-        history_bytes = max(self._history_bytes.get(topic.name, (0,)))
-        is_shared = topic.config.overflow == REJECT and history_bytes > 0
-        return is_shared and 0 < topic.config.retention.bytes <= size + history_bytes
+        remains_bytes = max(self._history_bytes.get(topic.name, (0,)))
+        if self.is_safe(topic) and (letters := views.state.topics.get(f"{topic.name}.dead")) is not None:
+            count = len(kept) + sum(part.count for part in operation.parts) + letters.retained_count
+            if 0 < topic.config.retention.messages < count:
+                return True
+            remains_bytes += letters.retained_bytes
+        is_shared = topic.config.overflow == REJECT and remains_bytes > 0
+        return is_shared and 0 < topic.config.retention.bytes <= size + remains_bytes
 
     def _store(self, topic: KeptTopic, operation: AppendMany, result: Appended | AppendedMany, index: int) -> None:
         positions = result.places if isinstance(result, AppendedMany) else [_position_of(result)]
@@ -193,11 +239,16 @@ class KeepModel:
 
     # Pulls.
 
-    def _delivered(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
+    def _consumer(self, topic: KeptTopic, name: str) -> Consumer:
         # Before cluster version 10, a new consumer counts gaps as lost if they are trimmed before it passes them.
         gap_count = sum(message.is_in_gap for partition in topic.partitions for message in partition)
         gap_count = gap_count if self._now.version < JOINED_GAPS_VERSION else 0
-        consumer = topic.consumers.setdefault(result.consumer, Consumer(lost_most=gap_count))
+        return topic.consumers.setdefault(name, Consumer(lost_most=gap_count))
+
+    def _delivered(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
+        if topic.is_work_queue and topic.consumers and result.consumer not in topic.consumers:
+            raise Violation(f"a pull has added a consumer to a work queue with {list(topic.consumers)}")
+        consumer = self._consumer(topic, result.consumer)
         if isinstance(operation, Pull) and isinstance(result, Pulled):
             pulled(topic, consumer, operation, result, self._now)
             ranges = result.ranges
@@ -221,6 +272,7 @@ class KeepModel:
                     )
                 gone += kept[: len(kept) - count]
         too_many = [message for message in gone if not self._may_be_trimmed(topic, message, views)]
+        too_many = self._without_room_made(topic, too_many, views)
         self._drop(topic, gone)
         if not too_many:
             return
@@ -242,14 +294,33 @@ class KeepModel:
             if not message.is_gone and (not may_drop if is_trimmed else batch is None or batch.is_gap):
                 message.is_in_gap = True
                 gone.append(message)
-        if needed := [message for message in gone if not self._is_unneeded(topic, message, views)]:
-            raise Violation(f"{needed} were replaced by a gap, but are not settled")
+        needed = [message for message in gone if not self._is_unneeded(topic, message, views)]
+        if needed := self._without_room_made(topic, needed, views):
+            raise Violation(f"{needed} were replaced by a gap, but are not settled, or no room is needed")
         self._drop(topic, gone)
 
     def _may_be_trimmed(self, topic: KeptTopic, message: Message, views: Views) -> bool:
         """Returns whether the message is too old, or every consumer is done with it."""
         is_old = 0 < topic.config.retention.ms <= self._now.age_of(message.stamp_ms)
+        if self.is_safe(topic):
+            is_old = is_old and self._is_finished(topic, message, views)
         return is_old or self._is_unneeded(topic, message, views)
+
+    def is_safe(self, topic: KeptTopic) -> bool:
+        """Returns whether the topic's limits may remove only finished messages."""
+        return topic.config.overflow == REJECT and self._now.version >= KEPT_MESSAGES_VERSION
+
+    def _without_room_made(self, topic: KeptTopic, gone: list[Message], views: Views) -> list[Message]:
+        """Returns the removed messages, without the finished ones that a log had to give up for room."""
+        if not is_log(topic.config) or self._now.version < KEPT_MESSAGES_VERSION:
+            return gone
+        unfinished = [message for message in gone if not self._is_finished(topic, message, views)]
+        # The limit must still have been exceeded before the last batch went.
+        finished_count = len(gone) - len(unfinished)
+        count = len(list(topic.kept())) - max(finished_count - BATCH_COUNT_MAX, 0)
+        size = count * RECORD_BYTES + max(self._history_bytes.get(topic.name, (0,)))
+        is_crowded = self.is_safe(topic) and (count > topic.kept_max or 0 < topic.config.retention.bytes < size)
+        return unfinished if is_crowded or topic.name in self._short_of_room else gone
 
     def _is_unneeded(self, topic: KeptTopic, message: Message, views: Views) -> bool:
         """Returns whether the message is settled, or has expired and no consumer needs it any more."""
@@ -257,15 +328,19 @@ class KeepModel:
         consumers = topic.consumers.values()
         if is_over and all(consumer.may_be_done_with(message, self._now) for consumer in consumers):
             return True
-        return self._is_settled(topic, message, views)
+        return topic.config.retention.acked and self._is_finished(topic, message, views)
 
     def may_be_settled(self, topic: KeptTopic, message: Message) -> bool:
         """Returns whether the topic may have stopped counting the message, because every consumer is done with it."""
-        is_done = all(consumer.may_be_done_with(message, self._now) for consumer in topic.consumers.values())
-        return topic.config.retention.acked and bool(topic.consumers) and is_done
+        gives_way = topic.config.retention.acked or (self.is_safe(topic) and is_log(topic.config))
+        return gives_way and self._may_be_finished(topic, message)
 
-    def _is_settled(self, topic: KeptTopic, message: Message, views: Views) -> bool:
-        return self.may_be_settled(topic, message) and all(
+    def _may_be_finished(self, topic: KeptTopic, message: Message) -> bool:
+        consumers = topic.consumers.values()
+        return bool(consumers) and all(consumer.may_be_done_with(message, self._now) for consumer in consumers)
+
+    def _is_finished(self, topic: KeptTopic, message: Message, views: Views) -> bool:
+        return self._may_be_finished(topic, message) and all(
             not consumer.has_died(message, self._now) or is_buried(views, topic.name, name, message.position)
             for name, consumer in topic.consumers.items()
         )

@@ -43,7 +43,7 @@ def check_kept(model: KeepModel, machine: Machine, reader: Reader, request: Sequ
         _check_messages(views, topic)
         _check_limits(model, topic, now)
         if machine.cluster.version >= SETTLED_GAPS_VERSION:
-            _check_settled(topic)
+            _check_settled(model, topic)
         _check_store(reader, topic, state, now.elapsed)
         check_graves(views, name, topic, topic.consumers, now)
         for consumer_name, consumer in topic.consumers.items():
@@ -79,23 +79,25 @@ def _check_limits(model: KeepModel, topic: KeptTopic, now: Moment) -> None:
     if topic.config.overflow != REJECT and sum(not model.may_be_settled(topic, each) for each in kept) > topic.kept_max:
         raise Violation(f"{topic.name} keeps {len(kept)} messages, not {topic.kept_max}")
     old = [message for message in kept if 0 < retention.ms <= now.age_of(message.stamp_ms) - LATE_MS]
-    if old:
+    if old and not model.is_safe(topic):
         raise Violation(f"{topic.name} keeps {old} at {now_ms}, for longer than {retention.ms} ms")
-    for queue in topic.queues.values() if retention.acked and topic.consumers else ():
+    for queue in topic.queues.values() if topic.consumers else ():
         for message in [message for message in queue if not message.is_gone][:1]:
-            if all(consumer.is_done_with(message) for consumer in topic.consumers.values()):
+            must_go = retention.acked or message in old
+            if must_go and all(consumer.is_done_with(message) for consumer in topic.consumers.values()):
                 raise Violation(f"{topic.name} keeps {message}, which all consumers have settled")
 
 
-def _check_settled(topic: KeptTopic) -> None:
-    """Checks that every stored batch has a message that a consumer or an attempt needs, if the topic has `acked`."""
+def _check_settled(model: KeepModel, topic: KeptTopic) -> None:
+    """Checks that every stored batch has a message that is needed, if the topic has `acked` or is a crowded log."""
     consumers = topic.consumers.values()
     ranges = [found for consumer in consumers for _, _, of_one in consumer.attempts.values() for found in of_one]
     needed = [*topic.messages_of(ranges)]
     needed += [message for message in topic.kept() if not all(each.is_done_with(message) for each in consumers)]
     batches = {(message.level_id, message.base) for message in needed}
     settled = [message for message in topic.kept() if (message.level_id, message.base) not in batches]
-    if settled and topic.config.retention.acked and consumers:
+    is_crowded = model.is_safe(topic) and len(list(topic.kept())) > topic.kept_max
+    if settled and (topic.config.retention.acked or is_crowded) and consumers:
         raise Violation(f"{topic.name} keeps {settled}, whose batches all consumers have settled")
 
 

@@ -37,6 +37,10 @@ class KeptTopic(Stock):
     """The complete state of one topic."""
 
     name: str = ""
+    is_work_queue: bool = False
+    """Whether the response to its last change said so."""
+    has_refused: bool = False
+    """Whether it has ever refused an append for lack of room."""
     consumers: dict[str, Consumer] = field(default_factory=dict)
     waiting: dict[str, Delayed] = field(default_factory=dict)
     """The delayed messages, by id."""

@@ -46,6 +46,7 @@ from falconq_cluster.machine.commands.topics import Purged
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.operations.dead_letters.dead_letters import job_id_of
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import REJECT
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.world.time import Violation
@@ -273,7 +274,7 @@ class SharedModel:
                     or any(one is None or one.message == body for one in consumer.cancelled.values()),
                     "expired": self.sent[body].ttl_ms > 0,
                     "purged": topic in self._purged_at,
-                    "dropped": views.state.topics[topic].config.retention.messages > 0,
+                    "dropped": _may_drop(views.state.topics[topic]),
                 }
                 is_own_result = job.result in (None, result_of(body, job.state.consumer))
                 if not is_possible.get(job.state.status, True) or not is_own_result:
@@ -320,13 +321,17 @@ class SharedModel:
         for body, sent in self.sent.items():
             if sent.published is None or sent.ttl_ms or (sent.topic, sent.published.id) in self._cancelled:
                 continue
-            is_limited = views.state.topics[sent.topic].config.retention.messages > 0
+            is_limited = _may_drop(views.state.topics[sent.topic])
             if body not in stored and (is_limited or self._purged_at.get(sent.topic, 0) >= sent.published.index):
                 continue
             for name, consumer in self._consumers[sent.topic].items():
                 is_owed = consumer.since_index < sent.published.index and body not in consumer.received
                 if is_owed and not any(each and each.id == sent.published.id for each in consumer.cancelled.values()):
                     raise Violation(f"{name} never got {body.decode()}, which was {sent.published}")
+
+
+def _may_drop(topic: TopicState) -> bool:
+    return topic.config.retention.messages > 0 and topic.config.overflow != REJECT
 
 
 def _settle(consumer: _Consumer, position: Position, until_ms: int, *, is_final: bool, is_acked: bool) -> None:

@@ -22,7 +22,7 @@ from falconq_cluster.machine.commands.topics import DropOverflow, Purged, Remove
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.state.state import State, TopicState
-from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, Fairness
+from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, REJECT, Fairness
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
@@ -161,7 +161,8 @@ class TenantModel:
 
         gone = list(filter(is_gone, self._stored.values()))
         self._skipped_count += len(gone) if has_new_gaps else 0
-        for name, consumer in self._consumers.items() if topic.config.retention.acked else ():
+        is_safe = topic.config.retention.acked or topic.config.overflow == REJECT
+        for name, consumer in self._consumers.items() if is_safe else ():
             if needed := [each for each in gone if each in consumer.waiting or each in consumer.unsettled]:
                 raise Violation(f"retention has removed {needed}, which {name} has not settled")
         if gone:

@@ -5,8 +5,8 @@
 - The unfinished jobs of a queue exceed its limit by no more than the reserve and one write.
 - If its node has proposed a forward as accepted work, which needs `RESERVE_VERSION`, every step of a kept job has an
   outcome, and the topic's size refuses no forward that adds no more than it frees.
-- Once a topic is stored as a work queue, its dead letters stay until the operator deletes them. Only under a queue
-  without a size does a limit of their own topic drop them.
+- Once a topic is stored as a work queue, its dead letters stay until the operator deletes them. A limit of their own
+  topic drops them only if the operator names that, or has set it while an earlier cluster version dropped by default.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from falconq_cluster.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, Leased, LeaseSettled, Settle, SettleKind
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.versions import RESERVE_VERSION
+from falconq_cluster.machine.stored_settings import REJECT
+from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION, RESERVE_VERSION
 from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
@@ -63,6 +64,7 @@ class RoomJudge:
         """The steps that an earlier cluster version may have left without outcomes."""
         self._letters: dict[str, list[Job]] = {name: [] for name in plan.queues}
         self._unfinished_counts = Counter[str]()
+        self._drops_from_before: dict[str, bool] = {}
         self._dropped_counts = Counter[str]()
         """By dead-letter topic, the letters that the operator or an earlier cluster version has removed."""
 
@@ -156,7 +158,11 @@ class RoomJudge:
         letters += [self._plan.jobs[each.message] for each in messages_from(views, topic.name, len(letters))]
         dropped_count = len(letters) - topic.retained_count
         has_size = queue.retention.messages or queue.retention.bytes
-        is_asked_for = is_purged or (self._plan.limits_dead_letters and queue is self._plan.first and not has_size)
+        if views.version < KEPT_MESSAGES_VERSION:
+            self._drops_from_before[topic.name] = topic.config.retention.messages and topic.config.overflow != REJECT
+        is_old_choice = views.version >= KEPT_MESSAGES_VERSION and self._drops_from_before.get(topic.name)
+        is_limited = self._plan.limits_dead_letters and queue is self._plan.first
+        is_asked_for = is_purged or (is_limited and (not has_size or is_old_choice))
         is_safe = views.state.topics[queue.name].later.is_work_queue and not is_asked_for
         if is_safe and dropped_count > self._dropped_counts[topic.name]:
             raise Violation(f"a dead letter of the work queue {queue.name} has vanished")

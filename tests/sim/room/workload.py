@@ -31,16 +31,24 @@ from falconq_cluster.machine.commands.consumers import ConsumerSettings
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import NO_QUOTAS, REJECT, Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.machine.stored_settings import (
+    DROP_OLDEST,
+    NO_QUOTAS,
+    REJECT,
+    Quotas,
+    Retention,
+    Retry,
+    TopicSettings,
+)
 from falconq_cluster.machine.versions import JOBS_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerNode
+from tests.sim.faults.low_disks import set_disks
 from tests.sim.replay import unmerged
 from tests.sim.room.plan import CONSUMER, FAMILY, JOBS_MAX, KEEP_MS, WINDOW_MS, Queue
 from tests.sim.room.rule import describe, exhausted_limits, held_beyond_dead_jobs, stored_bytes
 from tests.sim.room.workers import NO_ROOM, PipelineWorkers, Running, batch_of, error_of
-from tests.sim.world.nodes import DISK_LOW_BYTES
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
 TOKEN, PATTERNS = "pipeline", (f"{FAMILY}.*",)
@@ -100,10 +108,8 @@ class FullPipeline(PipelineWorkers):
             )
 
     def _set_disks(self, *, is_low: bool) -> None:
-        """A low disk is within the first half of its reserve."""
         if "low disks" in self._plan.limits:
-            for host in self._cluster.hosts.values():
-                host.free_bytes, host.disk_bytes = (DISK_LOW_BYTES * 7 // 8, 100 * DISK_LOW_BYTES) if is_low else (1, 1)
+            set_disks(self._cluster, is_low=is_low)
 
     def _restart_with(self, capacity: Capacity) -> None:
         if capacity != self._cluster.capacity:
@@ -316,7 +322,9 @@ def _change_limits(queue: Queue) -> BrokerCall:
 
 
 def _limit_dead_letters(queue: Queue) -> BrokerCall:
-    return _set_topic(queue.dead_name, given=TopicSettings(retention=Retention(messages=1)))
+    """Under a queue with a size, the operator names no overflow, so the limit must drop nothing."""
+    overflow = None if queue.retention.messages or queue.retention.bytes else DROP_OLDEST
+    return _set_topic(queue.dead_name, given=TopicSettings(retention=Retention(messages=1), overflow=overflow))
 
 
 def _set_consumer(queue: Queue) -> BrokerCall:

@@ -105,6 +105,7 @@ class SimCluster:
         """The latest cluster version that a node has applied."""
         self.capacity = Capacity()
         """The capacity limits in the nodes' settings. A change takes effect at a node's next start."""
+        self.had_low_disks = False
         self.network = SimNetwork(world, lambda source, target: profile.make_link(world.random))
         self._build = build
         self.hosts = {name: self._make_host(name) for name in profile.nodes}

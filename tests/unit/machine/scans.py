@@ -9,12 +9,12 @@ from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.views.retention_scan import RetentionScanner, retention_command
 
 
-def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetention:
+def trim_now(machine: Machine, names: Iterable[str], now_ms: int, *, is_room_short: bool = False) -> ApplyRetention:
     """Returns the command for these topics."""
     found, over, gaps = [], [], []
     for topic in (machine.state.topics[name] for name in names if name in machine.state.topics):
         times = {"log_time_ms": now_ms, "elapsed_ms": now_ms - machine.ahead_ms}
-        scan = RetentionScanner(machine, topic, **times, finds_settled=False)
+        scan = RetentionScanner(machine, topic, **times, finds_settled=False, is_room_short=is_room_short)
         scan.look(1 << 60)
         found.append(scan.found)
         gaps += scan.gaps
@@ -23,11 +23,12 @@ def trim_now(machine: Machine, names: Iterable[str], now_ms: int) -> ApplyRetent
     return retention_command(over, found, gaps)
 
 
-def remove_settled_now(machine: Machine, name: str, now_ms: int) -> RemoveSettled | DropOverflow:
+def remove_settled_now(
+    machine: Machine, name: str, now_ms: int, *, is_room_short: bool = False
+) -> RemoveSettled | DropOverflow:
     """Returns the command for the settled messages of this topic."""
-    scan = RetentionScanner(
-        machine, machine.state.topics[name], log_time_ms=now_ms, elapsed_ms=now_ms - machine.ahead_ms
-    )
+    times = {"log_time_ms": now_ms, "elapsed_ms": now_ms - machine.ahead_ms}
+    scan = RetentionScanner(machine, machine.state.topics[name], **times, is_room_short=is_room_short)
     scan.look(1 << 60)
     return (
         DropOverflow([scan.full_topic])

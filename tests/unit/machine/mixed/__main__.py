@@ -22,6 +22,7 @@ from tests.unit.machine.mixed.run import (
     OPERATIONS,
     ExpiringRun,
     FlowRun,
+    KeepingRun,
     OutcomeRun,
     Run,
     ScheduleRun,
@@ -33,6 +34,7 @@ SHOWN_FAILURES = 3
 RUNS = {
     0: MovedRun,
     1: ExpiringRun,
+    2: KeepingRun,
     3: LargeRun,
     4: FlowRun,
     8: UniqueRun,

@@ -5,8 +5,10 @@ fails as soon as one of these promises is broken:
 
 - Every accepted message is stored once, and a delayed one not before it is due.
 - A message leaves its topic only for a reason: retention, a purge, an edit, or a move to another topic.
+- Limits remove an unfinished message only if the topic names an overflow that drops (`keeping.py`).
 - A message is dropped for size only if the live, unsettled ones exceed the limit, and they count with their real sizes.
-- The default expiry of a consumer makes its successor repeat nothing, and a revoked secret stays revoked.
+- A consumer expires only if it was given an expiry. The default of older versions makes its successor repeat nothing.
+- A revoked secret stays revoked.
 - No consumer of a work queue loses a job by its expiry, and no run of a schedule is lost for lack of room.
 - A consumer receives only what it is owed. It receives nothing that is leased, settled, cancelled or expired.
 - The messages of a key arrive in order, an ordered key is with one worker at a time, and no key exceeds its limit.
@@ -130,6 +132,7 @@ from falconq_cluster.machine.versions import (
     KEPT_CONSUMERS_VERSION,
     KEY_QUEUES_VERSION,
     LONG_TURNS_VERSION,
+    NAMED_EXPIRY_VERSION,
     OVERFLOW_VERSION,
     QUEUE_ENDS_VERSION,
     READ_LETTERS_VERSION,
@@ -141,6 +144,7 @@ from falconq_cluster.machine.versions import (
     UNGROUPED_ORDER_VERSION,
 )
 from tests.unit.machine.mixed.flows import Flows, first_of
+from tests.unit.machine.mixed.keeping import Keeping, Sizes, is_finished, sizes_of
 from tests.unit.machine.mixed.outcomes import Job, Outcomes
 from tests.unit.machine.mixed.rates import RateCheck
 from tests.unit.machine.mixed.superseding import Superseding
@@ -260,6 +264,10 @@ class Topic:
     state: TopicState
     first_version: int
     """The cluster version in which it was created."""
+    may_drop: bool | None = None
+    """Whether somebody has chosen an overflow that drops, or None during the operation that creates the topic."""
+    sizes: Sizes = field(default_factory=Sizes)
+    """What it held before the present operation."""
     counted_at: dict[int, set[Message]] = field(default_factory=dict)
     """By log index, the messages that counted toward its limits when the leader scanned it."""
     gone_at: dict[tuple[int, int], set[Message]] = field(default_factory=dict)
@@ -310,6 +318,7 @@ class Model:
         self.topics = {}
         self.outcomes = Outcomes(self.topics)
         self.flows, self.superseding = Flows(self.topics), Superseding(self)
+        self.keeping = Keeping()
         self.deliveries = []
         """(topic, ranges) of every pull since the caller last cleared the list."""
         self.delivery_count = 0
@@ -329,6 +338,7 @@ class Model:
     def follow(self, tx, operation, result):
         """Checks an operation that was just applied in the transaction `tx`, and updates the model."""
         self._follow_names(tx, operation)
+        self.keeping.follow(tx, operation, result, self.topics)
         if isinstance(result, Refused):
             self._follow_refusal(operation, result)
         else:
@@ -340,6 +350,7 @@ class Model:
             self._follow_pause(topic)
             self._follow_trimming(topic, operation)
             self._check_size(topic)
+            topic.sizes = sizes_of(topic.state)
             for consumer in topic.consumers.values():
                 self._follow_departures(topic, consumer, operation)
                 rates = consumer.state.rates or DeliveryLimits()
@@ -434,6 +445,7 @@ class Model:
                 del topic.consumers[name]
         for name in topic.state.consumers.sorted_names:
             if name not in topic.consumers:
+                self.keeping.check_new_consumer(topic, operation, before)
                 state = topic.state.consumers[name]
                 start = operation.to if isinstance(operation, Seek) else state.config.start
                 start = Start(StartKind.LATEST) if isinstance(operation, PurgeQueue) else start
@@ -453,6 +465,7 @@ class Model:
 
     def _check_expiry(self, topic, consumer):
         is_default = consumer.state.config.expire_after_ms == EXPIRE_AFTER_MS
+        assert not is_default or self._version < NAMED_EXPIRY_VERSION, f"{consumer.state.name} was given no expiry"
         if topic.state.config.retention.acked and self._version >= IDLE_CONSUMERS_VERSION:
             owed = [each for each in topic.retained if self._needs(topic, consumer, each) and not each.has_ttl]
             last_ms = max(each.state.used_ms for each in topic.consumers.values())
@@ -462,7 +475,8 @@ class Model:
         if is_default and self._version >= KEPT_CONSUMERS_VERSION and topic.state.config.consumer_start != LATEST:
             settled = (each for each in topic.retained if each in consumer.received and each not in consumer.in_flight)
             again = [each for each in settled if not each.is_expired(self._tx.log_time_ms)]
-            others = [each for each in topic.consumers.values() if not is_unused(each.state, self._tx.elapsed_ms)]
+            state, now_ms = self._tx.state, self._tx.elapsed_ms
+            others = [each for each in topic.consumers.values() if not is_unused(state, each.state, now_ms)]
             if others and topic.state.config.retention.acked:  # The topic removes what none of them needs.
                 again = [each for each in again if any(self._needs(topic, other, each) for other in others)]
             assert not again, f"{consumer.state.name} has expired, so its successor would repeat {again}"
@@ -1003,11 +1017,14 @@ class Model:
         trimmed = [each for each in topic.retained if self._is_removed(topic, each)]
         assert len(trimmed) == before_count - state.retained_count
         live = [each for each in trimmed if not each.is_cancelled and not each.is_expired(self._tx.log_time_ms)]
-        if isinstance(operation, ApplyRetention | DropOverflow):
+        is_retention = isinstance(operation, ApplyRetention | DropOverflow | RemoveSettled)
+        if is_retention and self.keeping.keeps_unfinished(topic):
+            self.keeping.check_removal(topic, live)
+        elif isinstance(operation, ApplyRetention | DropOverflow):
             if early := [each for each in live if not self._has_served_its_time(topic, each)]:
                 self._judge_drop(topic, operation, early, set(trimmed))
         elif isinstance(operation, RemoveSettled):
-            assert all(self._is_settled(topic, each) for each in live), f"some of {live} are not settled"
+            assert all(self._may_go_at_once(topic, each) for each in live), f"some of {live} are not settled"
         elif isinstance(operation, Redrive | Expire) and state.is_dead_letters:
             # A redrive also takes what a step back of the clock has revived.
             moved = (each for each in trimmed if not (each.is_cancelled or 0 < each.expires_ms <= self._tx.log_time_ms))
@@ -1092,12 +1109,13 @@ class Model:
 
     def _has_served_its_time(self, topic, message):
         is_old = 0 < topic.state.config.retention.ms <= self._tx.log_time_ms - message.stamp_ms
-        return is_old or self._is_settled(topic, message)
+        return is_old or self._may_go_at_once(topic, message)
+
+    def _may_go_at_once(self, topic, message):
+        return self._is_settled(topic, message) or (self.keeping.needs_room(topic) and is_finished(topic, message))
 
     def _is_settled(self, topic, message):
-        retention, consumers = topic.state.config.retention, topic.consumers.values()
-        is_needed = any(message in each.waiting or message in each.in_flight for each in consumers)
-        return retention.acked and bool(consumers) and not is_needed
+        return topic.state.config.retention.acked and is_finished(topic, message)
 
     def _unsettled(self, topic, consumer, message):
         return unsettled(self._tx.key_store.rows, topic.state, consumer.state, *message.position)
@@ -1108,8 +1126,9 @@ class Model:
             found = self._unsettled(topic, consumer, message)
             if found is not None:
                 if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
+                    if held.until_ms > self._tx.elapsed_ms:  # A lease that has run out remains a try.
+                        self.outcomes.given_back(topic, consumer.state.name, message)
                     held.nonce, held.until_ms = b"", 0
-                    self.outcomes.given_back(topic, consumer.state.name, message)
                 held.is_cancelled = held.is_cancelled and (found.row.is_cancelled or not topic.state.is_dead_letters)
                 continue
             is_seen = isinstance(operation, OpenStream) and 0 < held.event_number <= operation.acked_number

@@ -23,6 +23,7 @@ from falconq_cluster.machine.commands.topics import (
     ApplyRetentionWithGaps,
     DropOverflow,
     EraseDeleted,
+    NeedRoom,
     RemoveSettled,
 )
 from falconq_cluster.machine.format import keys, sqs_messages
@@ -32,7 +33,7 @@ from falconq_cluster.machine.operations.imports import imports
 from falconq_cluster.machine.operations.imports.translation import translated_pair
 from falconq_cluster.machine.state.directory import family_of
 from falconq_cluster.machine.state.invariants import broken
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views import export
 from tests.unit.machine.helpers import Node, problems_of
 from tests.unit.machine.mixed.replicas import _without_estimate
@@ -47,6 +48,7 @@ _UPKEEP = (
     ApplyRetention,
     RemoveSettled,
     DropOverflow,
+    NeedRoom,
     ReleaseDelayed,
     EraseDeleted,
     RunDueSchedules,
@@ -115,7 +117,9 @@ class MovedRun(Run):
         self.node.limits = self.replicas.twin.limits = MachineLimits()
         self.node.reload()
         self.replicas.twin.reload()
-        self.pair = ComparedPair(FAMILIES)
+        self._first_version = KEPT_MESSAGES_VERSION - 1 if seed % 3 == 0 else LATEST_VERSION
+        """An older one stays until the family arrives in a newer shard, and the unmoved twin is upgraded then."""
+        self.pair = ComparedPair(FAMILIES, version=self._first_version)
         self.weights = {kind: n for kind, n in self.weights.items() if issubclass(kind, (TopicRequest, *_UPKEEP))}
 
     def run(self):
@@ -137,7 +141,7 @@ class MovedRun(Run):
 
     def _form(self):
         self.replicas.apply(
-            cluster.Form("cluster", {"n1": "d1"}), *map(cluster.RaiseVersion, range(2, LATEST_VERSION + 1))
+            cluster.Form("cluster", {"n1": "d1"}), *map(cluster.RaiseVersion, range(2, self._first_version + 1))
         )
         self._align()
 
@@ -198,6 +202,8 @@ class MovedRun(Run):
         if pair.home.export is None:
             if w.random.random() < self.restart_rate:
                 pair.home.reload()
+            if self._first_version < LATEST_VERSION and w.pick(True, False):
+                pair.other.command(*_raises(pair.other))
             pair.begin()
         elif w.random.random() < 0.8:
             pair.copy_page()
@@ -211,6 +217,10 @@ class MovedRun(Run):
         steps = steps[: self.workload.pick(0, 1, 2, 3, 3, 3, 3, 3)]
         for step in steps if len(steps) == 3 else [*steps, self.pair.abort]:
             step()
+        if self.pair.home.machine.cluster.version > self.node.machine.cluster.version:
+            self.replicas.apply(*_raises(self.node))
+            self.pair.other.command(*_raises(self.pair.other))
+            self.replicas.effects["arrivals from an older shard"] += 1
         problems = [problem for node in self.pair.nodes for problem in problems_of(node)]
         assert problems == [], problems
 
@@ -228,6 +238,10 @@ class MovedRun(Run):
             for entry in node.entries:
                 replica.apply(entry)
             assert replica.machine.digest == node.machine.digest, "a replica that never restarted differs"
+
+
+def _raises(node):
+    return map(cluster.RaiseVersion, range(node.machine.cluster.version + 1, LATEST_VERSION + 1))
 
 
 def _comparable(result):

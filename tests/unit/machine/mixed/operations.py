@@ -593,6 +593,19 @@ def remove_settled(w, kind):
     return w.scan(w.topic, w.node.now_ms + w.pick(0, WAIT_MS, WAIT_MS))
 
 
+@generates(topics.NeedRoom, weight=2, is_alone=True)
+def need_room(w, kind):
+    """Its entry continues with `free_early`. One that names other topics must not let that remove anything early."""
+    return kind(w.pick(*[[w.topic]] * 5, w.some(w.state.topics.sorted_names, 2)))
+
+
+def free_early(w):
+    """Returns what the leader proposes for the present topic while room is short."""
+    if w.topic in w.state.topics and w.pick(True, False):
+        return w.scan(w.topic, w.node.now_ms, is_room_short=True)
+    return trim_now(w.node.machine, [w.topic], w.node.now_ms, is_room_short=True)
+
+
 @generates(append.ReleaseDelayed, topics.EraseDeleted, weight=2, is_alone=True)
 def continue_work(w, kind):
     return kind()

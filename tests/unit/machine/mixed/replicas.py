@@ -17,6 +17,7 @@ from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, Pulled, Settle, SettleKind
 from falconq_cluster.machine.commands.edit import ChangeMessage
 from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow
+from falconq_cluster.machine.commands.topics import NeedRoom
 from falconq_cluster.machine.events import DelayedAdded, InFlightChanged, JobsChanged
 from falconq_cluster.machine.format.pairs import name_of
 from falconq_cluster.machine.operations import flows
@@ -140,7 +141,7 @@ class Replicas:
 
 
 def _took_effect(operation, result, has_rows, has_events):
-    if isinstance(operation, Tick | WithinCapacity | UseReserve | Unsupported):
+    if isinstance(operation, Tick | WithinCapacity | UseReserve | NeedRoom | Unsupported):
         return True  # These never write anything.
     if isinstance(operation, AdvanceFlows | CancelFlow) and not isinstance(result, Refused):
         return not isinstance(operation, AdvanceFlows) or bool(operation.finished)

@@ -24,6 +24,7 @@ from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetCloc
 from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
 from falconq_cluster.machine.commands.consumers import (
     EXPIRE_AFTER_MS,
+    ConsumerSettings,
     DeleteConsumer,
     Expire,
     PauseConsumer,
@@ -66,10 +67,12 @@ from falconq_cluster.machine.commands.topics import (
     DeleteOutcomes,
     DeleteTopic,
     EraseDeleted,
+    NeedRoom,
     Purge,
     PurgeWithDelayed,
     RemoveSettled,
     SetFairTopic,
+    SetLimitedTopic,
     SetTopic,
 )
 from falconq_cluster.machine.delivery import key_index, key_queues, taken
@@ -84,16 +87,21 @@ from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.retention import removes_settled
 from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
-from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
-from falconq_cluster.machine.versions import JOINED_GAPS_VERSION, LATEST_VERSION, MOVED_IDS_VERSION
+from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.machine.versions import (
+    JOINED_GAPS_VERSION,
+    KEPT_MESSAGES_VERSION,
+    LATEST_VERSION,
+    MOVED_IDS_VERSION,
+)
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of, stray_gaps
-from tests.unit.machine.mixed.operations import GENERATORS, NODES, forward_of, settle_item, write_directory
+from tests.unit.machine.mixed import keeping
+from tests.unit.machine.mixed.operations import GENERATORS, NODES, forward_of, free_early, settle_item, write_directory
 from tests.unit.machine.mixed.pipeline import RESERVE_PERCENT, Pipeline
 from tests.unit.machine.mixed.replicas import Replicas
 from tests.unit.machine.mixed.workload import Workload
-from tests.unit.machine.scans import is_due as is_trimmable
 from tests.unit.machine.scans import trim_now
 
 OPERATIONS = get_args(AnyOperation)
@@ -175,8 +183,7 @@ class Run:
                 self._look_up(1000)
                 self.model.outcomes.check_sizes(self.node)
                 self._remove_settled()
-                if self.seed % 4 == 0:
-                    self._pause_for_a_week()
+                self._pause()
                 self._drain()
                 self._look_up(1000)
                 self._delete_everything()
@@ -281,10 +288,11 @@ class Run:
                 if isinstance(operation, AckAndAppend) and self._is_supported(UseReserve):
                     operations.append(UseReserve(RESERVE_PERCENT))  # A node sends no forward without it.
                 operations.append(operation)
-            elif not operations:
-                return [operation]
-            else:
-                self._apply(operation)
+                continue
+            alone = [operation, free_early(w)] if isinstance(operation, NeedRoom) else [operation]
+            if not operations:
+                return alone
+            self._apply(*alone)
         return operations + (self._busy_workers() if w.often("busy workers") else [])
 
     def _busy_workers(self):
@@ -295,6 +303,14 @@ class Run:
             operations += [Settle(0, w.topic, name, items)] if items else []
             operations.append(LeasePull(0, w.topic, name, w.pick(1, 2, 5), 1 << 20, 0, 0, w.nonce(), 0))
         return operations
+
+    def _settle_most(self, name):
+        """Pulls for the consumer, and acknowledges all but a few stragglers."""
+        w = self.workload
+        (leased,) = self._apply(LeasePull(0, w.topic, name, w.pick(5, 30), 1 << 20, 20_000, 0, w.nonce(), 0))
+        if isinstance(leased, Leased):
+            settle = _acknowledgement(leased)
+            self._apply(replace(settle, items=[item for item in settle.items if w.random.random() < 0.9]))
 
     def _header(self):
         """Returns the origin of a command. A few commands repeat a sequence or skip one, and must change nothing."""
@@ -343,42 +359,93 @@ class Run:
                 return
         raise AssertionError("the upkeep never ends")
 
-    def _pause_for_a_week(self):
-        self.node.now_ms += EXPIRE_AFTER_MS
-        self._catch_up()
-        self._apply(Expire([(topic, name) for topic, name, _ in self._consumers()], []))
+    def _pause(self):
+        """In some seeds nobody uses the cluster for a week, or for longer than the default retention."""
+        is_safe = self.node.machine.cluster.version >= KEPT_MESSAGES_VERSION
+        if self.seed % 4 == 0 or (is_safe and self.seed % 4 == 2):
+            self.node.now_ms += keeping.TWO_WEEKS_MS if is_safe else EXPIRE_AFTER_MS
+            self._catch_up()
+            self._apply(Expire([(topic, name) for topic, name, _ in self._consumers()], []))
+            if is_safe:
+                self._remove_settled()
 
     def _remove_settled(self):
-        """Does the leader's upkeep for settled messages. Afterwards, no record batch may have only settled ones."""
-        state, now_ms = self.node.machine.state, self.node.now_ms + WAIT_MS
+        """Does the leader's upkeep for retention, and checks that no topic keeps finished messages for too long."""
+        state = self.node.machine.state
         for name, topic in self.model.topics.items():
-            if not removes_settled(state, topic.state):
-                continue
-            # The random part has dropped some of the operations that its scans returned.
-            topic.state.forget_settlements()
-            for _ in range(1000):
-                self._apply(trim_now(self.node.machine, [name], self.node.now_ms))
-                self._apply(operation := self.workload.scan(name, now_ms))
-                if operation == RemoveSettled([], is_last=True) and not is_trimmable(self.node.machine, name, 0):
-                    break
-            consumers, needed = topic.consumers.values(), {}
-            replayable = [each.row.ranges for consumer in consumers for each in consumer.state.attempts]
-            replayed = {message for ranges in replayable for message in topic.at(ranges)}
-            for message in topic.retained:
-                level = topic.state.partitions[message.partition].levels[message.level]
-                batch = message.partition, level.last_batch(self.node.store, message.offset).base
-                is_owed = any(message in each.waiting or message in each.in_flight for each in consumers)
-                needed[batch] = (
-                    needed.get(batch) or is_owed or message in replayed or message.is_cancelled or message.only_for
+            if state.cluster.version >= KEPT_MESSAGES_VERSION:
+                self._trim(name)
+                self._check_log(topic)
+            elif removes_settled(state, topic.state):
+                self._trim(name)
+            if removes_settled(state, topic.state):
+                self._check_none_is_settled(topic)
+                assert not (stray := stray_gaps(self.node.machine, topic.state)), (
+                    f"{name} has gaps that are not joined: {stray}"
                 )
-            assert all(needed.values()), f"settled batches of {name} are left: {needed}"
-            for message in topic.retained if topic.first_version >= MOVED_IDS_VERSION else ():
-                found = position_of(self.node.views, name, *message.id)
-                is_found = found is not None and found.offset == message.offset
-                assert message.is_cancelled or is_found, f"{message} is not found by its id"
-            assert not (stray := stray_gaps(self.node.machine, topic.state)), (
-                f"{name} has gaps that are not joined: {stray}"
+
+    def _trim(self, name, *, is_room_short=False):
+        """Proposes retention commands for the topic until the scans find nothing."""
+        machine, first = self.node.machine, [NeedRoom([name])] * is_room_short
+        trim = partial(trim_now, machine, [name], is_room_short=is_room_short)
+        # The random part has dropped some of the operations that its scans returned.
+        machine.state.topics[name].forget_settlements()
+        for _ in range(1000):
+            self._apply(*first, trim(self.node.now_ms))
+            was_blocked = not trim(0).scans  # A log is searched for gaps only then.
+            operation = self.workload.scan(name, self.node.now_ms + WAIT_MS, is_room_short=is_room_short)
+            self._apply(*first, operation)
+            if operation == RemoveSettled([], is_last=True) and was_blocked and not self._has_work(trim):
+                return
+        raise AssertionError(f"the retention of {name} never ends")
+
+    def _has_work(self, trim):
+        is_safe = self.node.machine.cluster.version >= KEPT_MESSAGES_VERSION
+        return trim(self.node.now_ms if is_safe else 0) != ApplyRetention([])
+
+    def _check_log(self, topic):
+        """After the upkeep, the topic is converted, and finished messages take no room that is needed."""
+        state, config = topic.state, topic.state.config
+        assert (config.overflow != REJECT) == topic.may_drop, f"{state.name} still has the old default"
+        assert bool(state.later.is_work_queue) == keeping.is_work_queue(config), f"{state.name} is no work queue"
+        if not keeping.is_log(config) or not topic.consumers:
+            return
+        if not topic.may_drop and keeping.is_crowded(state, keeping.sizes_of(state)):
+            self._check_none_is_settled(topic)
+        oldest = {(each.partition, each.level): each for each in reversed(topic.retained)}
+        for each in oldest.values() if not self.node.machine.state.clock.set_back_ms else ():
+            is_old = 0 < config.retention.ms <= self.node.now_ms - each.stamp_ms
+            # A consumer needs the other kinds until it has skipped them.
+            is_plain = not (each.has_ttl or each.is_cancelled or each.only_for)
+            assert not (is_old and is_plain and self._is_passed(topic, each)), f"{each} is old and finished, and stays"
+        if self._lookups.random() < 0.5:
+            self._trim(state.name, is_room_short=True)
+            self._check_none_is_settled(topic)
+
+    def _is_passed(self, topic, message):
+        """Whether the message is finished, and no consumer has merely taken it out of turn."""
+        cursors = (each.state.cursors.get(message.partition) for each in topic.consumers.values())
+        return keeping.is_finished(topic, message) and all(
+            each and message.level < len(each) and each[message.level].next_offset > message.offset for each in cursors
+        )
+
+    def _check_none_is_settled(self, topic):
+        """No record batch may have only settled messages."""
+        name, consumers, needed = topic.state.name, topic.consumers.values(), {}
+        replayable = [each.row.ranges for consumer in consumers for each in consumer.state.attempts]
+        replayed = {message for ranges in replayable for message in topic.at(ranges)}
+        for message in topic.retained:
+            level = topic.state.partitions[message.partition].levels[message.level]
+            batch = message.partition, level.last_batch(self.node.store, message.offset).base
+            is_owed = not keeping.is_finished(topic, message)
+            needed[batch] = (
+                needed.get(batch) or is_owed or message in replayed or message.is_cancelled or message.only_for
             )
+        assert all(needed.values()), f"settled batches of {name} are left: {needed}"
+        for message in topic.retained if topic.first_version >= MOVED_IDS_VERSION else ():
+            found = position_of(self.node.views, name, *message.id)
+            is_found = found is not None and found.offset == message.offset
+            assert message.is_cancelled or is_found, f"{message} is not found by its id"
 
     def _drain(self):
         """Lets every consumer receive and acknowledge all that it is owed."""
@@ -472,12 +539,43 @@ class StragglerRun(Run):
 
     def _step(self):
         super()._step()
+        for name in self.workload.consumer_names:
+            self._settle_most(name)
+
+
+class KeepingRun(Run):
+    """A run on logs that name no overflow, with slow consumers and stragglers. Half of them begin at version 13."""
+
+    def _set_up(self):
+        w = self.workload
+        version = w.pick(KEPT_MESSAGES_VERSION - 1, LATEST_VERSION)
+        self._apply(self._generate(Form), *map(RaiseVersion, range(2, version + 1)))
+        w.topic_names, w.consumer_names = w.topic_names[:2], w.consumer_names[: w.pick(1, 2, 2)]
+        limits = Retention(1000), Retention(messages=20), Retention(bytes=1500), Retention(1000, messages=100)
+        for name in w.topic_names:
+            retention, quotas = w.pick(None, None, *limits), Quotas(stored_bytes=w.pick(0, 0, 1500))
+            given = TopicSettings(w.pick(1, 2), deliveries_max=w.pick(0, 2), retry=Retry(0, 0), retention=retention)
+            self._apply(SetLimitedTopic(0, name, ANY_VERSION, False, given, quotas=quotas))
+            self._apply(*(SetConsumer(0, name, each, ConsumerSettings()) for each in w.consumer_names[1:]))
+        self.weights = {kind: weight / 30 for kind, weight in self.weights.items()}
+        self.weights |= {AppendMany: 4, Append: 4, ApplyRetention: 2, RemoveSettled: 2, NeedRoom: w.pick(0, 0.3, 1)}
+        self.weights |= {Settle: 1, LeasePull: 1, Expire: 0.5, RaiseVersion: 0.1}
+
+    def _busy_workers(self):
+        return []
+
+    def _step(self):
+        self.node.now_ms += 30
+        super()._step()
         w = self.workload
         for name in w.consumer_names:
-            (leased,) = self._apply(LeasePull(0, w.topic, name, w.pick(5, 30), 1 << 20, 20_000, 0, w.nonce(), 0))
-            if isinstance(leased, Leased):
-                settle = _acknowledgement(leased)
-                self._apply(replace(settle, items=[item for item in settle.items if w.random.random() < 0.9]))
+            if w.often(f"pulls of {name}"):
+                self._settle_most(name)
+
+    def _remove_settled(self):
+        for version in range(self.node.machine.cluster.version, LATEST_VERSION):
+            self._apply(RaiseVersion(version + 1))
+        super()._remove_settled()
 
 
 class ExpiringRun(Run):

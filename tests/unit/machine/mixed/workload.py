@@ -109,13 +109,13 @@ class Workload:
         """Turns to one of the seed's topics, or to one that the machine has created, such as a dead-letter topic."""
         self.topic = self.pick(*self.topic_names * 3, *self.state.topics.sorted_names)
 
-    def scan(self, topic, now_ms):
+    def scan(self, topic, now_ms, *, is_room_short=False):
         """Returns what the leader proposes for the topic's settled messages."""
         last = self._scanned.get(topic)
         if last is not None and all(operation != last for _, _, operation, _ in reversed(self.replicas.history)):
             self.state.topics[topic].forget_settlements()  # An operation is lost or late only if the leader changes.
         self.replicas.model.note_scan(topic, self.node.machine.id_index, self.node.now_ms)
-        self._scanned[topic] = remove_settled_now(self.node.machine, topic, now_ms)
+        self._scanned[topic] = remove_settled_now(self.node.machine, topic, now_ms, is_room_short=is_room_short)
         return self._scanned[topic]
 
     # The parts of operations.
