@@ -29,6 +29,7 @@ from falconq_cluster import __version__
 from falconq_cluster.assembly import (
     advertised_admin,
     capacity_from,
+    fitted_to_disk,
     open_shards,
     open_tls,
     open_tracing,
@@ -306,7 +307,8 @@ class _Process:
             log=self._history.log,
             interval_ms=self._settings.full_gc_interval_ms,
         )
-        merges = MergeWatch(lambda: self._node.store, self._background, self._clock, log.warning)
+        disk_bytes = space_of(str(self._settings.data_dir)).size
+        merges = MergeWatch(lambda: self._node.store, self._background, self._clock, log.warning, disk_bytes)
         merges.start()
         leaks.start()
         readiness.start()
@@ -401,7 +403,7 @@ class _Process:
         _end_process(reason)
 
     def _node_settings(self) -> NodeSettings:
-        settings = self._settings
+        settings = fitted_to_disk(self._settings)
         return NodeSettings(
             node_id=settings.node_id,
             members=tuple(sorted(settings.peers)) or (settings.node_id,),

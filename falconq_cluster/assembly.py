@@ -25,14 +25,14 @@ from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.capacity import Capacity, capacity_of
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.node.disk_space import Space
+from falconq_cluster.node.disk_space import BUFFER_SHARE, IN_FLIGHT_SHARE, JOURNAL_SHARE, Space, space_of
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.node import Node
 from falconq_cluster.raft.ports import EventLog
 from falconq_cluster.shards.local import LocalShard
 from falconq_cluster.shards.service import Shards, ShardSettings
 from falconq_cluster.shards.transport.pool import RelayLimits
-from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.storage.leveldb import TABLE_BYTES, WRITE_BUFFER_BYTES, LevelStore
 from falconq_cluster.telemetry import Metrics
 from falconq_cluster.tls import Tls, TlsFiles
 
@@ -131,12 +131,26 @@ def open_shards(
     return Shards(local, service, own, metrics)
 
 
+def fitted_to_disk(settings: Settings) -> Settings:
+    """Returns the settings with the lower limits that a small disk needs. Raises: OSError."""
+    space = space_of(str(settings.data_dir))
+    lowered = {
+        "journal_bytes_max": space.share(JOURNAL_SHARE, settings.journal_bytes_max),
+        "journal_segment_bytes": space.share(BUFFER_SHARE, settings.journal_segment_bytes),
+        "outstanding_bytes_max": space.share(IN_FLIGHT_SHARE, settings.outstanding_bytes_max),
+    }
+    return settings.model_copy(update=lowered)
+
+
 def store_opener(
     settings: Settings, on_trouble: Callable[[CorruptionError | OSError], None]
 ) -> Callable[[str], LevelStore]:
-    """Returns a function that opens the store in a directory."""
+    """Returns a function that opens the store in a directory. Raises: OSError."""
+    space = space_of(str(settings.data_dir))
     return partial(
         LevelStore.open,
+        write_buffer_bytes=space.share(BUFFER_SHARE, WRITE_BUFFER_BYTES),
+        table_bytes=space.share(BUFFER_SHARE, TABLE_BYTES),
         is_compressed=settings.store_compression,
         open_tables_max=settings.store_open_tables_max,
         on_trouble=on_trouble,

@@ -303,6 +303,20 @@ class BrokerEngine:
         if members := self._raft.disks_low(disk_depth_allowed(self.views(), operation, claim, self.disk_mark_bytes)):
             raise disk_low(members)
 
+    def disks_changed(self) -> None:
+        """Refuses the waiting operations for which the disks have become too low since they were submitted.
+
+        A node queues more than a small disk has below its mark.
+        """
+        if self._raft.disks_low():
+            if self._disks_low is not None:
+                self._disks_low = self._raft.disks_low()
+            self.proposer.check_waiting(self._check_waiter)
+
+    def _check_waiter(self, waiter: Waiter) -> None:
+        if waiter.operation.adds_messages:
+            self._check_disks(waiter.operation, waiter.claim)
+
     def join(self, waiter: Waiter, size_bytes: int, *, goes_last: bool = False) -> None:
         """Records that a worker's request was added to an operation, as `Proposer.may_join` has allowed.
 

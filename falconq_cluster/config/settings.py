@@ -157,7 +157,9 @@ class Settings(FromAllSources):
         ge=100,
         description="A follower stops serving while it applies entries this much later than the other members.",
     )
-    journal_segment_bytes: int = Field(16 * MIB, ge=64 * KIB, description="Size of one journal file.")
+    journal_segment_bytes: int = Field(
+        16 * MIB, ge=64 * KIB, description="Size of one journal file; at most 1/64 of the disk."
+    )
     journal_cache_bytes: int = Field(
         64 * MIB,
         ge=MIB,
@@ -168,7 +170,10 @@ class Settings(FromAllSources):
     )
     flush_entries: int = Field(50_000, ge=1, description="Applied entries after which the store is flushed.")
     journal_bytes_max: int = Field(
-        256 * MIB, ge=MIB, description="Journal size above which the store is flushed and the journal truncated."
+        256 * MIB,
+        ge=MIB,
+        description="Journal size above which the store is flushed and the journal truncated; at most 1/16 of the "
+        "disk.",
     )
     store_compression: bool = Field(
         default=False,
@@ -190,8 +195,8 @@ class Settings(FromAllSources):
     disk_low_bytes: int = Field(
         1024 * MIB,
         ge=0,
-        description="Free disk space below which new work is refused; at most a quarter of the disk. Accepted work may "
-        "use half of it.",
+        description="Free disk space below which new work is refused; at most a quarter of a disk of 96 MiB or more. "
+        "Accepted work may use half of it.",
     )
     leader_fallback_ms: int = Field(
         1000, ge=200, description="A leader that hears from no majority for this long steps down."
@@ -240,7 +245,10 @@ class Settings(FromAllSources):
     command_operations_max: int = Field(500, ge=1, le=1000, description="Operations in one log entry.")
     outstanding_commands_max: int = Field(8, ge=1, description="Commands of this node that are not applied yet.")
     outstanding_bytes_max: int = Field(
-        16 * MIB, ge=4 * MIB, le=32 * MIB, description="Bytes of this node's commands that are not applied yet."
+        16 * MIB,
+        ge=4 * MIB,
+        le=32 * MIB,
+        description="Bytes of this node's commands that are not applied yet; at most 1/128 of the disk.",
     )
     waiting_operations_max: int = Field(20_000, ge=1, description="Operations that wait to be sent (429 beyond it).")
     waiting_bytes_max: int = Field(64 * MIB, ge=MIB, description="Bytes of the operations that wait (429 beyond it).")

@@ -5,12 +5,16 @@ Rules:
   compactions that consuming and retention need.
 - Jobs that were already accepted may still write until the free space falls to half of the mark (machine/room/).
 - New work is taken again once the free space exceeds the mark by a quarter.
+- The disk is measured twice a second, and whenever the journal has taken a small share of the mark since the last time.
+- On a small disk, the node's own files and its commands in flight are limited to shares of the disk. Otherwise they
+  would not fit below the mark.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from falconq_cluster.clock import Clock, Periodic
@@ -18,7 +22,12 @@ from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.ports import EventLog
 
 CHECK_MS = 500
-"""At full speed a node writes about 50 MB between two checks."""
+CHECKS_PER_MARK = 32
+"""The disk is measured this often while the journal takes as many bytes as the mark has, however fast that goes."""
+JOURNAL_SHARE, BUFFER_SHARE, IN_FLIGHT_SHARE = 16, 64, 128
+"""These may take the disk's size divided by this: the journal; one of its segments or the store's write buffer; and the
+commands that a node has proposed and not applied, which can no longer be refused."""
+SHARE_BYTES_MIN = 256 << 10
 COPY_MARK_MIN = 64 << 20
 """When families are copied here from another shard, `disk_low_bytes` counts as at least this much.
 
@@ -29,6 +38,11 @@ SHARE_MAX = 4
 
 A quarter is kept free because compaction needs room for a second copy of what it rewrites.
 """
+MERGE_BYTES = 24 << 20
+"""LevelDB rewrites its whole first level at once, which has 10 MiB and more however small the disk is.
+
+A disk whose quarter is less than this keeps this much free instead, or three eighths if that is less still.
+"""
 
 
 class Space(NamedTuple):
@@ -38,7 +52,11 @@ class Space(NamedTuple):
     size: int
 
     def mark(self, low_bytes: int) -> int:
-        return min(low_bytes, self.size // SHARE_MAX)
+        return min(low_bytes, max(self.size // SHARE_MAX, min(MERGE_BYTES, 3 * self.size // 8)))
+
+    def share(self, divisor: int, bytes_max: int) -> int:
+        """Returns the disk's size divided by `divisor`, but at most `bytes_max`, which it is if the size is unknown."""
+        return min(bytes_max, max(self.size // divisor, SHARE_BYTES_MIN)) if self.size else bytes_max
 
     def depth(self, low_bytes: int, *, was_low: bool) -> Depth:
         """Returns how far the free space is below the threshold for a low disk (`mark`), as one of four grades."""
@@ -84,9 +102,18 @@ class DiskWatch(Periodic):
         self._log = log
         self._changed = changed
         self._depth = Depth.WITHIN
+        self._unmeasured_bytes = 0
         self.mark_bytes = 0
 
+    def note_written(self, size_bytes: int) -> None:
+        """Counts bytes that the journal has written, and measures at once if there are enough of them."""
+        self._unmeasured_bytes += size_bytes
+        if 0 < self.mark_bytes <= CHECKS_PER_MARK * self._unmeasured_bytes:
+            with suppress(OSError):  # The periodic measurement reports it.
+                self._run_once()
+
     def _run_once(self) -> None:
+        self._unmeasured_bytes = 0
         space = self._measure()
         before, self.mark_bytes = self._depth, space.mark(self._low_bytes)
         self._depth = space.depth(self._low_bytes, was_low=bool(before))

@@ -16,12 +16,24 @@ from falconq_cluster.storage.store import Store, StoreDamageError
 PAUSE_MS_MIN, PAUSE_MS_MAX = 1000, 10_000
 PAUSE_FACTOR = 20
 """A round takes longer in a larger store, so the pause after it is this many times as long."""
+ROOMY_DISK_BYTES = 4 << 30
+"""On a smaller disk the pause is shorter in proportion, because the merged tables take room until the next round."""
+SHORT_PAUSE_MS_MIN = 15
 
 
 class MergeWatch:
     """Runs a round in the background after each pause, from `start` to `stop`."""
 
-    def __init__(self, store: Callable[[], Store], background: DiskWorker, clock: Clock, log: EventLog) -> None:
+    def __init__(
+        self,
+        store: Callable[[], Store],
+        background: DiskWorker,
+        clock: Clock,
+        log: EventLog,
+        disk_bytes: int = ROOMY_DISK_BYTES,
+    ) -> None:
+        """`disk_bytes` is the size of the store's disk, or 0 if that is unknown."""
+        self._disk_bytes = min(disk_bytes, ROOMY_DISK_BYTES) or ROOMY_DISK_BYTES
         self._store = store
         self._background = background
         self._clock = clock
@@ -30,7 +42,8 @@ class MergeWatch:
         self._has_failed = self._is_stopped = False
 
     def start(self) -> None:
-        self._clock.call_later(min(max(PAUSE_FACTOR * self._took_ms, PAUSE_MS_MIN), PAUSE_MS_MAX), self._begin)
+        pause_ms = min(max(PAUSE_FACTOR * self._took_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
+        self._clock.call_later(max(pause_ms * self._disk_bytes // ROOMY_DISK_BYTES, SHORT_PAUSE_MS_MIN), self._begin)
 
     def stop(self) -> None:
         self._is_stopped = True

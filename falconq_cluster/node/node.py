@@ -172,6 +172,7 @@ class Node:
             log=parts.log,
             changed=self._disk_space_changed,
         )
+        core.on_written, core.on_status = self._disk_watch.note_written, self.engine.disks_changed
         self.data_check = DataCheck(
             self.replica,
             self.journal,
@@ -327,13 +328,15 @@ class Node:
         )
 
     def _disk_space_changed(self, depth: Depth) -> None:
-        """Tells the other members, with the next heartbeat, how low this node's disk is.
+        """Tells the other members and the broker how low this node's disk is.
 
         If the free space has shrunk, this also frees old journal entries and any damaged store that was set aside.
         """
         membership = self.driver.core.membership
         has_fallen, membership.disk_depth = depth > membership.disk_depth, depth
         self.engine.disk_mark_bytes = self._disk_watch.mark_bytes
+        self.driver.guarded(self.driver.heartbeats.send_status)
+        self.engine.disks_changed()
         self.driver.beat_timer.wake()
         if has_fallen:
             self.driver.guarded(lambda: self.driver.installing.flush(is_urgent=True))

@@ -67,6 +67,10 @@ class Core:
     request_step: Callable[[], None]
     on_change: Callable[[], None] = lambda: None
     """Called when leadership or a connection has changed."""
+    on_written: Callable[[int], None] = lambda _size_bytes: None
+    """Called with the bytes that a sync has appended to the journal, before they are acknowledged."""
+    on_status: Callable[[], None] = lambda: None
+    """Called when another member has reported its status, which includes how low its disk is."""
     request_check: Callable[[], None] = lambda: None
     """Called when there is a reason to check this node's data (P26)."""
     freeze: Freeze = field(default_factory=Freeze)
@@ -115,6 +119,7 @@ class Core:
         self.counters.syncs += 1
         self.progress.sync_ended()
         self.disk_health.sync_finished()
+        self.on_written(self.journal.group_bytes)
 
     def heard_hello(self, peer: str, hello: Hello) -> None:
         """A connection to the peer began."""

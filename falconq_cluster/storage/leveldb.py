@@ -43,6 +43,9 @@ if TYPE_CHECKING:
     Trouble = CorruptionError | OSError
     """A damaged table, or a failed read or write."""
 
+WRITE_BUFFER_BYTES = 16 << 20
+TABLE_BYTES = 2 << 20
+
 _KEY_SPACE_END = b"\xff" * 32
 """No table contains this key, so a compaction of only this key just flushes the write buffer."""
 
@@ -237,9 +240,9 @@ class LevelStore(_LevelReader):
         cls,
         path: str,
         *,
-        write_buffer_bytes: int = 16 * 1024 * 1024,
+        write_buffer_bytes: int = WRITE_BUFFER_BYTES,
         cache_bytes: int = 64 * 1024 * 1024,
-        table_bytes: int = 2 * 1024 * 1024,
+        table_bytes: int = TABLE_BYTES,
         block_bytes: int = 4096,
         open_tables_max: int = 990,
         is_compressed: bool = False,

@@ -69,6 +69,20 @@ def test_the_mark_of_a_small_disk_is_a_quarter_of_it_and_zero_is_never_reached()
     assert Disk(2000 * MIB, 0).has(0) == []
 
 
+def test_a_tiny_disk_keeps_room_for_a_merge_of_the_store():
+    marks = [Space(0, size * MIB).mark(1000 * MIB) // MIB for size in (32, 64, 96, 128)]
+    assert marks == [12, 24, 24, 32]
+
+
+def test_a_disk_is_measured_before_its_time_once_the_journal_has_written_a_share_of_the_mark():
+    disk = Disk(256 * MIB, 1000 * MIB)
+    disk.free = 63 * MIB
+    disk.watch.note_written(MIB)
+    assert disk.changes == []
+    disk.watch.note_written(MIB)
+    assert disk.changes == [Depth.RESERVE]
+
+
 def test_a_disk_that_could_not_be_measured_once_is_measured_again():
     disk = Disk(100_000 * MIB, 1000 * MIB)
     with pytest.raises(OSError, match="no answer"):
@@ -127,6 +141,19 @@ def test_a_follower_that_only_refused_takes_messages_again_when_there_is_room():
     cluster["n2"].submit(append('"1"'))
     cluster.settle()
     assert stored(cluster["n2"]) == ['"1"']
+
+
+def test_messages_that_still_wait_in_a_node_are_refused_when_the_disks_become_low():
+    cluster = settled("n1", "n2", leader="n1")
+    cluster["n2"].submit(append('"0"'))
+    cluster.settle()
+    waiting, pulled = cluster["n2"].submit(append('"1"')), cluster["n2"].submit(pull())
+    cluster.disks_low = ["n1", "n2"]
+    cluster["n2"].engine.disks_changed()
+    cluster.settle()
+    assert waiting.outcome.result.code.code == "disk_low"  # type: ignore[union-attr]
+    assert pulled.outcome.result.ranges  # type: ignore[union-attr]
+    assert stored(cluster["n2"]) == ['"0"']
 
 
 def test_on_full_disks_new_messages_are_refused_and_all_else_goes_on():

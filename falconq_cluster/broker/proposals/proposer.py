@@ -23,7 +23,7 @@ from falconq_cluster.broker.proposals.recent_entries import RecentEntries
 from falconq_cluster.broker.proposals.waiters import Deadlines, ProposalResult, Waiter
 from falconq_cluster.broker.publish.partitioner import is_stale, partitions_in, rerouted
 from falconq_cluster.clock import Clock
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, detached
 from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, has_delay
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Command, Result, encode_command
@@ -228,6 +228,19 @@ class Proposer:
         for waiter in waiters:
             self._deadlines.remove(waiter, waiter.deadline_ms)
             waiter.finish(ProposalResult(refusal()))
+
+    def check_waiting(self, check: Callable[[Waiter], None]) -> None:
+        """Fails each waiting operation for which `check` raises a FalconQError."""
+        refused = []
+        for waiter in self._waiting:
+            try:
+                check(waiter)
+            except FalconQError as error:
+                refused.append((waiter, detached(error)))
+        for waiter, _refusal in refused:
+            self.cancelled(waiter)
+        for waiter, refusal in refused:
+            waiter.finish(ProposalResult(refusal))
 
     def _deadline_passed(self, waiter: Waiter) -> None:
         if waiter.is_sequenced:

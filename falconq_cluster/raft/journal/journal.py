@@ -50,6 +50,8 @@ class Journal(JournalInterface):
     """Both are 0 while the log is empty."""
     synced_index: int = alias("_synced_index")
     """The last index that is durable on this disk."""
+    group_bytes: int = alias("_writer.group_bytes")
+    """How many bytes the latest sync has appended."""
 
     def __init__(self, files: FileSystem, directory: str, writer: JournalWriter, recovery: Recovery) -> None:
         self.recovered: Recovered = recovery.recovered

@@ -289,6 +289,8 @@ class JournalWriter:
         self._position = tail.position
         self._next_sequence = tail.next_sequence
         self._output: _Output | None = None
+        self.group_bytes = 0
+        """The size of the group that was appended last."""
         self._spare_bytes = _file_bytes(files, f"{directory}/{SPARE_NAME}")
 
     @property
@@ -331,7 +333,7 @@ class JournalWriter:
             zeros = max(align(prefilled) - end, zeros) if size < _LARGE_GROUP_BYTES else zeros
             self._segments[-1] = Segment(current.number, current.path, end + zeros)
         steps += [partial(output.write, self._position, data + bytes(zeros)), output.sync]
-        self._position = end
+        self._position, self.group_bytes = end, size
         self._next_sequence += 1
         return steps, current.number, positions
 

@@ -100,7 +100,7 @@ class Heartbeats:
         """Called at each beat of `BeatTimer`."""
         self._rest.beat()
         self._leading.beat(wants_replies=self._rest.wants_replies)
-        self._send_status()
+        self.send_status()
         self._probe_disk(is_syncing=is_syncing)
 
     def _probe_disk(self, *, is_syncing: bool) -> None:
@@ -112,7 +112,8 @@ class Heartbeats:
             self._probed_ms = now
             core.journal.touch()
 
-    def _send_status(self) -> None:
+    def send_status(self) -> None:
+        """Send this node's status to the other members, if it has changed."""
         core = self._core
         stamp, depth, last = core.membership.stamp, core.membership.disk_depth, self._last_status
         # Skip an unchanged status. Only its fields about forming can change just because time passes.
@@ -130,6 +131,7 @@ class Heartbeats:
         """Record a member's status. This node stops if the membership record in it excludes this node."""
         self._core.membership.heard_status(peer, frame)
         self._core.admission.check_self()
+        self._core.on_status()
         self._core.request_step()
 
     def bytes_arrived(self, peer: str) -> None:
