@@ -129,7 +129,8 @@ def test_a_job_whose_second_step_is_dead_has_not_succeeded(client, topic, settin
 
 
 def test_an_abandoned_job_is_no_success_and_an_audit_hides_no_result(client, topic, falconq):
-    client.put_consumer(topic, "exporter")
+    for name in ("exporter", "audit"):
+        client.put_consumer(topic, name)
     good, bad = publish(client, topic), publish(client, topic)
     for each in client.pull(topic, "audit", count=2):
         each.ack(None)
@@ -144,7 +145,8 @@ def test_an_abandoned_job_is_no_success_and_an_audit_hides_no_result(client, top
 
 
 def test_a_timeout_names_the_consumer_that_it_waited_for(client, topic, falconq):
-    client.put_consumer(topic, "debug")
+    for name in ("debug", "c"):
+        client.put_consumer(topic, name)
     job_id = publish(client, topic)
     take(client, topic).ack()
     with pytest.raises(WaitTimeout, match=r"waits for consumer debug, and has succeeded for consumer c; .*consumer="):
@@ -224,21 +226,30 @@ def test_results_count_toward_the_limit_are_shown_and_can_be_deleted(client, top
     ids = [each.id for each in client.publish_batch(topic, [NewMessage(1, keep_outcome_ms=LONG_MS)] * 40)]
     for each in client.pull(topic, "c", count=40):
         client.settle(topic, "c", complete=[Completion(each.lease.id, "x" * 60_000)])
-    is_gone = let_retention_work(client, topic)
+    let_retention_work(client, topic)
     size = client.topic(topic).outcome_bytes
     assert 0.9 * MIB < size < MIB + 64 * 1024
     assert f" {size} " in falconq("topic", "list")
     assert "retention" in client.wait(topic, ids[-1]).result_error
     with pytest.raises(TopicFull):
         publish(client.within(1), topic, "x" * 60_000)
+    wait_for("finished messages have given way", lambda: client.topic(topic).stored_count == 0)
 
     falconq("topic", "delete-outcomes", topic, "--yes")
-    wait_for("the outcomes are gone", lambda: client.topic(topic).outcome_bytes < (1 if is_gone else 10_000))
+    wait_for("the outcomes are gone", lambda: client.topic(topic).outcome_bytes == 0)
     publish(client, topic, "x" * 60_000)
-    if is_gone:  # A job stops counting one entry before it is forgotten.
-        wait_for("the job is forgotten", lambda: not is_known(client, topic, ids[0]))
-    with pytest.raises(JobUnknown if is_gone else NoResult):
-        _ = client.wait(topic, ids[0]).result
+    # A job stops counting one entry before it is forgotten.
+    wait_for("the job is forgotten", lambda: not is_known(client, topic, ids[0]))
+
+
+def test_a_job_that_its_topic_still_stores_has_no_result_once_the_outcomes_are_deleted(client, falconq):
+    topic = client.put_topic(f"t{next(_numbers)}").name
+    job_id = publish(client, topic)
+    take(client, topic).ack("x" * 60_000)
+    falconq("topic", "delete-outcomes", topic, "--yes")
+    wait_for("the result is gone", lambda: client.topic(topic).outcome_bytes < 10_000)
+    with pytest.raises(NoResult):
+        _ = client.wait(topic, job_id).result
 
 
 def test_dead_letters_that_are_deleted_by_id_stop_counting(client, topic):

@@ -264,6 +264,7 @@ async def test_the_refusal_of_a_full_work_queue_names_a_consumer_that_nobody_use
     mails = queue("mails")
     await mails.put(workQueue=True, retention={"messages": 2})
     await mails.pull(consumer="forgotten")
+    await mails.call("PUT", "/consumers/c", {})
     await mails.publish(1, 2)
     await mails.finish(2)
     assert "its consumer 'forgotten' has no workers" in await refusal_of(mails)
@@ -353,7 +354,7 @@ async def test_deleting_outcomes_frees_them_in_a_topic_that_keeps_its_messages(q
 
 async def test_the_size_limit_of_a_topic_that_drops_its_oldest_messages_bounds_progress(queue):
     exports = queue("exports")
-    await exports.put(retention={"bytes": MIB})
+    await exports.put(retention={"bytes": MIB}, overflow="drop-oldest")
     for _ in range(8):
         await exports.publish(*range(400), keepOutcomeMs=HOUR_MS)
         leases = leases_of(await exports.pull(400))

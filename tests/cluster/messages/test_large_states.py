@@ -167,7 +167,8 @@ def test_gaps_behind_an_unfinished_job_cost_a_new_consumer_nothing_and_are_never
         wait_for("the settled ones are removed", lambda left=left_count: client.topic("gaps").stored_count == left)
     client.publish("gaps", "last")
     assert [each.message for each in client.peek("gaps", count=5).messages] == [0, "last"]
-    client.put_consumer("gaps", "idle")
+    for name in ("idle", "late"):
+        client.put_consumer("gaps", name)
     assert [each.message for _ in range(2) for each in client.pull("gaps", "late")] == [first.message, "last"]
     client.purge_topic("gaps")
     assert sum(client.consumer("gaps", "idle").lost.values()) == 2

@@ -119,6 +119,7 @@ async def test_what_retention_drops_right_after_an_outage_is_a_new_loss(make_clu
     cluster = await started(make_cluster, count=1)
     node, request = cluster["n1"], partial(call, http, cluster["n1"])
     await request("PUT", "topics/jobs", {"retention": {"ms": 3000, "acked": True}, "overflow": "drop-oldest"})
+    await request("PUT", "topics/jobs/consumers/absent", {})
     await request("POST", "topics/jobs/messages:batch", [{"message": 1}] * 3)
     node.kill()
     too_old_at = time.time() + 3
