@@ -26,6 +26,7 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
     due_ms: int = 0
     expires_ms: int = 0
     keep_outcome_ms: int = 0
+    keeps_outcome: bool = False
     idempotency_key: str | None = None
     producer: Producer | None = None
     expected_last_offset: int | None = None

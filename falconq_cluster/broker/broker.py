@@ -166,6 +166,8 @@ class Broker:
         if (worker := request.worker_info) is not None:
             stream = b"" if request.stream is None else request.stream.nonce
             self.workers.seen(request.topic, request.consumer, worker, wait_ms=request.wait_ms, stream=stream)
+        if request.wants_work_queue and self._engine.topic_row(request.topic) is None:
+            await self._create_work_queue(request.topic, request.deadline_ms)
         if request.is_retry and (again := await self._leases_of_first_try([request])):
             return again[0]
         if (
@@ -311,9 +313,9 @@ class Broker:
         if forward.final_batch is not None:
             if self._engine.topic_config(forward.final_batch.topic) is None:
                 await self._waits.confirm()
-            await self._create_here(forward.final_batch.topic, deadline_ms)
+            await self._create_here(forward.final_batch, deadline_ms)
             forward.final = self._plan_final(forward.final_batch)
-        await self._create_here(forward.batch.topic, deadline_ms)
+        await self._create_here(forward.batch, deadline_ms)
         result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
         if not result.ranges[0].first.duplicate:
             self._engine.metrics.count_acked(request.topic, len(forward.leases))
@@ -406,13 +408,21 @@ class Broker:
         """Creates the topic as a publish would. One that exists stays as it is."""
         await self.set_topic(TopicRequest(topic=topic, is_change=False, given=TopicSettings(), deadline_ms=deadline_ms))
 
-    async def _create_here(self, topic: str, deadline_ms: int) -> None:
-        """Creates a forward's missing topic in the shard of its source, if the node has `topic_defaults`."""
-        engine = self._engine
-        if engine.limits.topic_defaults is not None and engine.needs_defaults(topic):
+    async def _create_work_queue(self, topic: str, deadline_ms: int) -> None:
+        """Creates a pull's missing topic, in the shard that a publish would choose.
+
+        A refusal is no error, because the pull then finds the topic, is routed to its home, or waits for it.
+        """
+        if (creation := self._engine.creation(topic, wants_work_queue=True)) is not None:
+            await self._engine.homes.place(topic, "", deadline_ms)
+            await self._waits.propose(creation, deadline_ms)
+
+    async def _create_here(self, batch: PublishBatch, deadline_ms: int) -> None:
+        """Creates a forward's missing topic in the shard of its source, unless the append can do that itself."""
+        engine, topic = self._engine, batch.topic
+        if (creation := engine.creation(topic, wants_work_queue=batch.wants_work_queue)) is not None:
             await engine.homes.place_here(topic, deadline_ms)
-            operation = engine.limits.topic_defaults.creation(topic, engine.views().version)
-            result = await self._waits.propose(operation, deadline_ms)
+            result = await self._waits.propose(creation, deadline_ms)
             if (error := engine.creation_error(topic, result)) is not None:
                 raise copied(error)
 

@@ -39,6 +39,7 @@ from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.capacity import UseReserve
 from falconq_cluster.machine.commands.codec import ClientOperation, Header
+from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.events import Event, OriginOpened, TopicChanged
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.machine import Applied, Machine
@@ -180,17 +181,22 @@ class BrokerEngine:
         """Whether the topic is missing here, and `auto_create` covers its name."""
         return self.limits.auto_create and not name.endswith(DEAD_SUFFIX) and self.topic_row(name) is None
 
-    def needs_defaults(self, name: str) -> bool:
-        """Whether this shard must create the topic with `topic_defaults` before it can append to it."""
-        has_defaults = self.limits.topic_defaults is not None
-        return has_defaults and self.would_create(name) and not misplaced(self.views().state, name)
+    def creation(self, name: str, *, wants_work_queue: bool) -> SetTopic | None:
+        """Returns the operation with which this shard must create the topic before it can append to it, if any."""
+        if not self._would_create_here(name):
+            return None
+        defaults = self.limits.defaults_for(wants_work_queue=wants_work_queue)
+        return None if defaults is None else defaults.creation(name, self.views().version)
+
+    def _would_create_here(self, name: str) -> bool:
+        return self.would_create(name) and not misplaced(self.views().state, name)
 
     def creation_error(self, name: str, proposal: ProposalResult) -> FalconQError | None:
-        """Returns why the topic could not be created with `topic_defaults`, or None if the append may go on.
+        """Returns why the operation of `creation` has failed, or None if the append may go on.
 
         A refusal does not matter if another request has created the topic, or if another shard has to.
         """
-        if self.needs_defaults(name) and isinstance(result := proposal.result, Refused | FalconQError):
+        if self._would_create_here(name) and isinstance(result := proposal.result, Refused | FalconQError):
             return error_of(result) if isinstance(result, Refused) else result
         return None
 

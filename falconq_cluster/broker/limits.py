@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from falconq_cluster.broker.topic_counts import TopicCounts, add_to, name_of
-from falconq_cluster.broker.topic_defaults import TopicDefaults
+from falconq_cluster.broker.topic_defaults import TopicDefaults, work_queue_defaults
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.append import (
@@ -115,9 +115,14 @@ class BrokerLimits:
     capacity: Capacity = field(default_factory=Capacity)
     """The limits on what the cluster stores. This node sends them in its commands, for the machine to enforce."""
 
-    def new_topic_row(self) -> TopicRow:
+    def defaults_for(self, *, wants_work_queue: bool) -> TopicDefaults | None:
+        """Returns the settings of a topic that a request creates, or None if they are the built-in ones."""
+        return work_queue_defaults(self.topic_defaults) if wants_work_queue else self.topic_defaults
+
+    def new_topic_row(self, *, wants_work_queue: bool = False) -> TopicRow:
         """Returns the topic that a publish would create, against which a request is checked while it is missing."""
-        return TopicRow(0, 0, NEW_TOPIC) if self.topic_defaults is None else self.topic_defaults.row()
+        defaults = self.defaults_for(wants_work_queue=wants_work_queue)
+        return TopicRow(0, 0, NEW_TOPIC) if defaults is None else defaults.row()
 
     def no_leader(self, text: str) -> FalconQError:
         """The refusal of a request that found no leader."""

@@ -1,7 +1,8 @@
 """The settings that a node gives to new topics, from its setting `topic_defaults`.
 
 The machine reads no setting. So a node that has such defaults never lets an append create a topic. It first proposes
-the topic with all its settings, on the condition that the topic is still missing.
+the topic with all its settings, on the condition that the topic is still missing. Every node does the same for a
+request that asks for a work queue.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from falconq_cluster.machine.commands.topics import MISSING_VERSION, SetTopic
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings
 from falconq_cluster.machine.operations.work_queues import for_work_queue, retention_of_log, suits_work_queue
-from falconq_cluster.machine.stored_settings import NEW_TOPIC, REJECT, TopicSettings, with_settings
+from falconq_cluster.machine.stored_settings import NEW_TOPIC, REJECT, Retention, TopicSettings, with_settings
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,3 +58,18 @@ class TopicDefaults:
         later = own_later.updated(later)
         is_work_queue = later.is_work_queue and suits_work_queue(with_settings(NEW_TOPIC, filled))
         return filled, replace(later, is_work_queue=is_work_queue)
+
+
+def work_queue_defaults(defaults: TopicDefaults | None) -> TopicDefaults:
+    """Returns the settings of a topic that a request with `workQueue` creates, given the node's `topic_defaults`.
+
+    They are those that a declaration with only `workQueue` would give it.
+    """
+    defaults = defaults or TopicDefaults(TopicSettings(), LaterTopicSettings(), {})
+    given = replace(defaults.given, retention=of_work_queue(defaults.given.retention or Retention()), overflow=REJECT)
+    return TopicDefaults(given, replace(defaults.later, is_work_queue=True), defaults.shown)
+
+
+def of_work_queue(retention: Retention) -> Retention:
+    """Keeps the limits of size. An age limit stays only if it was set together with `acked`."""
+    return retention if retention.acked else replace(retention, ms=0, acked=True)

@@ -197,8 +197,6 @@ export interface components {
              * @description For autoscalers, the number of jobs of all priorities that are running or due; absent in a list.
              */
             workload?: number;
-            /** @description What in this change is valid, but hardly means what was wanted. */
-            warnings?: string[];
             /**
              * Format: int64
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
@@ -1140,6 +1138,8 @@ export interface components {
             headers?: {
                 [key: string]: string;
             } | null;
+            /** @description `true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`. */
+            workQueue?: boolean | null;
             /** @description Producer and sequence for deduplication; not allowed with an `Idempotency-Key`. */
             producer?: components["schemas"]["ProducerBody"] | null;
             /** @description Delay before the message enters its level, in ms; default 0; not allowed with `expectedLastOffset`. */
@@ -1158,8 +1158,10 @@ export interface components {
             expiresAt?: string | null;
             /** @description Append only if this is the last offset of `partitionID`, which is then required; -1: empty partition. */
             expectedLastOffset?: number | null;
-            /** @description How long the job's outcome and result are kept after it has ended, in ms; default 0, which keeps none; at most `keep_outcome_ms_max`. */
+            /** @description How long the job's outcome and result are kept after it has ended, in ms; default: the topic's `keepOutcomeMs`; at most `keep_outcome_ms_max`. */
             keepOutcomeMs?: number | null;
+            /** @description `true` keeps the outcome for a day if neither the message nor the topic has a `keepOutcomeMs`, or for `keep_outcome_ms_max` if that is less; default `false`. */
+            keepOutcome?: boolean | null;
             /** @description While a job with this key waits for its first delivery, no second one is created. */
             uniqueKey?: string | null;
             /** @description Whether the waiting job of `uniqueKey` stays as it is, which is the default, or gets this content. */
@@ -1202,6 +1204,8 @@ export interface components {
             attempt?: string | null;
             /** @description Worker that makes the `attempt`; only the last attempt of each worker is remembered. */
             worker?: string | null;
+            /** @description Create a missing topic as a work queue, unless `auto_create` is off; an existing topic stays as it is. Default: `false`. */
+            workQueue?: boolean;
         };
         /**
          * QueueSummaryAnswer
@@ -1308,7 +1312,7 @@ export interface components {
         RetentionAnswer: {
             /**
              * Format: int64
-             * @description Maximum age of a message, in ms.
+             * @description Maximum age of a finished message, in ms; of any message if `overflow` drops.
              */
             ms?: number;
             /**
@@ -1783,12 +1787,12 @@ export interface components {
             deadLetterTopic: string;
             /** @description Delay before redelivery after a failed delivery, unless the nack sets one. */
             retry: components["schemas"]["RetryAnswer"];
-            /** @description Whether it is a work queue, which removes finished jobs and drops no unfinished or dead one. `true` sets `retention.acked` and the `overflow` `reject`, and ends the age limit, unless `retention` names one or the topic has `acked` already. `false` changes no other setting. */
+            /** @description Whether it is a work queue, which removes finished jobs at once. This is short for `retention.acked` with the `overflow` `reject`. `false` makes a work queue keep its finished jobs for 14 days. */
             workQueue?: boolean;
             /** @description Retention limits. A missing limit means no limit. A work queue keeps `acked` if only sizes are named. */
             retention: components["schemas"]["RetentionAnswer"];
             /**
-             * @description What a full topic drops: its oldest messages, the new message, or the oldest of the least urgent level, but never one more urgent than the new message.
+             * @description With `reject`, the limits remove only messages that every consumer has finished, and a full topic refuses publishes. The others also drop unfinished messages: the oldest ones, or the oldest of the least urgent level, but never one more urgent than the new message.
              * @enum {string}
              */
             overflow: "drop-oldest" | "reject" | "drop-lowest";
@@ -1802,7 +1806,7 @@ export interface components {
              * @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes.
              */
             dedupeWindowMs: number;
-            /** @description Whether a pull creates a missing consumer. Otherwise it is refused, unless it creates `default` as a work queue's first consumer. */
+            /** @description Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even if this is false. */
             autoCreateConsumers: boolean;
             /**
              * @description Where a consumer starts if a pull creates it.

@@ -19,6 +19,7 @@ from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 
 Priority = str | int | None
 """A level's name or position (higher is more urgent). None is the least urgent level."""
+KEEP_OUTCOME_MS = 86_400_000
 
 
 class Producer(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -51,7 +52,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     expires_ms: int = 0
     """`due_ms` and `expires_ms` are alternatives to `delay_ms` and `ttl_ms`, as times in ms since 1970."""
     keep_outcome_ms: int = 0
-    """The job's outcome is kept for this long after it has ended. 0 means not at all."""
+    """The job's outcome is kept for this long after it has ended. 0 leaves that to the topic."""
+    keeps_outcome: bool = False
+    """Whether the outcome is kept for `KEEP_OUTCOME_MS` if neither `keep_outcome_ms` nor the topic names a time."""
     idempotency_key: str | None = None
     """The message's own idempotency key. An atomic batch ignores it."""
     producer: Producer | None = None
@@ -86,6 +89,8 @@ class PublishBatch(msgspec.Struct):
     has_binary: bool = False
     may_create: bool = True
     """Whether a missing topic is created, provided that the node's settings allow it."""
+    wants_work_queue: bool = False
+    """Whether any message asks that a missing topic be created as a work queue."""
     uses_reserve: bool = False
     """Whether the batch continues work that the cluster has accepted, and so may use the reserve (machine/room/)."""
     source: tuple[str, str] | None = None

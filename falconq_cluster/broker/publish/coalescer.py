@@ -160,5 +160,6 @@ def _merged(singles: list[PublishBatch]) -> tuple[PublishBatch, list[bytes]]:
         [each.partition_keys[0] for each in singles],
         {index: each.options[0] for index, each in enumerate(singles) if each.options},
         may_create=singles[0].may_create,
+        wants_work_queue=True in [each.wants_work_queue for each in singles],
     )
     return batch, [(stored_records(each) if each.traceparent or each.traces else each.records)[0] for each in singles]

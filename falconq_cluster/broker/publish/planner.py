@@ -18,7 +18,7 @@ from itertools import accumulate
 import msgspec
 from msgspec.structs import asdict, astuple
 
-from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Priority, PublishBatch
+from falconq_cluster.broker.api.publish import KEEP_OUTCOME_MS, NO_OPTIONS, Options, Priority, PublishBatch
 from falconq_cluster.broker.limits import BrokerLimits, keeps_too_long
 from falconq_cluster.broker.proposals.batching import TIMED_BYTES_MAX, TIMED_COUNT_MAX
 from falconq_cluster.broker.publish.gate import Gate
@@ -82,6 +82,7 @@ class Planner:
         self.round_robin = RoundRobin()
         self.gate = Gate()
         self.new_topic = limits.new_topic_row()
+        self.new_work_queue = limits.new_topic_row(wants_work_queue=True)
         self.plain = _Shape(_UNTIMED, True, None, limits.merge_count_max, limits.merge_bytes_max)
 
 
@@ -115,7 +116,7 @@ class Plan:
         self._records = records
         self._runs: list[_Run] = []
         self._shapes: dict[object, _Shape] = {}
-        self.topic = topic or planner.new_topic
+        self.topic = topic or (planner.new_work_queue if batch.wants_work_queue else planner.new_topic)
         self.config = self.topic.config
         self.errors: dict[int, FalconQError] = {}
         self._turn: int | None = None
@@ -125,7 +126,7 @@ class Plan:
             # try. The stored result of that try lists offsets by group, and would not match otherwise.
             self._turn = partition_of_key(batch.idempotency_key, self.config.partitions)
         may_create = batch.may_create and planner.limits.auto_create
-        self._may_create = may_create and planner.limits.topic_defaults is None
+        self._may_create = may_create and planner.limits.topic_defaults is None and not batch.wants_work_queue
         """Whether the append itself may create the topic, which then has the built-in defaults."""
         if topic is None and not may_create:
             text = f"there is no topic {batch.topic!r}, and this cluster does not create topics by publishing"
@@ -237,16 +238,19 @@ class Plan:
     def _shape(self, options: Options) -> _Shape:
         timing = options.delay_ms, options.ttl_ms, options.due_ms, options.expires_ms
         is_alone = (options.producer or options.unique) is not None or options.expected_last_offset is not None
-        kind = timing, options.partition is None, options.idempotency_key is not None, is_alone, options.keep_outcome_ms
+        keep_ms = options.keep_outcome_ms
+        if options.keeps_outcome and not keep_ms:
+            keep_ms = min(self.topic.later.keep_outcome_ms or KEEP_OUTCOME_MS, self._planner.limits.keep_outcome_ms_max)
+        kind = timing, options.partition is None, options.idempotency_key is not None, is_alone, keep_ms
         shape = self._shapes.get(kind)
         if shape is None:
-            shape = self._shapes[kind] = self._new_shape(options, timing, is_alone=is_alone)
+            shape = self._shapes[kind] = self._new_shape(options, timing, keep_ms, is_alone=is_alone)
         return shape
 
-    def _new_shape(self, options: Options, timing: Timing, *, is_alone: bool) -> _Shape:
+    def _new_shape(self, options: Options, timing: Timing, keep_ms: int, *, is_alone: bool) -> _Shape:
         batch, planner = self._batch, self._planner
         count_max, bytes_max = planner.plain.count_max, planner.plain.bytes_max
-        if (keep_ms := options.keep_outcome_ms) > planner.limits.keep_outcome_ms_max:
+        if keep_ms > planner.limits.keep_outcome_ms_max:
             raise keeps_too_long(keep_ms, planner.limits)
         if not keep_ms and not batch.leases:  # For a forward, the machine applies the topic's default itself.
             keep_ms = min(self.topic.later.keep_outcome_ms or 0, planner.limits.keep_outcome_ms_max)

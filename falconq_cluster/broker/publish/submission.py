@@ -25,6 +25,7 @@ from falconq_cluster.machine.commands.append import (
 )
 from falconq_cluster.machine.commands.base import Refused
 from falconq_cluster.machine.commands.codec import ClientOperation, Result
+from falconq_cluster.machine.commands.topics import SetTopic
 from falconq_cluster.machine.operations.append import PARTITIONS_CHANGED
 from falconq_cluster.machine.versions import BINARY_VERSION, require_version
 
@@ -134,8 +135,8 @@ class Submission:
             if count:
                 if not self._waiters:
                     engine.limiters.check(batch.topic)
-                if topic is None and batch.may_create and engine.needs_defaults(batch.topic):
-                    self._create_topic(indexes)
+                if topic is None and (creation := self._creation()) is not None:
+                    self._create_topic(creation, indexes)
                     return
                 engine.proposer.promise(count, sum(map(len, self._records)))
         except FalconQError as error:
@@ -151,10 +152,13 @@ class Submission:
         self._keeps_route = plan.has_shared_operations
         self._step()
 
-    def _create_topic(self, indexes: Sequence[int]) -> None:
-        """Creates the topic with the node's defaults, and then plans the messages again. Raises: FalconQError."""
+    def _creation(self) -> SetTopic | None:
+        batch = self._batch
+        return self._engine.creation(batch.topic, wants_work_queue=batch.wants_work_queue) if batch.may_create else None
+
+    def _create_topic(self, creation: SetTopic, indexes: Sequence[int]) -> None:
+        """Creates the topic, and then plans the messages again. Raises: FalconQError."""
         engine, topic = self._engine, self._batch.topic
-        assert engine.limits.topic_defaults is not None
         refusal: FalconQError | None = None
 
         def applied(proposal: ProposalResult) -> None:
@@ -171,8 +175,7 @@ class Submission:
             else:
                 self._finish(refusal)
 
-        operation = engine.limits.topic_defaults.creation(topic, engine.views().version)
-        engine.submit(operation, deadline_ms=self._deadline_ms, done=applied)
+        engine.submit(creation, deadline_ms=self._deadline_ms, done=applied)
         resume = self._planner.gate.join(topic, start)
 
     def _step(self) -> None:
@@ -216,9 +219,11 @@ class Submission:
         self._advance()
 
     def _has_lost_topic(self, refusal: Refused) -> bool:
-        """Whether the topic was deleted after the batch was planned, and has to be created again."""
-        batch = self._batch
-        return refusal.code == "topic_not_found" and batch.may_create and self._engine.needs_defaults(batch.topic)
+        """Whether the topic was deleted after the batch was planned, and has to be or has been created again."""
+        if refusal.code != "topic_not_found" or not self._batch.may_create:
+            return False
+        topic = self._engine.topic_row(self._batch.topic)
+        return self._creation() is not None if topic is None else topic is not self._plan.topic
 
     def _advance(self) -> None:
         if self._unsubmitted_count:

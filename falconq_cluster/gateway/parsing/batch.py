@@ -44,7 +44,7 @@ _array_decoder = msgspec.json.Decoder(list[PublishBody])
 _line_decoder = msgspec.json.Decoder(PublishBody)
 _OPTION_FIELDS = (
     *("partition", "delay_ms", "ttl_ms", "due_at", "expires_at", "expected_last_offset", "keep_outcome_ms"),
-    *("unique_key", "if_waiting", "replace_within_ms"),
+    *("keep_outcome", "unique_key", "if_waiting", "replace_within_ms"),
 )
 _option_fields, _options_and_producer = attrgetter(*_OPTION_FIELDS), attrgetter(*_OPTION_FIELDS, "producer")
 _NO_OPTIONS = _options_and_producer(PublishBody(msgspec.Raw()))
@@ -81,6 +81,8 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
     key_count = len(keys) - keys.count(None)
     string_count = len(bodies) + _string_count(priorities) + 2 * key_count + len(given)
     surplus = body.count(b'"') - texts.count(b'"') - _STRING_QUOTES * string_count
+    work_queues = [each.work_queue for each in bodies] if surplus else []
+    surplus -= _STRING_QUOTES * (len(work_queues) - work_queues.count(None))
     own = _with_own_fields(body, bodies) if surplus else {}
     surplus -= _STRING_QUOTES * _string_count(list(chain.from_iterable(own.values())))
     runs, distinct = _runs_of_options(bodies) if surplus else [], set(given)
@@ -105,7 +107,7 @@ def _fill(batch: PublishBatch, body: bytes, bodies: list[PublishBody], depth_max
                 headers[index] = with_unique_key(headers[index], bodies[index].unique_key)
     if own and not _add_own_fields(batch, bodies, own, all_options):
         return False
-    batch.options = all_options
+    batch.options, batch.wants_work_queue = all_options, True in work_queues
     batch.records = (
         list(map(pack_record, messages, keys, headers)) if key_count or any(headers) else pack_bare(messages)
     )

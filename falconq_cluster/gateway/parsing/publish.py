@@ -42,7 +42,9 @@ _MESSAGE_BYTES, _PRIORITY_BYTES, _KEY_BYTES, _HEADERS_BYTES, _DELAY_BYTES, _TTL_
     len, ('{"message":}', ',"priority":0', ',"partitionKey":""', ',"headers":', ',"delayMs":0', ',"ttlMs":1')
 )
 """The fewest bytes that each of these fields adds to a body. No field of a publish is shorter than `ttlMs`."""
-_KEEP_BYTES = len(',"keepOutcomeMs":0')
+_KEEP_MS_BYTES, _KEEP_BYTES, _WORK_QUEUE_BYTES = map(
+    len, (',"keepOutcomeMs":0', ',"keepOutcome":true', ',"workQueue":true')
+)
 _PAIR_QUOTES = 4
 """The number of quote characters around one header's name and value."""
 
@@ -94,6 +96,10 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
             additionalProperties={"type": "string", "maxLength": HEADER_VALUE_CHARS_MAX},
         ),
     ] = msgspec.field(default_factory=msgspec.Raw)
+    work_queue: Annotated[
+        bool | None,
+        describe("`true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`."),
+    ] = None
     producer: Annotated[
         msgspec.Raw,
         describe(
@@ -127,8 +133,15 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     keep_outcome_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=0, le=KEEP_MS_MAX)] | None,
         describe(
-            "How long the job's outcome and result are kept after it has ended, in ms; default 0, which keeps none; "
-            "at most `keep_outcome_ms_max`."
+            "How long the job's outcome and result are kept after it has ended, in ms; default: the topic's "
+            "`keepOutcomeMs`; at most `keep_outcome_ms_max`."
+        ),
+    ] = None
+    keep_outcome: Annotated[
+        bool | None,
+        describe(
+            "`true` keeps the outcome for a day if neither the message nor the topic has a `keepOutcomeMs`, or for "
+            "`keep_outcome_ms_max` if that is less; default `false`."
         ),
     ] = None
     unique_key: Annotated[
@@ -234,6 +247,8 @@ def read_message(
     if body.unique_key is not None:
         headers = with_unique_key(headers, body.unique_key)
     batch.add(bytes(body.message), body.priority, body.partition_key, headers, options)
+    if body.work_queue:
+        batch.wants_work_queue = True
     if body.traceparent is not None:
         read_own_trace(batch, len(batch.records) - 1, body)
 
@@ -276,8 +291,9 @@ def read_options(
     if producer is not None and (key or batch.idempotency_key):
         raise bad_field("producer", "the request has both an 'Idempotency-Key' and a 'producer'; give one of them")
     unique = _read_unique(body, batch) if body.unique_key or body.if_waiting or body.replace_within_ms else None
+    is_kept = body.keep_outcome_ms or body.keep_outcome
     if body.partition is None and not (
-        unique or key or producer or body.delay_ms or body.ttl_ms or due_ms or expires_ms or body.keep_outcome_ms
+        unique or key or producer or body.delay_ms or body.ttl_ms or due_ms or expires_ms or is_kept
     ):
         return None
     return Options(
@@ -287,6 +303,7 @@ def read_options(
         due_ms=due_ms,
         expires_ms=expires_ms,
         keep_outcome_ms=body.keep_outcome_ms or 0,
+        keeps_outcome=body.keep_outcome is True,
         idempotency_key=key,
         producer=producer,
         expected_last_offset=body.expected_last_offset,
@@ -390,7 +407,11 @@ def _refuse_repeated_fields(data: bytes, body: PublishBody) -> None:
     if body.headers:
         spare -= _HEADERS_BYTES + len(body.headers)
     if body.keep_outcome_ms is not None:
+        spare -= _KEEP_MS_BYTES
+    if body.keep_outcome is not None:
         spare -= _KEEP_BYTES
+    if body.work_queue is not None:
+        spare -= _WORK_QUEUE_BYTES
     if spare - _DELAY_BYTES * (body.delay_ms is not None) - _TTL_BYTES * (body.ttl_ms is not None) < _TTL_BYTES:
         return
     if len(data) <= _COUNTED_BYTES and max(map(data.count, _FIELD_TOKENS)) <= 1 and b"\\u" not in data:

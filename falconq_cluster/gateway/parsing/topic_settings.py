@@ -406,11 +406,6 @@ def _make_work_queue(in_config: dict[str, Any], *, ends_acked: bool) -> list[Mis
     return []
 
 
-def of_work_queue(retention: Retention) -> Retention:
-    """Keeps the limits of size. An age limit stays only if it was set together with `acked`."""
-    return retention if retention.acked else replace(retention, ms=0, acked=True)
-
-
 def retention_of_work_queue(given: dict[str, Any]) -> object:
     """Returns the `retention` that a node reports for a work queue after a request has set it to `given`.
 

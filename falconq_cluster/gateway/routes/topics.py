@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import JSON, Response
 from falconq_cluster.broker.api.topics import TopicInfo, TopicRequest
+from falconq_cluster.broker.topic_defaults import of_work_queue
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import (
     CONSISTENCY,
@@ -42,7 +43,6 @@ from falconq_cluster.gateway.parsing.topic_settings import (
     SETTINGS_SCHEMA,
     SQS_QUEUE,
     NamedSettings,
-    of_work_queue,
     read_settings,
     shown_settings,
 )

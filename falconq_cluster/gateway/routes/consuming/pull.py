@@ -107,6 +107,12 @@ class PullBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="
     worker: Annotated[
         str | None, describe("Worker that makes the `attempt`; only the last attempt of each worker is remembered.")
     ] = None
+    work_queue: Annotated[
+        bool,
+        describe(
+            "Create a missing topic as a work queue, unless `auto_create` is off; an existing topic stays as it is."
+        ),
+    ] = False
 
 
 class LeaseAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -412,6 +418,7 @@ class PullRoutes(Routes):
             pull_id=pull_id,
             is_retry=is_retry,
             follows_ack=bool(body.ack),
+            wants_work_queue=body.work_queue,
         )
         try:
             taken = await self._service.pull(pull)
