@@ -27,7 +27,6 @@ from falconq_cluster.client.connections.slots import MAX_CONNECTIONS
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.values import Duration, seconds
 from falconq_cluster.client.waiting import Connections
-from falconq_cluster.client.work_queues import WorkQueues
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -88,7 +87,6 @@ class BaseClient(Generic[AnyTransport]):
         self._timeout_s = seconds(timeout_s)
         self._attempts = OpenAttempts()
         self._wait_connections = Connections()
-        self._work_queues = WorkQueues()
         self._unfinished: dict[Any, Any] = {}
         """The producers whose messages `close` must flush."""
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from types import GenericAlias, UnionType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
@@ -22,7 +21,6 @@ from falconq_cluster.client.typed.checking import checker_of
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.values import Duration, Key, Moment
-from falconq_cluster.client.work_queues import left_s, rounded_left_s
 from falconq_cluster.client.workers.job import FinalJob, Job
 
 T = TypeVar("T")
@@ -36,8 +34,6 @@ if TYPE_CHECKING:
 else:
     Result = TypeVar("Result")
 
-KEEP_RESULT_MS = 86_400_000
-"""A queue with a result type keeps its outcomes for a day, unless somebody says for how long."""
 _REPLACED_BY = {"delay_ms": "due_at", "ttl_ms": "expires_at"}
 """A message can't have both of a pair, so the call's time replaces the queue's duration."""
 
@@ -66,8 +62,8 @@ class MessageOptions(QueueOptions, total=False):
 class Queue(Generic[Body, Result]):
     """A kind of job: the name of its topic, the types of its messages and results, and its default options.
 
-    It has no connection, so any module may import it. Its first publish, forward or worker creates a missing topic as
-    a work queue, if the token may. A method that takes a client is awaited if that is an `AsyncClient`.
+    It has no connection, so any module may import it. Each of its publishes, forwards, outbox rows and pulls tells the
+    node to create a missing topic as a work queue. A method that takes a client is awaited if that is an `AsyncClient`.
     """
 
     name: str
@@ -137,10 +133,8 @@ class Queue(Generic[Body, Result]):
 
         Raises: TypeError if the message is not of the queue's type, as every method that takes a message does.
         """
-        return self._send(
-            _checked_client(client),
-            lambda: [self._new(message, options)],
-            lambda ready: of_messages.publish(self.name, ready[0], idempotency_key=idempotency_key),
+        return _send(
+            client, lambda: of_messages.publish(self.name, self._new(message, options), idempotency_key=idempotency_key)
         )
 
     @overload
@@ -173,11 +167,12 @@ class Queue(Generic[Body, Result]):
         **options: Unpack[MessageOptions],
     ) -> list[Published | ProblemError] | Coroutine[Any, Any, list[Published | ProblemError]]:
         """Works like `Client.publish_batch`, so a refused message's result is its error. Each gets the options."""
-        return self._send(
-            _checked_client(client),
-            lambda: [self._new(each, options) for each in listed(messages, "messages", of_messages=True)],
-            lambda ready: of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key),
-        )
+
+        def call() -> Call[list[Published | ProblemError]]:
+            ready = [self._new(each, options) for each in listed(messages, "messages", of_messages=True)]
+            return of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key)
+
+        return _send(client, call)
 
     def forward(
         self,
@@ -190,11 +185,10 @@ class Queue(Generic[Body, Result]):
     ) -> None:
         """Works like `Job.forward`: the messages become steps of `job`, which then has no result of its own."""
         given = listed(messages, "messages", of_messages=True)
-        steps = [self._new(each, options) for each in given]
+        steps = [self._new(each, options, is_forwarded=True) for each in given]
         job.forward(self.name, steps, keep_key=keep_key, keep_priority=keep_priority)
         if given and job.forwarded is not None:
             job.forwarded.messages[-len(given) :] = given  # A handler's test sees what the handler has passed.
-            job.__dict__.setdefault("queues", set()).add(self.name)
 
     def set_final_job(
         self,
@@ -207,10 +201,10 @@ class Queue(Generic[Body, Result]):
     ) -> None:
         """Gives the running `job` a final job in this queue, as `Job.set_final_job` does."""
         # A final job is due when its steps have ended, so the queue's times don't apply to it.
-        final = replace(self._new(message, options), delay_ms=options.get("delay_ms"), ttl_ms=options.get("ttl_ms"))
+        new = self._new(message, options, is_forwarded=True)
+        final = replace(new, delay_ms=options.get("delay_ms"), ttl_ms=options.get("ttl_ms"))
         job.set_final_job(self.name, final, keep_key=keep_key, keep_priority=keep_priority)
         job.__dict__["final_job"] = FinalJob(self.name, message)
-        job.__dict__.setdefault("queues", set()).add(self.name)
 
     @overload
     def wait(
@@ -299,22 +293,22 @@ class Queue(Generic[Body, Result]):
     def outbox_insert(
         self, message: Body, *, schema: str | None = "falconq", **options: Unpack[MessageOptions]
     ) -> Insert:
-        """Returns the SQLAlchemy statement that adds the message to the outbox, as `outbox.insert` does.
-
-        With a result type and no `keep_outcome_ms`, the outcome is kept for a day, whatever the topic's setting.
-        """
+        """Returns the SQLAlchemy statement that adds the message to the outbox, as `outbox.insert` does."""
         from falconq_cluster import outbox  # noqa: PLC0415 (it imports the client)
 
-        return outbox.insert(self.name, self._keeping_result(self._new(message, options)), schema=schema)
+        return outbox.insert(self.name, self._new(message, options), schema=schema)
 
     def outbox_row(self, message: Body, **options: Unpack[MessageOptions]) -> tuple[str, str]:
         """Like `outbox_insert`, but returns the columns `topic` and `body` for any cursor, as `outbox.row` does."""
         from falconq_cluster import outbox  # noqa: PLC0415
 
-        return outbox.row(self.name, self._keeping_result(self._new(message, options)))
+        return outbox.row(self.name, self._new(message, options))
 
-    def _new(self, message: Body, options: Mapping[str, Any]) -> NewMessage:
-        """Returns the message with the call's options, and else with the queue's keys and defaults."""
+    def _new(self, message: Body, options: Mapping[str, Any], *, is_forwarded: bool = False) -> NewMessage:
+        """Returns the message with the call's options, and else with the queue's keys and defaults.
+
+        A forwarded message does not ask for a kept outcome, because it inherits that from the job that forwards it.
+        """
         try:
             self._check(message)
         except Misfit as error:
@@ -329,45 +323,17 @@ class Queue(Generic[Body, Result]):
             defaults |= {"if_waiting": None, "replace_within_ms": None}
         if "headers" in defaults and "headers" in given:
             given["headers"] = defaults["headers"] | given["headers"]
-        return NewMessage(message, **(defaults | keys | given))
+        fields = defaults | keys | given
+        needs_outcome = self.result_type is not None and "keep_outcome_ms" not in fields and not is_forwarded
+        return NewMessage(message, **fields, work_queue=True, keep_outcome=needs_outcome or None)
 
-    def _keeping_result(self, new: NewMessage) -> NewMessage:
-        must_ask = self.result_type is not None and new.keep_outcome_ms is None
-        return replace(new, keep_outcome_ms=KEEP_RESULT_MS) if must_ask else new
 
-    def _send(
-        self,
-        client: Client | AsyncClient,
-        prepare: Callable[[], list[NewMessage]],
-        build: Callable[[list[NewMessage]], Call[T]],
-    ) -> T | Coroutine[Any, Any, T]:
-        """Makes sure of the topic and then publishes, both within the client's timeout."""
-        queues, timeout_s = client._work_queues, client._timeout_s  # noqa: SLF001
+def _send(client: Client | AsyncClient, build: Callable[[], Call[T]]) -> T | Coroutine[Any, Any, T]:
+    async def send_async(client: AsyncClient) -> T:
+        return await client.ask(build())  # Raised here, a wrong message fails only its own call in `asyncio.gather`.
 
-        def call(messages: list[NewMessage]) -> Call[T]:
-            topic = queues.topic(self.name)
-            keeps_outcomes = topic is not None and topic.settings.get("keepOutcomeMs")
-            return build(messages if keeps_outcomes else list(map(self._keeping_result, messages)))
-
-        def ask(each: Call[Any], timeout_s: float) -> Any:
-            return client.within(timeout_s).ask(each)
-
-        async def send_async(client: AsyncClient) -> T:
-            messages = prepare()  # Raised here, a wrong message fails only its own call in `asyncio.gather`.
-            if queues.is_known(self.name):
-                return await client.ask(call(messages))
-            deadline = time.monotonic() + timeout_s
-            await queues.ensure_async(self.name, ask, deadline)
-            return await client.within(rounded_left_s(deadline, timeout_s)).ask(call(messages))
-
-        if isinstance(client, AsyncClient):
-            return send_async(client)
-        messages = prepare()
-        if queues.is_known(self.name):
-            return client.ask(call(messages))
-        deadline = time.monotonic() + timeout_s
-        queues.ensure(self.name, ask, deadline)
-        return client.within(left_s(deadline)).ask(call(messages))
+    client = _checked_client(client)
+    return send_async(client) if isinstance(client, AsyncClient) else client.ask(build())
 
 
 def _given(options: Mapping[str, Any], known: Any) -> dict[str, Any]:

@@ -224,6 +224,7 @@ def next_batch(
     wait_ms: int,
     lease_ms: int,
     bytes_max: int | None = None,
+    work_queue: bool = False,
 ) -> Call[Batch]:
     """Acknowledges these leases and pulls more messages, with one request and one log entry."""
 
@@ -231,7 +232,14 @@ def next_batch(
         return _read_batch(reply) if reply.body else Batch()
 
     target = path("v1", "topics", topic, "consumers", consumer, "pull")
-    data = body(ack=ack or None, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, maxBytes=bytes_max)
+    data = body(
+        ack=ack or None,
+        max=count,
+        waitMs=wait_ms or None,
+        leaseMs=lease_ms,
+        maxBytes=bytes_max,
+        workQueue=work_queue or None,
+    )
     return Call("POST", target, read, data, headers, wait_ms / 1000, retry_headers=_PULL_RETRY, has_leases=True)
 
 

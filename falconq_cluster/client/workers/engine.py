@@ -170,29 +170,13 @@ class Engine:
             return
         greeting = asyncio.create_task(self._greet())
         try:
-            needs_no_lookup = self.plan.consumer is not None and not self.plan.is_of_queue
-            if needs_no_lookup or await self._find_consumer(greeting):
+            if self.plan.consumer is not None or await find_consumer(self.state, self._dispatcher.stopped):
                 await self._work(greeting)
+            elif not self._dispatcher.stopped.is_set():
+                await greeting  # It explains why the drain had nothing to do.
         finally:
             self.state.has_finished = True
             greeting.cancel()
-
-    async def _find_consumer(self, greeting: asyncio.Task[None]) -> bool:
-        """Returns False if the worker is stopped first, or if a drain finds no topic."""
-        found = asyncio.create_task(find_consumer(self.state))
-        stopped = asyncio.create_task(self._dispatcher.stopped.wait())
-        try:
-            await asyncio.wait([found, stopped], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            found.cancel()
-            stopped.cancel()
-        if not found.done():
-            return False
-        if (consumer := found.result()) is None:
-            await greeting  # It explains why there was nothing to do.
-            return False
-        self.state.name_consumer(consumer)
-        return True
 
     async def _work(self, greeting: asyncio.Task[None]) -> None:
         state, keeper, dispatcher = self.state, self._keeper, self._dispatcher
@@ -234,7 +218,7 @@ class Engine:
             await self.state.ask(topics.topic(topic), min(GREETING_S, self.state.timeout_s))
         except TopicNotFound:
             text = "Topic %s does not exist at %s. Unless its name is mistyped, the first publish will create it."
-            if not self.plan.is_of_queue:  # Such a worker may be creating its topic, and warns if it can't.
+            if not self.plan.is_of_queue:  # Its first pull creates the topic.
                 log.warning(text, topic, self.plan.cluster)
         except ProblemError as error:
             if is_transient(error) and not self.state.is_connected:

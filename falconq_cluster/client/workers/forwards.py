@@ -202,8 +202,6 @@ class Forwards:
         while lease_id in leases:
             leases.begin_forward(lease_id)
             try:
-                for topic in job.__dict__.get("queues", ()):
-                    await self._state.ensure_queue(topic, self._state.timeout_s)
                 await self._state.ask(call, self._state.timeout_s)
             except LeaseLost as error:
                 if error.details.get("cancelled"):

@@ -66,7 +66,7 @@ class Host(Generic[Engine]):
         """Is called in a process that a handler has forked, which must not act for the worker."""
 
     def consumer_found(self) -> None:
-        """Records that an engine has learnt the consumer of its `sources`, before its first pull."""
+        """Records that an engine has learnt the consumer of its `sources`, before it pulls from that."""
 
     def pull_sent(self, engine: Engine, source: Source, pull_id: str, count: int) -> None:
         """Records a pull whose response has not been read."""

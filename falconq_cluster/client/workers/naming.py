@@ -1,8 +1,9 @@
-"""Finds the consumer of a worker that names none, and creates the topic of a `Queue`, before the first pull.
+"""Finds the consumer of a worker that names none, before its first pull and after its topic was deleted.
 
 The worker waits while its topic is missing. If it pulled at once, it would create the consumer `default`, although the
 topic may come with a consumer of its own, as an SQS queue does. `falconq apply` creates its consumers just after their
-topics, so a worker that has seen its topic appear also waits a moment for those.
+topics, so a worker that has seen its topic appear also waits a moment for those. Only the worker of a `Queue` starts
+without its topic, because its first pull creates that.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicN
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.leases import PAUSE_S, is_transient
 from falconq_cluster.client.workers.plan import RunState
+from falconq_cluster.only_consumer import DEFAULT
 
 LOOK_S = 0.5
 """How often a worker looks for a topic that is missing."""
@@ -23,16 +25,27 @@ TIMEOUT_S = 7.0
 """The timeout of each lookup, except in `drain`. It bounds how long a shard that is down delays a `Spread`'s worker."""
 
 
-async def find_consumer(state: RunState) -> str | None:
-    """Returns the consumer of the worker's topics, which share one if they are a `Spread`.
+async def find_consumer(state: RunState, stopped: asyncio.Event, *, was_missing: bool = False) -> bool:
+    """Waits for the worker's topic, and gives `state` its consumer. The topics of a `Spread` share one.
 
-    It tries until it knows. A drain looks only once, and gets None if no topic exists. Raises: ProblemError.
+    `was_missing` says that a pull has just found no topic. Returns False if the worker is stopped first, or if a drain,
+    which looks only once, finds no topic. Raises: ProblemError.
     """
+    found = asyncio.create_task(_consumer(state, was_missing=was_missing))
+    stopping = asyncio.create_task(stopped.wait())
+    try:
+        await asyncio.wait([found, stopping], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        found.cancel()
+        stopping.cancel()
+    if not found.done() or (consumer := found.result()) is None:
+        return False
+    state.name_consumer(consumer)
+    return True
+
+
+async def _consumer(state: RunState, *, was_missing: bool) -> str | None:
     name, timeout_s = state.source.topic, (state.is_draining and state.timeout_s) or TIMEOUT_S
-    if state.plan.is_of_queue:
-        await _ensure_queue(state, timeout_s)
-    if state.plan.consumer is not None:
-        return state.plan.consumer
 
     async def look(topic: str) -> list[str] | ProblemError:
         try:
@@ -40,7 +53,7 @@ async def find_consumer(state: RunState) -> str | None:
         except ProblemError as error:
             return error
 
-    looks_left = 0
+    looks_left = LOOKS_FOR_CONSUMER if was_missing else 0
     while True:
         results = await asyncio.gather(*(look(each.topic) for each in state.sources))
         found = [each for each in results if isinstance(each, list)]
@@ -50,7 +63,9 @@ async def find_consumer(state: RunState) -> str | None:
                 raise error
         state.is_connected = not errors
         if any(found) or (found and not errors and not looks_left):
-            return choose(name, set[str]().union(*found))
+            return state.plan.consumer or choose(name, set[str]().union(*found))
+        if state.plan.is_of_queue and not (errors or was_missing):
+            return DEFAULT
         if not errors:
             looks_left = looks_left - 1 if found else LOOKS_FOR_CONSUMER
         if state.is_draining:
@@ -59,29 +74,6 @@ async def find_consumer(state: RunState) -> str | None:
             text = "The consumer of topic %s could not be looked up, and that will be retried: %s"
             log.warning(text, name, errors[0])
         await asyncio.sleep(PAUSE_S if errors else LOOK_S)
-
-
-async def _ensure_queue(state: RunState, timeout_s: float) -> None:
-    """Tries until the cluster responds, or once in a drain. Unless the topic is a work queue then, it warns once."""
-    name = state.source.topic
-    while True:
-        try:
-            await state.ensure_queue(name, timeout_s)
-            break
-        except ProblemError as error:
-            if state.is_draining:
-                raise
-            log.warning("Topic %s could not be looked up, and that will be retried: %s", name, error)
-            await asyncio.sleep(PAUSE_S)
-    if (topic := state.work_queues.topic(name)) is None:
-        text = "This worker's token can neither find nor create topic %s. If it is missing, declare %s in a topic file."
-    elif not topic.settings.get("workQueue"):
-        text = "Topic %s is no work queue, so it may drop unfinished jobs. Run `falconq topic set %s workQueue=true`."
-    else:
-        return
-    if text not in state.plan.warnings:
-        state.plan.warnings.add(text)
-        log.warning(text, name, name)
 
 
 def no_consumer(topic: str) -> ConsumerNotFound:

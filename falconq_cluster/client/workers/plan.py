@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
-import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
@@ -16,7 +15,6 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.reserve import headers_for
 from falconq_cluster.client.spread import Spread
-from falconq_cluster.client.work_queues import WorkQueues
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.middleware import Handling
@@ -50,9 +48,7 @@ class Plan:
     transport: AsyncTransport | None = None
     """The transport of `ask`, from which a supervisor learns how to reach the cluster."""
     is_of_queue: bool = False
-    """Whether the topic is that of a `Queue`, so that each run first creates it if it is missing."""
-    warnings: set[str] = field(default_factory=set)
-    """The warnings about that topic which an earlier run has logged."""
+    """Whether the topic is that of a `Queue`, so that each pull asks the node to create it if it is missing."""
 
 
 class RunState:
@@ -72,7 +68,6 @@ class RunState:
         self.timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s
         self.is_connected = False
         """Whether the cluster has responded to the last pull."""
-        self.work_queues = WorkQueues()
         self.is_aborted = False
         self.has_finished = False
         """Whether the engine has stopped waiting for handlers, and for their outcomes to be sent."""
@@ -98,11 +93,6 @@ class RunState:
 
     async def ask(self, call: Call[T], timeout_s: float) -> T:
         return await self.plan.ask(with_header(call, self.header), timeout_s)
-
-    async def ensure_queue(self, topic: str, timeout_s: float) -> None:
-        """Creates a `Queue`'s missing topic, if the token may. Raises: ProblemError, which is transient."""
-        if not self.work_queues.is_known(topic):
-            await self.work_queues.ensure_async(topic, self.plan.ask, time.monotonic() + timeout_s)
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Schedules the function in the engine's event loop. Any thread may call it."""

@@ -1,7 +1,7 @@
 """The part of an engine that owns its pulls: when to send one, for how many jobs, and with which acknowledgements.
 
 - It leases only what the worker can start now or within milliseconds, which leaves the rest to other workers.
-- It logs and retries transient errors. A refusal, such as a missing consumer, ends it.
+- It logs and retries transient errors, and waits for a topic that is missing. Any other refusal ends it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from functools import partial
 
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import pull_headers
-from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, UnknownOutcome
+from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.ahead import REFUSED_S, Ahead
 from falconq_cluster.client.workers.dispatcher import Dispatcher
@@ -23,7 +23,7 @@ from falconq_cluster.client.workers.isolation import PROCESS, Isolation
 from falconq_cluster.client.workers.job import Job, WorkerLink
 from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.leases import PAUSE_S, as_ranges, is_transient
-from falconq_cluster.client.workers.naming import no_consumer
+from falconq_cluster.client.workers.naming import LOOK_S, find_consumer, no_consumer
 from falconq_cluster.client.workers.options import WAIT_MS
 from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.pulls import Pulled, Pulls
@@ -62,6 +62,8 @@ class Puller:
         self._has_backlog = False
         """Whether the last pull got all that it asked for."""
         self._gathering: asyncio.TimerHandle | None = None
+        self._is_topic_missing = False
+        """Whether a missing topic has been logged since the last pull that succeeded."""
 
     async def pull(self) -> None:
         """Pulls until the worker is stopped, or a drain finds nothing. Several of these may run at a time."""
@@ -75,23 +77,18 @@ class Puller:
             if (left_s := self._pausing_left_s()) > 0:  # A pull could overtake the pause, and lease its jobs.
                 await self._state.wait_for_move(left_s)
                 continue
-            was_idle = self._is_idle
+            was_idle, consumer = self._is_idle, self._state.source.consumer
             self._requested_count += count
             try:
                 last = await self._next_jobs(last, count, is_ahead=ahead_count > 0)
                 jobs, suspect = await self.isolation.screen(last.jobs)
             except ProblemError as error:
-                self._state.is_connected = False
-                if self._state.plan.consumer is None and isinstance(error, ConsumerNotFound):
-                    raise no_consumer(self._state.source.topic) from error
-                if self._state.is_draining or not is_transient(error):
-                    raise
-                log.warning("A pull from topic %s failed, and will be retried: %s", self._state.source.topic, error)
-                await asyncio.sleep(PAUSE_S)
-                continue
+                if await self._recover(error, consumer):
+                    continue
+                return
             finally:
                 self._requested_count -= count
-            self._state.is_connected = True
+            self._state.is_connected, self._is_topic_missing = True, False
             had_backlog, self._has_backlog = self._has_backlog, len(last.jobs) == count
             if had_backlog and not last.jobs:
                 self._gather()  # No further pull is about to take the acks along.
@@ -108,6 +105,37 @@ class Puller:
                     return
             elif self._state.is_draining and not last.is_rate_limited and not self._is_idle:
                 await self._state.wait_for_move(self._state.options.wait_ms / 1000)
+
+    async def _recover(self, error: ProblemError, consumer: str) -> bool:
+        """Waits until a failed pull from this consumer is worth repeating, and returns False if the pulls are over.
+
+        Raises: ProblemError if waiting can't help.
+        """
+        state, topic, stopped = self._state, self._state.source.topic, self._dispatcher.stopped
+        state.is_connected = False
+        if isinstance(error, ConsumerNotFound) and state.plan.consumer is None:
+            # The topic may have been deleted, and created again with another consumer.
+            if not await find_consumer(state, stopped):
+                return False
+            if state.source.consumer == consumer:
+                raise no_consumer(topic) from error
+            return True
+        if state.is_draining:
+            if isinstance(error, TopicNotFound) and state.plan.consumer is None:
+                log.warning("Topic %s does not exist, so there is nothing to drain.", topic)
+                return False
+            raise error
+        if isinstance(error, TopicNotFound):
+            if not self._is_topic_missing:
+                log.warning("The worker of topic %s waits until its topic exists: %s", topic, error)
+            self._is_topic_missing = True
+            await asyncio.sleep(LOOK_S)
+            return await find_consumer(state, stopped, was_missing=True)
+        if not is_transient(error):
+            raise error
+        log.warning("A pull from topic %s failed, and will be retried: %s", topic, error)
+        await asyncio.sleep(PAUSE_S)
+        return True
 
     @property
     def _is_idle(self) -> bool:

@@ -21,7 +21,7 @@ from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 APP = """
-import contextvars, os, threading
+import contextvars, os, threading, time
 from falconq_cluster.client import AsyncClient, Client, Handlers, Queue
 
 TOPIC = os.environ["TOPIC"]
@@ -48,6 +48,17 @@ handlers.on(Queue(f"{TOPIC}.plain", int, int))(lambda job: job.message + 1)
 @handlers.on(Queue(f"{TOPIC}.async", int, str))
 async def greet(job):
     return session.get()
+
+several = Handlers(stop_s=0.1)
+several.on(Queue(f"{TOPIC}.idle", int, int))(lambda job: job.message + 1)
+
+@several.on(Queue(f"{TOPIC}.busy", str, int))
+@several.on(Queue(f"{TOPIC}.doomed", str, int))
+def wait_for_file(job):
+    print("waiting\\n", end="", flush=True)
+    while not os.path.exists(job.message):
+        time.sleep(0.01)
+    return job.delivery_count
 
 async def opened():
     session.set("open")
@@ -122,6 +133,24 @@ def test_plain_and_async_workers_share_a_process_which_logs_and_stops(start, pri
     assert process.wait(DEADLINE_SECONDS) == 0
     assert "consumer mail has started" in printed("has stopped", 2)
     assert [(each.lag_count, each.in_flight) for each in client.consumers(topic, fresh=True)] == [(0, 0)] * 2
+
+
+def test_deleting_a_queue_stops_no_worker(start, printed, client, topic, tmp_path):
+    idle, busy, doomed = (Queue(f"{topic}.{name}", int | str, int) for name in ("idle", "busy", "doomed"))
+    process = start("app:several")
+    running, _ = (queue.publish(client, "go") for queue in (busy, doomed))
+    printed("waiting", 2)
+    assert idle.wait(client, idle.publish(client, 1).id).result == 2
+    for queue in (idle, doomed):
+        client.delete_topic(queue.name)
+    printed("waits until its topic exists")
+    (tmp_path / "go").touch()
+    assert busy.wait(client, running.id).result == 1
+    assert idle.wait(client, idle.publish(client, 2).id).result == 3
+    assert doomed.wait(client, doomed.publish(client, "go").id).result == 1
+    assert client.topic(idle.name).settings["workQueue"]
+    process.terminate()
+    assert process.wait(DEADLINE_SECONDS) == 0
 
 
 def test_processes_share_the_jobs_and_a_second_signal_to_their_parent_releases_them(start, printed, client, topic):

@@ -12,6 +12,7 @@ import psycopg
 import pytest
 
 from falconq_cluster import outbox
+from falconq_cluster.client import Queue
 from falconq_cluster.client.errors import TopicNotFound
 from falconq_cluster.outbox import table
 from tests.cluster.outbox.rows import insert, messages, wait_until_relayed, waiting_count
@@ -53,6 +54,19 @@ def test_bad_rows_get_errors_and_hold_up_nothing(database, start_relay, falconq_
     database.execute("""UPDATE falconq_outbox SET body = '{"message": "mended"}', error = NULL WHERE body = ''""")
     wait_until_relayed(database)
     assert messages(falconq_client, "jobs")[2:] == ["mended"]
+
+
+def test_the_row_of_a_queue_creates_a_work_queue_and_keeps_its_result_as_a_publish_does(
+    database, start_relay, falconq_url, falconq_client
+):
+    before = falconq_client.put_topic("declared", {"keepOutcomeMs": "7d"})
+    queues = [Queue(name, int, int, unique_key=str) for name in ("missing", "declared")]
+    insert(database, [queue.outbox_row(number) for queue in queues for number in (1, 2)])
+    start_relay(falconq_url)
+    wait_until_relayed(database)
+    assert [falconq_client.unique_job(each.name, "2").keep_outcome_ms / 86_400_000 for each in queues] == [1, 7]
+    assert falconq_client.topic("missing").settings["workQueue"]
+    assert falconq_client.topic("declared").settings == before.settings
 
 
 def test_a_full_topic_with_a_large_backlog_holds_up_no_other(database, start_relay, falconq_url, falconq_client):

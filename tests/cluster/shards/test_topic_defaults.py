@@ -1,6 +1,6 @@
-"""New topics get `topic_defaults` in whichever shard they are created, and `apply` foresees that."""
+"""In whichever shard they are created, new topics get `topic_defaults`, and those of a `Queue` are work queues."""
 
-from falconq_cluster.client import AsyncClient
+from falconq_cluster.client import AsyncClient, Handlers, Queue
 from tests.cluster.support.shards import running_shards
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
@@ -32,3 +32,29 @@ async def test_a_publish_a_forward_and_a_declaration_create_topics_with_the_defa
             found = await client.topic(topic)
             assert (found.settings["workQueue"], found.settings["defaultPriority"]) == (True, "normal"), topic
             assert found.stored_count == 1 or not topic.endswith("steps"), topic
+
+
+async def test_a_publish_a_forward_and_a_pull_of_a_queue_create_work_queues_in_each_shard(tmp_path, http):
+    async with running_shards(tmp_path, http, 1, 1) as shards:
+        await shards.place(a="shard-0", b="shard-1", c="shard-1")
+        for number in (0, 1):
+            async with AsyncClient(shards.node(f"shard-{number}").url, timeout_s=DEADLINE_SECONDS) as client:
+                for family in ("a", "b", f"unplaced{number}"):
+                    first = Queue(f"{family}.first{number}", int, keep_outcome_ms="1h")
+                    steps, final = (Queue(f"{family}{number}-{name}", int) for name in ("steps", "steps.final"))
+                    handlers = Handlers()
+
+                    @handlers.on(first)
+                    async def split(job, steps=steps, final=final):
+                        steps.forward(job, [1])
+                        final.set_final_job(job, 2)
+
+                    await first.publish(client, 0)
+                    assert await handlers.drain(client) == 1
+                    assert (await client.topic(steps.name)).stored_count == 1
+                handlers = Handlers()
+                for name in ("a.pulled", "c.pulled", "one", "other"):
+                    handlers.on(Queue(f"{name}{number}", int))(print)
+                assert await handlers.drain(client) == 0
+                topics = await client.topics(fresh=True)
+                assert [each.settings.get("workQueue") for each in topics] == [True] * 13 * (number + 1)

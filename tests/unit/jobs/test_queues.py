@@ -15,10 +15,11 @@ import pytest
 from pydantic import BaseModel
 
 from falconq_cluster import outbox
-from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Queue, Unreachable
+from falconq_cluster.client import AsyncClient, Client, Handlers, Job, NewMessage, Queue, Unreachable
 from falconq_cluster.client.connections.async_transport import AsyncTransport
+from falconq_cluster.client.errors import Forbidden
 from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
-from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.unit.jobs.memory_node import memory_node
 
 T = TypeVar("T")
@@ -110,22 +111,67 @@ def test_an_existing_topic_decides_and_stays_as_it_is(client, caplog):
     assert [client.job("apps", each).keep_outcome_ms for each in ids] == [5000, 7000]
     [worker] = handling(BUILDS, lambda _: None).workers(client)
     assert (worker.topic, worker.drain(), worker.drain()) == ("apps", 2, 0)
-    [warning] = complaints(caplog)
-    assert "no work queue" in warning
-    assert client.topic("apps").version == before.version
+    assert (client.topic("apps").version, complaints(caplog)) == (before.version, [])
 
 
-def test_a_token_that_may_not_create_the_topic_still_publishes_and_works(caplog):
+@pytest.mark.parametrize("first", ["publish", "consume"])
+def test_a_token_with_one_role_creates_the_work_queue(caplog, first):
     secret = "the-admin-token-of-this-test"
     with memory_node(admin_token=secret) as url, Client(url, token=secret) as admin:
         tokens = [admin.create_token(role, [f"{role}:apps"]).token for role in ("publish", "consume")]
         with Client(url, token=tokens[0]) as web, Client(url, token=tokens[1]) as builder:
             handlers = handling(BUILDS, lambda _: UUID(int=1))
-            assert handlers.drain(builder) == 0
-            assert "can neither find nor create" in complaints(caplog)[0]
+            if first == "consume":
+                assert (handlers.drain(builder), admin.topic("apps").settings["workQueue"]) == (0, True)
             published = BUILDS.publish(web, Build(number=1))
-            assert handlers.drain(builder) == 1
-            assert BUILDS.wait(web, published.id).result == UUID(int=1)
+            assert (admin.topic("apps").settings["workQueue"], handlers.drain(builder)) == (True, 1)
+            assert (BUILDS.wait(web, published.id).result, complaints(caplog)) == (UUID(int=1), [])
+            with pytest.raises(Forbidden):
+                handling(TEXTS, print).drain(builder)
+            assert [each.name for each in admin.topics()] == ["apps"]
+
+
+@pytest.mark.parametrize("consumer", [None, "builder"])
+async def test_without_auto_create_a_worker_waits_for_its_declared_queue(caplog, consumer):
+    handlers = handling(WORDS, lambda job: len(job.message), consumer=consumer, wait_ms=50)
+    with memory_node(auto_create=False) as url:
+        async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client:
+            running = asyncio.create_task(handlers.run(client))
+            await asyncio.to_thread(wait_for, "the worker says that it waits", lambda: complaints(caplog))
+            await client.apply({"topics": {WORDS.name: {"consumers": {"builder": {}}}}})
+            assert (await WORDS.wait(client, (await WORDS.publish(client, "four")).id)).result == 4
+            assert [each.consumer for each in await client.consumers(WORDS.name)] == ["builder"]
+            running.cancel()
+            await asyncio.wait([running])
+    [warning] = complaints(caplog)
+    assert "waits until its topic exists" in warning
+
+
+def test_without_auto_create_a_drain_of_a_missing_queue_does_nothing(caplog):
+    with memory_node(auto_create=False) as url, Client(url) as client:
+        assert (handling(TEXTS, print).drain(client), client.topics()) == (0, [])
+    assert "does not exist" in complaints(caplog)[0]
+
+
+async def test_a_busy_worker_finds_the_consumer_of_the_queue_that_has_replaced_its_own(url):
+    async def replace_queue(job):
+        if job.message == "replace":
+            with Client(url) as other:
+                other.delete_topic(WORDS.name)
+                other.put_topic(WORDS.name, {"workQueue": True, "autoCreateConsumers": False})
+                other.put_consumer(WORDS.name, "second")
+                replaced.append(WORDS.publish(other, "four").id)
+        return len(job.message)
+
+    replaced = []
+    async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client:
+        await WORDS.publish(client, "replace")
+        await client.put_consumer(WORDS.name, "first")
+        running = asyncio.create_task(handling(WORDS, replace_queue, concurrency=1, wait_ms=50).run(client))
+        await asyncio.to_thread(wait_for, "the queue is replaced", lambda: replaced)
+        assert (await WORDS.wait(client, replaced[0], timeout_s=DEADLINE_SECONDS)).result == 4
+        assert running.cancel()
+        await asyncio.wait([running])
 
 
 @pytest.mark.parametrize(
@@ -163,7 +209,9 @@ def test_a_queue_takes_only_its_type_and_stores_the_bytes_of_a_publish_by_name(c
 
 
 def test_a_queue_of_any_type_takes_a_model():
-    assert Queue("apps", Any).outbox_row(Build(number=1)) == outbox.row("apps", {"number": 1})
+    assert Queue("apps", Any).outbox_row(Build(number=1)) == outbox.row(
+        "apps", NewMessage({"number": 1}, work_queue=True)
+    )
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
@@ -192,7 +240,7 @@ def test_a_message_that_would_arrive_as_another_class_of_its_union_is_refused():
         number: int
 
     queue = Queue("apps", Build | Rebuild)
-    assert queue.outbox_row(Build(number=1)) == outbox.row("apps", {"number": 1})
+    assert queue.outbox_row(Build(number=1)) == outbox.row("apps", NewMessage({"number": 1}, work_queue=True))
     with pytest.raises(TypeError, match="would take it for a Build"):
         queue.outbox_row(Rebuild(number=1))
 
@@ -217,12 +265,12 @@ async def test_a_wrong_message_fails_only_its_own_call(url):
 
 def test_a_call_replaces_the_defaults():
     queue = Queue("apps", int, unique_key=str, delay_ms="1h", headers={"a": "1"}, if_waiting="replace")
-    usual = {"message": 7, "uniqueKey": "7", "headers": {"a": "1"}, "ifWaiting": "replace"}
+    usual = {"message": 7, "uniqueKey": "7", "headers": {"a": "1"}, "ifWaiting": "replace", "workQueue": True}
     assert json.loads(queue.outbox_row(7, delay_ms=None)[1]) == usual | {"delayMs": 3_600_000}
     _, body = queue.outbox_row(7, due_at=datetime(2030, 1, 1, tzinfo=UTC), unique_key="k", headers={"b": "2"})
     changed = {"dueAt": "2030-01-01T00:00:00.000Z", "uniqueKey": "k", "headers": {"a": "1", "b": "2"}}
     assert json.loads(body) == usual | changed
-    assert json.loads(BUILDS.outbox_row(Build(number=1))[1])["keepOutcomeMs"] == DAY_MS
+    assert json.loads(BUILDS.outbox_row(Build(number=1))[1])["keepOutcome"] is True
 
 
 @pytest.mark.parametrize(
@@ -270,12 +318,12 @@ def test_a_handler_is_tested_without_a_node():
     assert make_job(Build(number=3), queue=BUILDS).partition_key == "3"
 
 
-async def test_a_burst_looks_the_topic_up_once(url, monkeypatch):
+async def test_a_publish_is_the_only_request(url, monkeypatch):
     methods, ask = [], AsyncClient.ask
     monkeypatch.setattr(AsyncClient, "ask", lambda client, call: methods.append(call.method) or ask(client, call))
     async with AsyncClient(url) as client:
         await asyncio.gather(*(TEXTS.publish(client, str(each)) for each in range(200)))
-        assert methods == ["GET", "PUT", *["POST"] * 200]
+        assert methods == ["POST"] * 200
 
 
 async def test_a_first_burst_shares_its_requests(url, monkeypatch):
@@ -287,16 +335,6 @@ async def test_a_first_burst_shares_its_requests(url, monkeypatch):
     assert 0 < len(sent) < 30
 
 
-async def test_the_next_call_looks_the_topic_up_if_the_first_is_cancelled(url):
-    async with AsyncClient(url) as client:
-        first, *others = [asyncio.create_task(TEXTS.publish(client, each)) for each in "abc"]
-        await asyncio.sleep(0)
-        first.cancel()
-        await asyncio.gather(*others)
-        topic = await client.topic("texts")
-    assert (topic.stored_count, topic.settings["workQueue"]) == (2, True)
-
-
 @pytest.mark.parametrize("is_deleted", [True, False])
 def test_a_queue_becomes_a_work_queue_again_after_a_deletion_but_not_after_a_change(client, is_deleted):
     TEXTS.publish(client, "first")
@@ -304,17 +342,29 @@ def test_a_queue_becomes_a_work_queue_again_after_a_deletion_but_not_after_a_cha
         client.delete_topic("texts")
     else:
         client.put_topic("texts", {"workQueue": False})
-    TEXTS.publish(client, "within the minute")
-    known = client._work_queues._known
-    known["texts"] = known["texts"]._replace(until=0)
-    TEXTS.publish(client, "after the minute")
+    TEXTS.publish(client, "second")
     assert bool(client.topic("texts").settings.get("workQueue")) == is_deleted
+
+
+def test_a_result_is_kept_for_a_day_once_the_topic_with_its_own_time_is_deleted(client):
+    client.put_topic("apps", {"keepOutcomeMs": "7d"})
+    assert client.job("apps", BUILDS.publish(client, Build(number=1)).id).keep_outcome_ms == 7 * DAY_MS
+    client.delete_topic("apps")
+    assert client.job("apps", BUILDS.publish(client, Build(number=1)).id).keep_outcome_ms == DAY_MS
+
+
+def test_a_step_inherits_the_time_of_its_outcome_instead_of_the_day(client):
+    TEXTS.publish(client, "word")
+    assert handling(TEXTS, lambda job: WORDS.forward(job, [job.message])).drain(client) == 1
+    [step] = client.pull(WORDS.name, "default")
+    assert client.job(WORDS.name, step.id).keep_outcome_ms == 3_600_000
 
 
 async def test_publishers_that_race_all_find_the_queue(url):
     clients = [AsyncClient(url) for _ in range(5)]
     await asyncio.gather(*(TEXTS.publish(each, "text") for each in clients))
-    assert all(each._work_queues.topic("texts").settings["workQueue"] for each in clients)
+    topic = await clients[0].topic("texts")
+    assert (topic.stored_count, topic.settings["workQueue"]) == (5, True)
     await asyncio.gather(*(each.close() for each in clients))
 
 
