@@ -55,10 +55,10 @@ import type {
 } from "./types.js";
 import type { Reply } from "./verdict.js";
 import { isProblem } from "./verdict.js";
-import { OF_QUEUE, WORK_QUEUES, WorkQueues } from "./work-queues.js";
 import { queueOfHandler } from "./worker/callers.js";
 import { identityHeader } from "./worker/identity.js";
 import { messageTexts } from "./worker/job.js";
+import { OF_QUEUE } from "./worker/naming.js";
 import type {
   Forwarded,
   Handler,
@@ -100,8 +100,6 @@ const FRESH = { consistency: "linearizable" };
 
 /** A client of one cluster. It holds no resources, so it needs no closing, and a whole program can share it. */
 export class Client {
-  /** @internal */
-  declare readonly [WORK_QUEUES]: WorkQueues;
   readonly #transport: Transport;
   readonly #longPolls = new Bound(LONG_POLLS_MAX);
   readonly #keepsIntegers: boolean;
@@ -115,7 +113,6 @@ export class Client {
     this.#keepsIntegers = largeIntegers === "bigint";
     this.#warnsOfRounding = options.largeIntegers === undefined;
     this.#transport = new Transport(urls, inMilliseconds(options) as ClientOptions);
-    Object.defineProperty(this, WORK_QUEUES, { value: new WorkQueues(this.#transport) });
   }
 
   /** Publishes a JSON value exactly once. The message is on the disks of a majority when this resolves. */
@@ -249,9 +246,9 @@ export class Client {
     const source: Source<T> = {
       topic,
       consumer,
-      ensureQueue: OF_QUEUE in options ? (call) => this[WORK_QUEUES].ensure(topic, call) : undefined,
+      isOfQueue: OF_QUEUE in options,
       findConsumer: (call) => findConsumer(this.#transport, topic, call),
-      queueOf: (found) => this.#queue(topic, found, headers),
+      queueOf: (found) => this.#queue(source, found, headers),
     };
     return new Worker(source, handler, inMilliseconds(options) as WorkerOptions);
   }
@@ -511,7 +508,7 @@ export class Client {
     const json = toJson(settingsInMilliseconds(settings));
     const orNone = (error: unknown) => (hasCode(error, "topic_not_found") ? undefined : Promise.reject(error));
     const consumer = named ?? (await findConsumer(this.#transport, topic, options).catch(orNone)) ?? DEFAULT_CONSUMER;
-    return await this.#put(topic, { ...options, path: consumerPath(topic, consumer), json });
+    return await this.#read(topic, { ...options, method: "PUT", path: consumerPath(topic, consumer), json });
   }
 
   /** Returns one consumer with its settings and lag. */
@@ -571,22 +568,20 @@ export class Client {
     await this.#delete(schedulePath(topic, name), "schedule_not_found", options);
   }
 
-  #queue<T>(topic: string, consumer: string, headers: Record<string, string>): Subscription<T> {
+  #queue<T>({ topic, isOfQueue }: Source<T>, consumer: string, headers: Record<string, string>): Subscription<T> {
     const transport = this.#transport;
     const path = consumerPath(topic, consumer);
     const read = async (path: string, call: CallOptions) =>
       (await transport.ask({ ...call, ...OF_WORKER, path })).body as Settings;
     return {
       topic,
+      isOfQueue,
       name: `${topic}/${consumer}`,
       urls: transport.urls,
       timeoutMs: transport.timeoutMs,
       pull: (pull, extras) => this.#pull<T>(topic, consumer, pull, { ...extras, ...OF_WORKER, headers }),
       settle: (settlement, call) => this.#settle(settlement, { ...call, ...OF_WORKER, path: `${path}/ack`, headers }),
-      forward: async (id, forwarded, call) => {
-        for (const name of forwarded.queues ?? []) await this[WORK_QUEUES].ensure(name, { ...call, ...OF_WORKER });
-        return await this.#forward(path, [id], forwarded, { ...call, ...OF_WORKER });
-      },
+      forward: (id, forwarded, call) => this.#forward(path, [id], forwarded, { ...call, ...OF_WORKER }),
       readSteps: (id, page) => this.steps(topic, id, { ...page, max: RESULTS_PER_PAGE, of: "awaited" }),
       settleTargets: () =>
         transport

@@ -4,7 +4,7 @@ import type { Client } from "./client.js";
 import type { WithUnits } from "./durations.js";
 import type { Queue } from "./queue.js";
 import { type StandardSchema, validValue } from "./schema.js";
-import { OF_QUEUE } from "./work-queues.js";
+import { OF_QUEUE } from "./worker/naming.js";
 import { Misfit } from "./worker/outcomes.js";
 import type { Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
 import type { Worker } from "./worker/worker.js";

@@ -8,11 +8,8 @@ import { toJson, withExactIntegers } from "./json.js";
 import { type OutboxOptions, type OutboxRow, outboxRow } from "./outbox.js";
 import { isSchema, type StandardSchema, type Validation, validValue } from "./schema.js";
 import type { BatchOptions, FlowProgress, JobInfo, JobOptions, NewMessage, Published } from "./types.js";
-import { type Ensured, OF_QUEUE, WORK_QUEUES } from "./work-queues.js";
 import type { ForwardOptions, Job } from "./worker/types.js";
 
-/** A queue with a result schema keeps its outcomes for a day, unless somebody says for how long. */
-const KEEP_RESULT_MS = 86_400_000;
 const DEFAULTS = ["priority", "headers", "delayMs", "ttlMs", "keepOutcomeMs", "ifWaiting", "replaceWithinMs"] as const;
 const KEYS = ["partitionKey", "uniqueKey"] as const;
 const OPTIONS: readonly string[] = [...DEFAULTS, ...KEYS];
@@ -37,9 +34,9 @@ type OptionsWithoutResultSchema<Message, Result> = [Result] extends [void]
 /**
  * A kind of job: the name of its topic, the types of its messages and results, and its default options.
  *
- * It has no connection, so any module may import it. Its first publish, forward or worker creates a missing topic as a
- * work queue, if the token may. `MessageInput` and `ResultInput` are what publishers and the handler give to schemas
- * that convert their input.
+ * It has no connection, so any module may import it. Each of its publishes, forwards, outbox rows and pulls tells the
+ * node to create a missing topic as a work queue. `MessageInput` and `ResultInput` are what publishers and the handler
+ * give to schemas that convert their input.
  */
 export class Queue<in out Message, in out Result = void, in out MessageInput = Message, in out ResultInput = Result> {
   /** The name of the topic, for the calls that take a name. */
@@ -97,9 +94,8 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     }: QueueMessageOptions & WithUnits<Omit<BatchOptions, "atomic">> = {},
   ): Promise<Published> {
     const { message: copy, ...fields } = await this.#checked(message, options);
-    const ensured = await workQueuesOf(client).ensure(this.name, { timeoutMs, signal });
-    const call = { idempotencyKey, signal, timeoutMs: ensured.timeoutMs };
-    return await client.publish(this.name, copy, { ...this.#keepingResult(fields, ensured), ...call });
+    const call = { idempotencyKey, signal, timeoutMs };
+    return await checkedClient(client).publish(this.name, copy, { ...this.#keepingResult(fields), ...call });
   }
 
   /** Works like `Client.publishBatch`. Each message gets the options. */
@@ -109,14 +105,8 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     { idempotencyKey, atomic, timeoutMs, signal, ...options }: QueueMessageOptions & WithUnits<BatchOptions> = {},
   ): Promise<Published[]> {
     const checked = await Promise.all(listed(messages).map((each) => this.#checked(each, options)));
-    const ensured = await workQueuesOf(client).ensure(this.name, { timeoutMs, signal });
-    const ready = checked.map((each) => this.#keepingResult(each, ensured));
-    return await client.publishBatch(this.name, ready, {
-      idempotencyKey,
-      atomic,
-      signal,
-      timeoutMs: ensured.timeoutMs,
-    });
+    const ready = checked.map((each) => this.#keepingResult(each));
+    return await checkedClient(client).publishBatch(this.name, ready, { idempotencyKey, atomic, signal, timeoutMs });
   }
 
   /** Works like `Job.forward`: the messages become steps of `job`, which then has no result of its own. */
@@ -126,7 +116,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
   ): void {
     const steps = listed(messages).map((each) => this.#checkedAtOnce(each, options));
-    job.forward(this.name, steps, { keepKey, keepPriority, [OF_QUEUE]: true });
+    job.forward(this.name, steps, { keepKey, keepPriority });
   }
 
   /** Gives the running `job` a final job in this queue, as `Job.setFinalJob` does. */
@@ -137,7 +127,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
   ): void {
     // A final job is due when its steps have ended, so the queue's times don't apply to it.
     const final = { ...this.#checkedAtOnce(message, options), delayMs: options.delayMs, ttlMs: options.ttlMs };
-    job.setFinalJob(this.name, final as NewMessage, { keepKey, keepPriority, [OF_QUEUE]: true });
+    job.setFinalJob(this.name, final as NewMessage, { keepKey, keepPriority });
   }
 
   /** Works like `Client.wait`, with the queue's result type. A job that forwards has no result of its own. */
@@ -164,10 +154,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     return flow;
   }
 
-  /**
-   * Returns the outbox's row for this message, as the function `outboxRow` does.
-   * With a result schema and no `keepOutcomeMs`, the outcome is kept for a day, whatever the topic's setting.
-   */
+  /** Returns the outbox's row for this message, as the function `outboxRow` does. */
   outboxRow(message: MessageInput, options: QueueMessageOptions = {}): OutboxRow {
     const { message: copy, ...fields } = this.#checkedAtOnce(message, options);
     return outboxRow(this.name, copy, this.#keepingResult(fields));
@@ -203,7 +190,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
   /** Returns the call's options, and else the queue's keys and defaults. */
   #fields(message: MessageInput, options: QueueMessageOptions): Omit<NewMessage, "message"> {
     const given = Object.fromEntries(Object.entries(options).filter(([, value]) => value != null));
-    const fields: Record<string, unknown> = { ...this.#options, ...given };
+    const fields: Record<string, unknown> = { ...this.#options, ...given, workQueue: true };
     for (const key of KEYS) fields[key] = given[key] ?? this.#options[key]?.(message) ?? undefined;
     // A message can't have both of a pair, so the call's time replaces the queue's duration.
     if (given.dueAt) fields.delayMs = given.delayMs;
@@ -216,9 +203,9 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     return fields;
   }
 
-  #keepingResult<T extends Omit<NewMessage, "message">>(fields: T, ensured?: Ensured): T {
-    const mustAsk = this.resultSchema && fields.keepOutcomeMs == null && !ensured?.topic?.keepOutcomeMs;
-    return mustAsk ? { ...fields, keepOutcomeMs: KEEP_RESULT_MS } : fields;
+  /** A forwarded message does not ask for this, because it inherits a kept outcome from the job that forwards it. */
+  #keepingResult<T extends Omit<NewMessage, "message">>(fields: T): T {
+    return this.resultSchema && fields.keepOutcomeMs == null ? { ...fields, keepOutcome: true } : fields;
   }
 }
 
@@ -236,10 +223,10 @@ function asReceived(message: unknown): unknown {
   return (withExactIntegers(JSON.parse(text), text) as NewMessage).message;
 }
 
-function workQueuesOf(client: Client): Client[typeof WORK_QUEUES] {
-  const queues = client?.[WORK_QUEUES];
-  if (!queues) throw new TypeError("the first argument must be a Client");
-  return queues;
+/** A program may have several copies of this package, so `instanceof` would refuse a client of another one. */
+function checkedClient(client: Client): Client {
+  if (typeof client?.publishBatch !== "function") throw new TypeError("the first argument must be a Client");
+  return client;
 }
 
 /** Replaces the `result` by what the schema makes of it. */

@@ -36,7 +36,7 @@ export interface BatchOptions extends CallOptions, Pick<PublishOptions, "idempot
 
 export interface PullOptions
   extends CallOptions,
-    Pick<Schemas["PullBody"], "max" | "maxBytes" | "waitMs" | "leaseMs" | "minLevel"> {}
+    Pick<Schemas["PullBody"], "max" | "maxBytes" | "waitMs" | "leaseMs" | "minLevel" | "workQueue"> {}
 
 /** A leased message. The client does not check that its body is a `T`. */
 export interface Delivery<T = unknown> extends Omit<Schemas["DeliveryAnswer"], "message" | "headers" | "lease"> {

@@ -1,8 +1,7 @@
 // The cases of TypeScript's typed queues. The arguments are an empty node's URL and admin token, and the name of a case.
-import { skip } from "./clock.mjs";
-
 import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
+import { setTimeout } from "node:timers/promises";
 import { Client, Handlers, NoResult, Queue, Unreachable } from "falconq-cluster";
 import { z } from "zod";
 
@@ -15,6 +14,17 @@ const handlers = new Handlers({ logger });
 const Build = z.object({ number: z.number(), branch: z.string().default("main") });
 const BUILDS = new Queue("apps", Build, z.coerce.date(), { partitionKey: (build) => build.number });
 const DAY_MS = 86_400_000;
+
+async function until(condition) {
+  while (!(await condition())) await setTimeout(10);
+}
+
+async function clientWith(role) {
+  const body = JSON.stringify({ name: role, roles: [role] });
+  const headers = { Authorization: `Bearer ${token}`, "Content-Type": "application/json" };
+  const created = await (await fetch(`${url}/v1/tokens`, { method: "POST", headers, body })).json();
+  return new Client(url, { token: created.token });
+}
 
 const cases = {
   async a_queue_is_a_work_queue_that_keeps_its_results() {
@@ -36,18 +46,16 @@ const cases = {
     assert.deepEqual([await kept(), await kept({ keepOutcomeMs: "7s" })], [5000, 7000]);
     handlers.on(BUILDS, () => 0, { consumer: "builder" });
     await handlers.drain(client);
-    assert.match(lines.join("\n"), /^warn: The topic apps is no work queue.*$/);
-    assert.equal((await client.topic("apps")).version, version);
+    assert.deepEqual([(await client.topic("apps")).version, lines], [version, []]);
     assert.equal((await client.consumer("apps")).consumer, "builder");
   },
 
-  async a_worker_that_may_not_create_its_topic_says_what_to_do() {
-    const body = JSON.stringify({ name: "builder", roles: ["consume"] });
-    const headers = { Authorization: `Bearer ${token}`, "Content-Type": "application/json" };
-    const created = await (await fetch(`${url}/v1/tokens`, { method: "POST", headers, body })).json();
+  async a_token_with_one_role_creates_the_work_queue() {
     handlers.on(BUILDS, () => 0);
-    assert.equal(await handlers.drain(new Client(url, { token: created.token })), 0);
-    assert.match(lines.join("\n"), /^warn: .* neither find nor create the topic apps\. .* in your topic file\.$/);
+    assert.equal(await handlers.drain(await clientWith("consume")), 0);
+    await new Queue("texts").publishBatch(await clientWith("publish"), ["text"]);
+    for (const name of ["apps", "texts"]) assert.equal((await client.topic(name)).workQueue, true);
+    assert.deepEqual(lines, []);
   },
 
   async a_queue_in_place_of_its_name_is_explained() {
@@ -86,14 +94,14 @@ const cases = {
     const options = { delayMs: "1h", headers: { a: "1" }, uniqueKey: (each) => each, ifWaiting: "replace" };
     const queue = new Queue("apps", options);
     const row = (given) => JSON.parse(queue.outboxRow(7, given).body);
-    const usual = { message: 7, delayMs: 3_600_000, headers: { a: "1" }, uniqueKey: "7", ifWaiting: "replace" };
+    const usual = { message: 7, delayMs: 3_600_000, headers: { a: "1" }, uniqueKey: "7", ifWaiting: "replace", workQueue: true };
     assert.deepEqual(row({ delayMs: undefined }), usual);
     const dueAt = "2030-01-01T00:00:00Z";
     const { delayMs, ...others } = { ...usual, dueAt, uniqueKey: "k", headers: { a: "1", b: "2" } };
     assert.deepEqual(row({ dueAt, uniqueKey: "k", headers: { b: "2" } }), others);
     const keyless = new Queue("apps", { uniqueKey: () => null, ifWaiting: "replace", replaceWithinMs: "1m" });
-    assert.deepEqual(JSON.parse(keyless.outboxRow(7).body), { message: 7 });
-    assert.equal(JSON.parse(BUILDS.outboxRow({ number: 1 }).body).keepOutcomeMs, DAY_MS);
+    assert.deepEqual(JSON.parse(keyless.outboxRow(7).body), { message: 7, workQueue: true });
+    assert.equal(JSON.parse(BUILDS.outboxRow({ number: 1 }).body).keepOutcome, true);
   },
 
   async a_flow_creates_its_queues_and_has_a_typed_result() {
@@ -112,6 +120,7 @@ const cases = {
       flow = await first.flowProgress(client, id, { finalQueue: final });
     } while (!flow.ended);
     assert.deepEqual([flow.succeeded, flow.result, lines], [4, new Date(5), []]);
+    for (const { name } of [first, steps, final]) assert.equal((await client.topic(name)).workQueue, true);
   },
 
   async a_burst_stores_every_message_as_it_was_at_the_call() {
@@ -137,10 +146,47 @@ const cases = {
     await BUILDS.publish(client, { number: 1 });
     await client.deleteTopic("apps");
     await BUILDS.publish(client, { number: 2 });
-    assert.ok(!(await client.topic("apps")).workQueue);
-    skip(61_000); // The client relies on its last lookup for a minute.
-    await BUILDS.publish(client, { number: 3 });
     assert.equal((await client.topic("apps")).workQueue, true);
+  },
+
+  async deleting_a_queue_stops_no_worker() {
+    const others = new Queue("others", z.number(), z.number());
+    let finish;
+    handlers.on(others, (job) => new Promise((resolve) => (finish = () => resolve(job.deliveryCount))));
+    handlers.on(BUILDS, (job) => job.message.number);
+    const ending = new AbortController();
+    const running = handlers.run(client, { signal: ending.signal });
+    const build = async (number) => (await BUILDS.wait(client, (await BUILDS.publish(client, { number })).id)).result;
+    const { id } = await others.publish(client, 1);
+    assert.deepEqual(await build(1), new Date(1));
+    await until(async () => finish);
+    // A pull that arrives after the deletion creates the topic again, so the deletion must meet one that waits.
+    await until(async () => {
+      await client.deleteTopic("apps").catch((error) => assert.equal(error.code, "topic_not_found"));
+      return lines.length > 0;
+    });
+    await client.putTopic("apps", { workQueue: true, autoCreateConsumers: false });
+    await client.putConsumer("apps", "builder");
+    assert.deepEqual(await build(2), new Date(2));
+    finish();
+    assert.equal((await others.wait(client, id)).result, 1);
+    ending.abort();
+    await running;
+    assert.match(lines.join("\n"), /^warn: The topic apps does not exist\..*$/);
+  },
+
+  async a_busy_worker_finds_the_consumer_of_the_queue_that_has_replaced_its_own() {
+    const replace = async (job) => {
+      if (job.message.number > 1) return 0;
+      await client.deleteTopic("apps");
+      await client.putTopic("apps", { workQueue: true, autoCreateConsumers: false });
+      await client.putConsumer("apps", "second");
+      await BUILDS.publish(client, { number: 2 });
+      return 0;
+    };
+    handlers.on(BUILDS, replace, { concurrency: 1, leaseAhead: false });
+    await BUILDS.publish(client, { number: 1 });
+    assert.equal(await handlers.drain(client), 2);
   },
 
   async the_text_of_a_failure_has_its_error() {

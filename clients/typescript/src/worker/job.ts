@@ -4,11 +4,10 @@ import { messageFields } from "../encoding.js";
 import { awaitedResults, awaitedSteps, jobName, type ReadPage } from "../jobs.js";
 import { toJson } from "../json.js";
 import type { Delivery, NewMessage } from "../types.js";
-import { OF_QUEUE } from "../work-queues.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
 import { progressText } from "./progress.js";
-import type { Forwarded, ForwardOptions, Job, Subscription } from "./types.js";
+import type { ForwardOptions, Job, Subscription } from "./types.js";
 
 export type StepReader = Pick<Subscription, "topic" | "readSteps">;
 
@@ -68,7 +67,6 @@ function addForward(
   const texts = keptTexts(delivery, messages, options);
   if (texts.length === 0) return;
   lease.forwarded = { ...before, to, texts: (before?.texts ?? []).concat(texts) };
-  noteQueue(lease.forwarded, to, options);
 }
 
 function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMessage, options?: ForwardOptions): void {
@@ -81,16 +79,11 @@ function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMess
     throw new TypeError("the final job must be an object such as { message: 1 }");
   }
   lease.forwarded = { to, texts: [], ...before, final: { to, text: keptTexts(delivery, [message], options).join() } };
-  noteQueue(lease.forwarded, to, options);
 }
 
 function refuseQueue(to: unknown, example: string): void {
   if (typeof to === "string") return;
   throw new TypeError(`the topic's name must be a string; with a queue, call its own method, as in ${example}`);
-}
-
-function noteQueue(forwarded: Forwarded, to: string, options?: ForwardOptions): void {
-  if (options?.[OF_QUEUE]) forwarded.queues = new Set(forwarded.queues).add(to);
 }
 
 /** Encoding the messages now throws in the handler, and keeps later changes of the values out. */

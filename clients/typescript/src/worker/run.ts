@@ -101,6 +101,10 @@ export class Run<T> {
     return this.#dispatcher.count > 0 || !this.#leases.isSettled;
   }
 
+  get succeededCount(): number {
+    return this.#dispatcher.succeededCount;
+  }
+
   /** Works until it is stopped, or as a drain until nothing is left. It returns how many jobs have succeeded. */
   async work(): Promise<number> {
     const { name, urls } = this.#queue;
@@ -164,6 +168,7 @@ export class Run<T> {
       await this.#queue.readTopic({ timeoutMs: FIRST_LOOK_MS, signal: this.#abandoned.signal });
     } catch (error) {
       if (error instanceof FalconQError && error.code === "topic_not_found") {
+        if (this.#queue.isOfQueue) return; // Its first pull creates the topic.
         logger.warn(`The topic ${topic} does not exist. The worker of ${name} gets no job until it does.`);
       } else if (isTransient(error) && !this.#hasPulled) {
         logger.warn(`The worker of ${name} can't reach its topic at ${urls.join(", ")} yet: ${error.message}`);
@@ -260,7 +265,10 @@ export class Run<T> {
       const { signal } = this.#abandoned;
       const extras = { onRefusal, isUncompressed: isQuick, pullId, isPullRetry };
       this.#unansweredId = pullId;
-      const pulled = await this.#queue.pull({ ...fields, signal }, extras);
+      const pulled = await this.#queue.pull(
+        { ...fields, workQueue: this.#queue.isOfQueue || undefined, signal },
+        extras,
+      );
       this.#unansweredId = undefined;
       acks.end(pulled.failed);
       this.#hasPulled = true;

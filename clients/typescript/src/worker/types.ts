@@ -12,7 +12,6 @@ import type {
   Settled,
   Settlement,
 } from "../types.js";
-import type { Ensured, OF_QUEUE } from "../work-queues.js";
 
 export interface Job<T = unknown> extends Delivery<T> {
   /**
@@ -61,8 +60,6 @@ export interface Forwarded {
   to: string;
   texts: string[];
   final?: { to: string; text: string } | undefined;
-  /** The topics among these that belong to a `Queue`, and must exist before the forward. */
-  queues?: Set<string>;
 }
 
 export interface ForwardOptions {
@@ -70,8 +67,6 @@ export interface ForwardOptions {
   keepKey?: boolean;
   /** Whether messages without a priority get that of the job. The target must have that level. */
   keepPriority?: boolean;
-  /** @internal */
-  [OF_QUEUE]?: true;
 }
 
 /**
@@ -147,16 +142,15 @@ export interface Source<T = unknown> {
   topic: string;
   /** Without this, each run finds the topic's only consumer. */
   consumer: string | undefined;
-  /** Creates the topic if it is missing. Only the worker of a `Queue` has this. */
-  ensureQueue: ((options: CallOptions) => Promise<Ensured>) | undefined;
+  /** Whether the topic is that of a `Queue`, so that each pull asks the node to create it if it is missing. */
+  isOfQueue: boolean;
   /** Returns nothing if the topic has no consumer yet. */
   findConsumer(options: CallOptions): Promise<string | undefined>;
   queueOf(consumer: string): Subscription<T>;
 }
 
 /** One consumer of one topic. */
-export interface Subscription<T = unknown> {
-  topic: string;
+export interface Subscription<T = unknown> extends Pick<Source, "topic" | "isOfQueue"> {
   /** The topic and the consumer, for the log. */
   name: string;
   urls: string[];

@@ -4,7 +4,7 @@ import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { inRange, onAbort } from "../waiting.js";
 import { unlessInHandler } from "./callers.js";
-import { consumerOf, ensureQueue, noConsumer, warningOfQueue } from "./naming.js";
+import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
 import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
@@ -25,7 +25,6 @@ export class Worker<T = unknown> {
   readonly #handler: Handler<T>;
   readonly #options: Options;
   #isStopped = false;
-  #lastWarningOfTopic = "";
   /** This ends the run or drain in progress, if there is one. */
   #working: AbortController | undefined;
   #run: Run<T> | undefined;
@@ -112,24 +111,32 @@ export class Worker<T = unknown> {
     return await working;
   }
 
+  /** Starts another run whenever one has lost its topic, which may come back with another consumer. */
   async #findAndWork(isDrain: boolean, mayExit: boolean, signal: AbortSignal): Promise<number> {
     const source = this.#source;
     const { logger } = this.#options;
-    const topic = source.ensureQueue && (await ensureQueue(source, { logger, signal }));
-    const warning = source.ensureQueue && !signal.aborted && warningOfQueue(this.topic, topic);
-    if (warning && warning !== this.#lastWarningOfTopic) {
-      logger.warn(warning);
-      this.#lastWarningOfTopic = warning;
+    const isUnnamed = source.consumer === undefined;
+    const find = (wasMissing: boolean) => consumerOf(source, { isDrain, wasMissing, logger, signal });
+    let succeededCount = 0;
+    let consumer = await find(false);
+    while (consumer !== undefined && !signal.aborted) {
+      const run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
+      this.#run = run;
+      try {
+        return succeededCount + (await run.work());
+      } catch (error) {
+        succeededCount += run.succeededCount;
+        if (hasCode(error, "topic_not_found") && (isUnnamed || !isDrain)) {
+          logger.warn(`The topic ${source.topic} does not exist. Its worker gets no job until it does.`);
+          consumer = isDrain ? undefined : await find(true);
+        } else if (hasCode(error, "consumer_not_found") && isUnnamed) {
+          const refused = consumer;
+          consumer = await find(false);
+          if (consumer === refused) throw noConsumer(source.topic, error);
+        } else throw error;
+      }
     }
-    const consumer = source.consumer ?? (await consumerOf(source, { isDrain, logger, signal }));
-    if (consumer === undefined || signal.aborted) return 0;
-    this.#run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
-    try {
-      return await this.#run.work();
-    } catch (error) {
-      const isUnnamed = source.consumer === undefined;
-      throw isUnnamed && hasCode(error, "consumer_not_found") ? noConsumer(source.topic, error) : error;
-    }
+    return succeededCount;
   }
 }
 
