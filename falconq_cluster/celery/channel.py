@@ -46,7 +46,6 @@ from falconq_cluster.tasks.queues import (
     Levels,
     count_unfinished,
     ensure_queue,
-    keep_consumer,
     key_of,
     purge_queue,
 )
@@ -255,7 +254,6 @@ class TopicChannel(virtual.Channel):
             elif not if_unused and not (if_empty and count_unfinished(session.client, source, with_leased=True)):
                 session.client.delete_topic(source.topic)
                 session.levels.pop(source.topic, None)
-                session.permanent.discard(source)
             elif queue not in session.subscriptions:
                 return
         session.subscriptions.pop(queue, None)
@@ -410,7 +408,7 @@ class TopicChannel(virtual.Channel):
                 self.session.leases.finish(message.delivery_tag)
             return callback(message)
 
-        self._prepare(queue, partial(self._keep_consumer, queue))
+        self._prepare(queue, partial(self.look_for_tasks, queue))
         super().basic_consume(queue, no_ack, take, consumer_tag, **options)
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -419,7 +417,7 @@ class TopicChannel(virtual.Channel):
             self.connection.release_cancelled()
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:  # noqa: FBT001, FBT002 (kombu)
-        self._keep_consumer(queue)
+        self.look_for_tasks(queue)
         message = super().basic_get(queue, no_ack, **options)
         if message is not None and no_ack:
             self.session.leases.finish(message.delivery_tag)
@@ -431,15 +429,6 @@ class TopicChannel(virtual.Channel):
         if payload is None:
             raise Empty
         return payload
-
-    def _keep_consumer(self, queue: str) -> None:
-        session = self.session
-        self.look_for_tasks(queue)
-        if queue in session.temporary or queue in session.subscriptions:
-            return
-        if (source := self._own_source(queue)) not in session.permanent:
-            keep_consumer(session.client, source)
-            session.permanent.add(source)
 
     def release(self, delivery_tag: str) -> None:
         """Hands a delivered message to another worker at once."""

@@ -94,8 +94,6 @@ class Session:
     """All other declared queues."""
     exclusive: set[str] = field(default_factory=set)
     """The temporary queues that no other connection uses."""
-    permanent: set[Source] = field(default_factory=set)
-    """Consumers that this connection has made permanent."""
     subscriptions: dict[str, Source] = field(default_factory=dict)
     """For each queue that is temporary or gets broadcasts, its consumer of an exchange's topic."""
     with_tasks: set[str] = field(default_factory=set)

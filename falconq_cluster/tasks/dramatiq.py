@@ -49,7 +49,6 @@ from falconq_cluster.tasks.queues import (
     Levels,
     count_unfinished,
     ensure_queue,
-    keep_consumer,
     key_of,
     message_of,
     purge_queue,
@@ -163,7 +162,6 @@ class DramatiqBroker(dramatiq.Broker):
         source = self._source_of(queue_name)
         with _as_connection_errors():
             self._ensure(queue_name)
-            keep_consumer(self._client, source)
         wait_s = min(timeout, WAIT_MS) / 1000
         return _QueueConsumer(
             self._client,

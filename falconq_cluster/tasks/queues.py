@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
-from falconq_cluster.client import Client, ProblemError, Topic
+from falconq_cluster.client import Client, Topic
 from falconq_cluster.client.errors import (
     ConsumerNotFound,
     OperationUnknown,
@@ -17,17 +17,16 @@ from falconq_cluster.client.errors import (
     UnknownField,
     UnknownPriority,
 )
-from falconq_cluster.client.workers.leases import Source, is_transient
+from falconq_cluster.client.workers.leases import Source
 
 log = logging.getLogger(__name__)
 
 PRIORITIES = 10
 KEY_OPTION = "partition_key"
-WORK_QUEUE = "workQueue"
 QUEUE_SETTINGS = {
     "levels": [str(priority) for priority in range(PRIORITIES)],
     "maxInFlight": 50_000,
-    WORK_QUEUE: True,
+    "workQueue": True,
 }
 """These name no `retention`, because that would replace the size limit of the nodes' `topic_defaults`."""
 QUEUE_MAY_BE_GONE = (UnknownPriority, TopicNotFound)
@@ -39,11 +38,7 @@ def ensure_queue(client: Client, source: Source, settings: Mapping[str, Any] = Q
     try:
         return client.topic(source.topic)
     except TopicNotFound:
-        try:
-            topic = client.put_topic(source.topic, settings)
-        except (UnknownField, OperationUnknown):  # Nodes before 0.5.0 know no work queues.
-            known = {name: settings[name] for name in settings if name != WORK_QUEUE}
-            topic = client.put_topic(source.topic, {"retention": {"acked": True}, **known})
+        topic = client.put_topic(source.topic, settings)
         client.put_consumer(*source)
         return topic
 
@@ -68,29 +63,6 @@ class Levels(NamedTuple):
         if priority is None or priority == "":
             return self.default or None
         return self.names[priority] if isinstance(priority, int) and 0 <= priority < len(self.names) else priority
-
-
-def keep_consumer(client: Client, source: Source) -> None:
-    """Makes the consumer permanent, or warns if the token may not do that.
-
-    A consumer that a pull creates expires after a week without workers. On nodes before 0.5.0, its successor would run
-    every task again that the topic still stores.
-    """
-    try:
-        try:
-            is_permanent = not client.consumer(*source).expire_after_ms
-        except ConsumerNotFound:
-            is_permanent = False
-        if not is_permanent:
-            client.put_consumer(*source, {"expireAfterMs": 0})
-    except ProblemError as error:
-        if is_transient(error):
-            raise
-        log.warning(
-            "The consumer %s of topic %s could not be made permanent, so it may expire after a week without "
-            'workers. Send {"expireAfterMs": 0} with PUT to /v1/topics/%s/consumers/%s. The reason was: %s',
-            *(source.consumer, source.topic, *source, error),
-        )
 
 
 def count_unfinished(client: Client, source: Source, *, with_leased: bool) -> int:

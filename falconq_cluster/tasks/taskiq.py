@@ -34,15 +34,7 @@ from falconq_cluster.tasks.accepted import (
     share_with_threads,
 )
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
-from falconq_cluster.tasks.queues import (
-    KEY_OPTION,
-    QUEUE_MAY_BE_GONE,
-    Levels,
-    ensure_queue,
-    keep_consumer,
-    key_of,
-    message_of,
-)
+from falconq_cluster.tasks.queues import KEY_OPTION, QUEUE_MAY_BE_GONE, Levels, ensure_queue, key_of, message_of
 from falconq_cluster.tasks.retries import PostponedRetries, lacks_space
 from falconq_cluster.tasks.versions import require_supported
 
@@ -119,7 +111,6 @@ class TaskiqBroker(AsyncBroker):
             try:
                 if not is_prepared:
                     await self._ensure_topic(self._source.topic)
-                    await asyncio.to_thread(keep_consumer, self._blocking_client, self._source)
                     is_prepared = True
                 pulled = await self._pull()
             except ProblemError as error:

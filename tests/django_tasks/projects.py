@@ -154,3 +154,8 @@ def test_with_an_outbox_a_committed_task_outlasts_an_outage_and_its_process(url,
             wait_for("the worker has created its topic", client.topics)
             with start(["env", "falconq", "outbox"]):
                 shell("python with_outbox.py results_after_the_outage", project, variables)
+        with start(["env", "falconq", "outbox"]), Client(url) as client:
+            client.delete_topic("django.default")
+            shell("python with_outbox.py enqueue_for_a_missing_topic", project, variables | nowhere)
+            wait_for("the relay has created the topic", lambda: "django.default" in [t.name for t in client.topics()])
+            assert client.topic("django.default").settings["workQueue"]

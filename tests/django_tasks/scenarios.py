@@ -268,8 +268,8 @@ def full_queue():
         assert (finished(refused).return_value, refused.errors) == (1, []), refused
         assert (finished(sender).status, sender.attempts, sender.errors) == ("SUCCESSFUL", 1, []), sender
     assert client.topic(topic).stored_count == 2
-    retention = client.topic(topic).settings["retention"]
-    assert (retention["ms"], bool(retention.get("acked"))) == (14 * 86_400_000, False)
+    settings = client.topic(topic).settings
+    assert (settings["workQueue"], settings["retention"].get("ms")) == (True, None)
 
 
 def commits():

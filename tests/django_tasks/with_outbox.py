@@ -74,4 +74,9 @@ def results_after_the_outage():
     assert task_backends["default"].cancel(late.id)
 
 
+def enqueue_for_a_missing_topic():
+    """No node can be reached, so the relay's publish will create the topic."""
+    add.enqueue(8, 9)
+
+
 globals()[sys.argv[1]]()

@@ -20,7 +20,7 @@ from django.utils.crypto import get_random_string
 from falconq_cluster import environment, outbox
 from falconq_cluster.client import Client, JobInfo, ProblemError, ProxyError, Published, Topic
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.messages import Beside
+from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
@@ -47,7 +47,7 @@ OUTBOX_LEVELS_TIMEOUT_S = 0.5
 DELAY_MAX = timedelta(days=365)
 ENVELOPE_BYTES = 256
 """The other fields of a publish take less than this."""
-RETENTION = timedelta(days=14)
+KEEP_OUTCOME = timedelta(days=14)
 DELIVERIES_MAX = 5
 """A task that kills its worker or passes its time limit is run this often."""
 
@@ -76,7 +76,7 @@ class Options:
     token: Token | None = None
     ca_file: str | None = None
     timeout_s: Duration = TIMEOUT_S
-    keep_outcome_ms: Duration = RETENTION
+    keep_outcome_ms: Duration = KEEP_OUTCOME
     max_attempts: int = 1
     enqueue_on_commit: bool | None = None
     outbox_database: str | None = None
@@ -123,11 +123,10 @@ class Backend(BaseTaskBackend):
         return Source(self.config.topic_prefix + queue_name, CONSUMER)
 
     def ensure(self, queue_name: str, client: Client | None = None) -> Topic:
-        """Returns the queue's topic, which is created if it is missing."""
+        """Returns the queue's topic, which is created as a work queue if it is missing."""
         settings = {
-            "maxInFlight": QUEUE_SETTINGS["maxInFlight"],
+            **QUEUE_SETTINGS,
             "levels": list(LEVELS),
-            "retention": {"ms": RETENTION},
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
         }
         if self.config.outbox_database:  # A row names no level while the levels are unknown, and must not starve.
@@ -186,15 +185,17 @@ class Backend(BaseTaskBackend):
                 if not (is_transient(error) or isinstance(error, ProxyError)):  # This process may be new.
                     raise
             known.read_at = now
-        return outbox.row(topic, msgspec.to_builtins(call), **self._publish_options(call, known.levels))
+        return outbox.row(topic, self._message(call, known.levels))
 
-    def _publish_options(self, call: Call, levels: Levels) -> Beside:
-        return {
-            "priority": _level(call.priority, levels) if levels.names else None,
-            "due_at": _due_at(call),
-            "keep_outcome_ms": self.config.keep_outcome_ms,
-            "unique_key": call.secret if call.is_keyed else None,
-        }
+    def _message(self, call: Call, levels: Levels) -> NewMessage:
+        return NewMessage(
+            msgspec.to_builtins(call),
+            priority=_level(call.priority, levels) if levels.names else None,
+            due_at=_due_at(call),
+            keep_outcome_ms=self.config.keep_outcome_ms,
+            unique_key=call.secret if call.is_keyed else None,
+            work_queue=True,  # The topic may be gone when the message arrives, or the relay may be the first to use it.
+        )
 
     def _announce(self, result: Result) -> Result:
         signals.task_enqueued.send(type(self), task_result=result)
@@ -217,9 +218,8 @@ class Backend(BaseTaskBackend):
         key = new_key()
 
         def publish(*, is_outdated: bool) -> Published:
-            options = self._publish_options(call, self._levels(queue_name, is_outdated=is_outdated))
-            topic = self.source(queue_name).topic
-            return self.client.publish(topic, msgspec.to_builtins(call), idempotency_key=key, **options)
+            message = self._message(call, self._levels(queue_name, is_outdated=is_outdated))
+            return self.client.publish(self.source(queue_name).topic, message, idempotency_key=key)
 
         def send() -> Published:
             try:

@@ -13,7 +13,7 @@ import dramatiq
 import pytest
 from celery import Celery
 from dramatiq.errors import QueueJoinTimeout
-from kombu import Connection, Queue, pools
+from kombu import Connection, pools
 from kombu.exceptions import OperationalError
 from taskiq import Context, TaskiqDepends, TaskiqMiddleware
 from taskiq.kicker import AsyncKicker
@@ -23,7 +23,7 @@ from falconq_cluster.client.errors import Forbidden, NoLeader, OperationUnknown
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.leases import LeaseKeeper
-from falconq_cluster.tasks.queues import QUEUE_SETTINGS, ensure_queue
+from falconq_cluster.tasks.queues import QUEUE_SETTINGS
 from falconq_cluster.tasks.taskiq import TaskiqBroker
 from tests.cluster.support.single import single_node
 from tests.cluster.support.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
@@ -69,19 +69,6 @@ def celery_url(url, token):
 
 def reasons(client, topic):
     return [letter.reason for letter in client.dead_letters(topic).dead_letters]
-
-
-@pytest.mark.parametrize(("own", "expected"), [({}, {"acked": True}), ({"retention": {"ms": 5000}}, {"ms": 5000})])
-def test_a_queue_gets_its_retention_from_nodes_that_know_no_work_queues(client, topic, monkeypatch, own, expected):
-    real = Client.put_topic
-
-    def put_topic(self, name, settings):
-        if "workQueue" in settings:
-            raise OperationUnknown("the cluster is at version 7")
-        return real(self, name, settings)
-
-    monkeypatch.setattr(Client, "put_topic", put_topic)
-    assert ensure_queue(client, Source(topic, "celery"), QUEUE_SETTINGS | own).settings["retention"] == expected
 
 
 # Celery.
@@ -138,28 +125,6 @@ def test_a_purge_warns_and_counts_correctly_if_the_cluster_keeps_delayed_tasks(u
 
 
 # All three.
-
-
-@pytest.mark.parametrize("library", ["celery", "dramatiq", "taskiq"])
-@pytest.mark.parametrize("was_pulled", [False, True])
-async def test_a_worker_makes_its_consumer_permanent(url, client, queue, library, was_pulled):
-    client.publish(queue, "no task")
-    if was_pulled:
-        client.pull(queue, library)
-        client.put_consumer(queue, library, {"expireAfterMs": "7d"})
-        assert client.consumer(queue, library).expire_after_ms > 0
-    client.publish(queue, "no task")
-    if library == "celery":
-        with Connection(celery_url(url, ADMIN)) as connection, connection.Consumer([Queue(queue)]):
-            pass
-    elif library == "dramatiq":
-        with actors(url) as broker:
-            broker.consume(queue)
-    else:
-        broker = TaskiqBroker(url, topic=queue, token=ADMIN)
-        await anext(broker.listen())
-        await broker.shutdown()
-    assert client.consumer(queue, library).expire_after_ms == 0
 
 
 def test_a_forked_process_keeps_its_own_leases_and_not_those_of_its_parent(url, client, queue):

@@ -27,7 +27,6 @@ from falconq_cluster.supervisor.program import Script
 from falconq_cluster.tasks.django import worker
 from falconq_cluster.tasks.django.api import task_backends
 from falconq_cluster.tasks.django.backend import Backend
-from falconq_cluster.tasks.queues import keep_consumer
 
 CHECK_S = 3.0
 """The timeout for checking the topics at startup.
@@ -99,7 +98,6 @@ class Command(BaseCommand):
         try:
             for name in queues:
                 backend.ensure(name)
-                keep_consumer(backend.client, backend.source(name))
         except ProblemError as error:
             if not is_transient(error):
                 raise
