@@ -7,7 +7,6 @@ import pytest
 
 from falconq_cluster.client import Client
 from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
-from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.faketime import FakedClock
 from tests.cluster.support.queues import Queue
@@ -37,7 +36,7 @@ async def until_expired(topic, consumer):
 async def test_a_work_queue_stays_one_when_a_size_replaces_its_limits(http, url):
     jobs = Queue(http, url, "changed")
     await jobs.put(workQueue=True, retention="1MiB")
-    assert "drops unfinished jobs" in (await jobs.call("PATCH", "", {"retention": "acked,1d"}))["warnings"][0]
+    await jobs.call("PATCH", "", {"retention": "acked,1d"})
     shown = await jobs.call("PATCH", "", {"retention": "2MiB"})
     assert (shown.get("workQueue"), shown["overflow"]) == (True, "reject")
     assert shown["retention"] == {"bytes": 2 * MIB, "acked": True}
@@ -94,14 +93,24 @@ async def test_dead_letters_that_their_own_worker_has_handled_do_not_fill_the_qu
         await jobs.until_stored(messages=0)
 
 
-async def test_the_size_limit_of_dead_letters_stays_in_force_until_their_queue_has_one(http, url):
+async def test_a_size_limit_drops_no_dead_letter_and_the_response_says_so(http, url):
     jobs, letters = Queue(http, url, "endless"), Queue(http, url, "endless.dead")
     await jobs.put(workQueue=True)
-    assert (await letters.put(retention={"messages": 20}))["overflow"] == "drop-oldest"
-    assert "drop letters" in (await jobs.put(workQueue=True))["warnings"][0]
-    await jobs.put(retention="1MiB")
-    assert (await letters.call("GET"))["overflow"] == "reject"
-    assert "nothing limits them" in (await jobs.put(workQueue=False))["warnings"][0]
+    shown = await letters.put(retention={"messages": 2})
+    assert (shown["overflow"], len(shown["warnings"])) == ("reject", 1)
+    await jobs.publish(*range(5))
+    await jobs.reject(5)
+    assert await letters.finish(5) == list(range(5))
+
+
+async def test_a_mistyped_consumer_gets_no_job_of_a_work_queue(http, url):
+    jobs = Queue(http, url, "mistyped")
+    await jobs.put(workQueue=True)
+    await jobs.pull(1, "sender")
+    await jobs.publish(*range(5))
+    assert (await jobs.send("POST", "/consumers/sendr/pull", {})).body["code"] == "consumer_not_found"
+    assert await jobs.finish(5, "sender") == list(range(5))
+    await jobs.until_stored(messages=0)
 
 
 async def test_a_program_that_sends_back_all_settings_can_change_the_overflow(http, url):
@@ -110,8 +119,6 @@ async def test_a_program_that_sends_back_all_settings_can_change_the_overflow(ht
     settings = {name: shown[name] for name in SETTINGS if name in shown}
     changed = await jobs.put(**settings | {"overflow": "drop-oldest"})
     assert (changed.get("workQueue"), changed["overflow"]) == (None, "drop-oldest")
-    # The same request may be an attempt to make an ordinary topic a work queue.
-    assert "not a work queue" in (await jobs.put(**settings | {"overflow": "drop-oldest"}))["warnings"][0]
 
 
 async def test_a_topic_keeps_outcomes_by_default_unless_a_publish_says_otherwise(http, url):
@@ -134,17 +141,19 @@ async def test_after_an_idle_week_each_consumer_goes_on_and_the_dead_letters_are
     cluster["n1"].start(**clock.environment)
     await cluster.wait_ready()
     topics = [Queue(http, cluster["n1"].url, name) for name in ("queue", "acked")]
-    for topic, settings in zip(topics, ({"workQueue": True}, {"retention": ACKED}), strict=True):
+    for topic, settings in zip(
+        topics, ({"workQueue": True}, {"retention": ACKED, "overflow": "drop-oldest"}), strict=True
+    ):
         await topic.put(**settings)
         for consumer in ("mailer", "billing"):
-            assert await topic.pull(1, consumer) == []
+            await topic.call("PUT", f"/consumers/{consumer}", {})
         await topic.publish(*range(10))
         await topic.finish(7, "mailer")
         await topic.finish(1, "billing")
         await topic.reject(1, "billing")
     witness = topics[0].beside("witness")
     await witness.put()
-    await witness.pull()
+    await witness.call("PUT", "/consumers/c", {"expireAfterMs": 7 * DAY_MS})
 
     await clock.jump(cluster["n1"], "+8d")
     await until_expired(witness, "c")
@@ -156,7 +165,7 @@ async def test_after_an_idle_week_each_consumer_goes_on_and_the_dead_letters_are
     await until_expired(witness, "brief")
     for topic in topics:
         assert await topic.finish(10, "billing") == list(range(2, 10))
-    assert "ms" not in (await topics[0].beside("queue.dead").call("GET"))["retention"]
+        assert (await topic.call("GET"))["deadLetters"] == 1
 
 
 OLD_FORMS = {
@@ -167,45 +176,40 @@ OLD_FORMS = {
 }
 
 
-async def use_old_form(topic):
-    """Goes through all that such a topic does, and returns what its user sees. The topic ends as it has begun."""
-    settings = {name: value for name, value in (await topic.call("GET")).items() if name != "stored"}
-    statuses = [(await topic.send("POST", "/messages", {"message": number})).status for number in range(7)]
-    await topic.until_stored(messages=5)
-    await topic.reject(2)
-    finished = await topic.finish(10)
-    await topic.until_stored(messages=0)
-    letters = await topic.beside(f"{topic.name}.dead").call("GET")
-    changed = await topic.call("PATCH", "", {"retention": {"messages": 9}})
-    await topic.call("PATCH", "", {"retention": settings["retention"]})
-    del settings["version"], settings["deadLetters"]
-    return settings, statuses, finished, letters["retention"], letters["overflow"], changed["retention"]
-
-
-async def test_each_form_of_a_work_queue_that_an_earlier_release_has_stored_behaves_as_before(make_cluster, tmp_path):
+async def test_each_form_of_a_work_queue_that_an_earlier_release_has_stored_keeps_its_jobs(make_cluster, tmp_path):
     cluster = make_cluster(count=1)
     node = cluster["n1"]
     node.start(**earlier_release(RELEASE_0_5_0, tmp_path).environment)
     async with Http(is_checked=False) as cluster.http:
         await cluster.wait_ready()
         topics = [Queue(cluster.http, node.url, name) for name in OLD_FORMS]
+        before = [await topic.put(**OLD_FORMS[topic.name]) for topic in topics]
         for topic in topics:
-            await topic.put(**OLD_FORMS[topic.name])
-        before = await asyncio.gather(*map(use_old_form, topics))
+            await topic.publish(*range(5))
+            await topic.reject(2)
 
         assert await asyncio.to_thread(node.terminate) == 0
         node.start()
+        await cluster.wait_ready()
+        for topic, old in zip(topics, before, strict=True):
+            is_work_queue = old["overflow"] == "reject"
 
-        async def is_upgraded():
-            return (await cluster.view(node) or {}).get("clusterVersion") == LATEST_VERSION
+            async def is_converted(topic=topic, is_work_queue=is_work_queue):
+                letters = await topic.beside(f"{topic.name}.dead").call("GET")
+                is_marked = (await topic.call("GET")).get("workQueue", False)
+                return (letters["overflow"], is_marked) == ("reject", is_work_queue)
 
-        await until("the cluster has the latest version", is_upgraded)
-        assert await asyncio.gather(*map(use_old_form, topics)) == before
-
-        # Its owner's next deployment repeats the word, and thereby makes it a work queue.
-        assert (await topics[0].put(**OLD_FORMS["word"]))["workQueue"]
-        letters = await topics[0].beside("word.dead").call("GET")
-        assert (letters["retention"], letters["overflow"], letters["stored"]["messages"]) == ({}, "reject", 4)
+            await until(f"{topic.name} and its dead letters are converted", is_converted)
+            shown = await topic.call("GET")
+            assert (shown["retention"], shown["overflow"], shown["deadLetters"]) == (
+                old["retention"],
+                old["overflow"],
+                2,
+            )
+            await topic.until_stored(messages=3)
+            assert (await topic.send("POST", "/messages", {"message": 5})).status == (429 if is_work_queue else 201)
+            assert (await topic.finish(10))[:3] == [2, 3, 4]
+            await topic.until_stored(messages=0)
 
 
 CHANGES = (
