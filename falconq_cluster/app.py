@@ -196,6 +196,7 @@ class _Process:
             settings.history_series_max,
             settings.long_job_ms,
         )
+        node.engine.holders = lambda: self._sampler.holders
         node.engine.listen(self._sampler.applied, SAMPLED_EVENTS)
         limits = {"topics_max": settings.metrics_topics_max, "consumers_max": settings.metrics_consumers_max}
         NodeMetrics(node, self._service, self._metrics, TopicMetrics(node, self._sampler, self._metrics, **limits))

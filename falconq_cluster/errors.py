@@ -274,7 +274,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         429,
         "The cluster has no room for new messages",
         is_retryable=True,
-        cause="No connected majority has `disk_low_bytes` free, and `detail` names the members.",
+        cause="No connected majority has `disk_low_bytes` free, and `detail` names the members and the largest topics.",
         remedy="Keep less, or enlarge the disks.",
         guide="docs/operate/recovery.md#a-full-disk",
     ),

@@ -120,12 +120,14 @@ groups:
             Less than 15% of the disk has been free for five minutes. New messages are refused with 429 disk_low once a
             majority of the members has less than disk_low_bytes free. All members store the same data, so their disks
             fill at the same pace.
+            {{- range printf "sort_desc(falconq_largest_topic_bytes{job=%q, instance=%q})" $labels.job $labels.instance | query }}
+            Topic {{ .Labels.topic }} holds {{ .Value | humanize1024 }}B
+            {{- with .Labels.consumer }}, and its consumer {{ . }} is furthest behind{{ end }}.{{ end }}
           runbook: >-
-            Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only unfinished
-            and dead jobs, so let its workers finish them. Don't give a work queue an age limit, which would drop those
-            jobs. On any other topic, a shorter retention frees room, but also drops messages that slow consumers have
-            not read. Setting retention replaces both the age limit and the size limit of such a topic, so repeat its
-            present size limit in the new value. To delete the stored results of jobs, run falconq topic
+            Enlarge the volumes, or free room in the largest topics, which the alert and falconq topic list name. A
+            message stays until every consumer has finished it, so start the workers of the consumer that is behind, or
+            delete that consumer if nobody uses it. A topic without consumers keeps everything, so purge it if nobody
+            will read it. Retry or delete dead letters. To delete the stored results of jobs, run falconq topic
             delete-outcomes. Never delete a node's files to make room.
       - alert: FalconQDiskFillsSoon
         expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
@@ -137,6 +139,9 @@ groups:
           description: >-
             Less than 40% of the disk is free. Once a majority of the members has less than disk_low_bytes free, new
             messages get 429 disk_low.
+            {{- range printf "sort_desc(falconq_largest_topic_bytes{job=%q, instance=%q})" $labels.job $labels.instance | query }}
+            Topic {{ .Labels.topic }} holds {{ .Value | humanize1024 }}B
+            {{- with .Labels.consumer }}, and its consumer {{ . }} is furthest behind{{ end }}.{{ end }}
           runbook: >-
             Enlarge the volumes or free room now, as described for FalconQDiskLow. Slow down the publishers if you can.
       - alert: FalconQStoreDamaged
@@ -365,6 +370,19 @@ groups:
             delete-outcomes. If dead letters do, retry or delete them. If you can free nothing, raise the limit,
             provided that the disks have room. The topic name (other) stands for all topics that have no metrics of
             their own. To find the full one among them, sort the topics by their fill level in FalconQ's own dashboard.
+      - alert: FalconQDelayedNearlyFull
+        expr: max by (namespace, job, shard) (max_over_time(falconq_delayed_fill_ratio[1m])) >= 0.8
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Delayed messages have used {{ $value | humanizePercentage }} of their limit in {{ $labels.shard }}.
+          description: >-
+            For two minutes, delayed messages have used at least 80% of delayed_max, or those of one topic 80% of
+            delayed_per_topic_max. At the limit, publishes with a delay get 429 delayed_full, and all others go on.
+          runbook: >-
+            Raise the limit on all nodes, and restart them one at a time. Or cancel delayed jobs that are no longer
+            needed; the metric falconq_topic_delayed_messages shows which topics have them.
       - alert: FalconQWaitingForRoom
         expr: max by (namespace, job, topic, limit) (max_over_time(falconq_waiting_for_room[1m])) > 0
         for: 5m

@@ -450,6 +450,23 @@ tests:
       - expr: *firing
         eval_time: 12m
 
+  - name: Delayed messages approach their limit, which is then raised
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x80
+      - series: falconq_delayed_fill_ratio{job="falconq", instance="a", shard="shard-0"}
+        values: 0.79x19 0.8x20 0.4x40
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="FalconQDelayedNearlyFull"}', value: 1}
+      - expr: *firing
+        eval_time: 12m
+
   - name: A dead letter comes within three days of its age limit, and is then retried
     interval: 1m
     input_series:
@@ -715,6 +732,12 @@ tests:
         values: 1.4e9x80
       - series: falconq_disk_size_bytes{job="falconq", instance="a", shard="shard-0"}
         values: 1e10x80
+      - series: falconq_largest_topic_bytes{job="falconq", instance="a", shard="shard-0", topic="audit"}
+        values: 1048576x80
+      - series: falconq_largest_topic_bytes{job="falconq", instance="a", shard="shard-0", topic="orders", consumer="old"}
+        values: 5368709120x80
+      - series: falconq_largest_topic_bytes{job="falconq", instance="b", shard="shard-1", topic="elsewhere"}
+        values: 1e9x80
     alert_rule_test:
       - alertname: FalconQDiskLow
         eval_time: 6m
@@ -725,14 +748,14 @@ tests:
               description: >-
                 Less than 15% of the disk has been free for five minutes. New messages are refused with 429 disk_low
                 once a majority of the members has less than disk_low_bytes free. All members store the same data, so
-                their disks fill at the same pace.
+                their disks fill at the same pace. Topic orders holds 5GiB, and its consumer old is furthest behind.
+                Topic audit holds 1MiB.
               runbook: >-
-                Enlarge the volumes, or find the largest topics with falconq topic list. A work queue holds only
-                unfinished and dead jobs, so let its workers finish them. Don't give a work queue an age limit, which
-                would drop those jobs. On any other topic, a shorter retention frees room, but also drops messages that
-                slow consumers have not read. Setting retention replaces both the age limit and the size limit of such a
-                topic, so repeat its present size limit in the new value. To delete the stored results of jobs, run
-                falconq topic delete-outcomes. Never delete a node's files to make room.
+                Enlarge the volumes, or free room in the largest topics, which the alert and falconq topic list name. A
+                message stays until every consumer has finished it, so start the workers of the consumer that is behind,
+                or delete that consumer if nobody uses it. A topic without consumers keeps everything, so purge it if
+                nobody will read it. Retry or delete dead letters. To delete the stored results of jobs, run falconq
+                topic delete-outcomes. Never delete a node's files to make room.
 
   - name: Healthy shards with logs of different lengths are silent
     interval: 15s

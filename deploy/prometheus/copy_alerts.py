@@ -10,6 +10,8 @@ ROOT = Path(__file__).parents[2]
 RULES = [ROOT / "deploy/prometheus/alerts.yaml", ROOT / "deploy/prometheus/slo.yaml"]
 RULE = ROOT / "k8s/chart/files/alerts/prometheusrule.yaml"
 VARIABLE = re.compile(r"\{\{ \$(?:labels\.(\w+)|value).*?\}\}")
+QUERIED = re.compile(r" \{\{- range .*\{\{ end \}\}")
+"""The part of a description that Prometheus fills from a query when the alert fires."""
 RULE_HEAD = """\
 # Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: kustomize can't embed a file.
 apiVersion: monitoring.coreos.com/v1
@@ -36,9 +38,12 @@ def text_of(rule: dict[str, Any]) -> str:
     """What an alert means and what to do, as Markdown."""
     notes, waits = rule["annotations"], rule.get("for")
     when = f"`{rule['expr']}`" + (f", for {waits}" if waits else "")
-    return (
-        f"{rule['labels']['severity'].capitalize()}: {when}.\n\n{notes['description']}\n\n**Do:** {notes['runbook']}\n"
-    )
+    severity = rule["labels"]["severity"].capitalize()
+    return f"{severity}: {when}.\n\n{_description(rule)}\n\n**Do:** {notes['runbook']}\n"
+
+
+def _description(rule: dict[str, Any]) -> str:
+    return QUERIED.sub("", rule["annotations"]["description"])
 
 
 def section_of(rule: dict[str, Any]) -> str:
@@ -46,7 +51,7 @@ def section_of(rule: dict[str, Any]) -> str:
     notes, waits = rule["annotations"], rule.get("for")
     summary = VARIABLE.sub(lambda found: f"*{found[1] or 'N'}*", notes["summary"])
     severity = rule["labels"]["severity"].capitalize() + (f" after {waits}" if waits else "")
-    return f"## {rule['alert']}\n\n**{severity}.** {summary} {notes['description']}\n\n{notes['runbook']}\n"
+    return f"## {rule['alert']}\n\n**{severity}.** {summary} {_description(rule)}\n\n{notes['runbook']}\n"
 
 
 def sections() -> str:

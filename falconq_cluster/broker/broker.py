@@ -65,6 +65,7 @@ from falconq_cluster.broker.publish.submission import Wrap
 from falconq_cluster.broker.quotas.token_holdings import token_quota_within
 from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.broker.room.fill import fill_of, lost_dead_letter_count
+from falconq_cluster.broker.room.holders import with_holders
 from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError, bad_field, copied, detached
@@ -520,6 +521,10 @@ class Broker:
             return consumer_info(self._engine, operation.topic, operation.consumer, index=result.index, is_new=is_new)
         except FalconQError as error:
             return detached(error)
+
+    def explained(self, error: FalconQError, account: Account) -> FalconQError:
+        """Returns the error for this caller. A low disk's refusal names the largest topics that the caller may see."""
+        return with_holders(error, self._engine.holders(), account.sees)
 
     async def only_consumer(self, topic: str, deadline_ms: int, *, is_for_stream: bool = False) -> str:
         """Returns the consumer that a request means if it names none. Raises: bad_request if it must name one."""

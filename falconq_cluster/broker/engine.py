@@ -31,6 +31,7 @@ from falconq_cluster.broker.reads.freshness import Freshness, IndexWaits
 from falconq_cluster.broker.reads.linearizable import LinearizableReads
 from falconq_cluster.broker.room.claims import disk_depth_allowed
 from falconq_cluster.broker.room.fill import is_within_limits
+from falconq_cluster.broker.room.holders import Holder
 from falconq_cluster.broker.room.waits import RoomWaits
 from falconq_cluster.broker.upkeep.upkeep import UPKEEP_EVENTS, Upkeep
 from falconq_cluster.clock import Alarm, Clock
@@ -94,6 +95,8 @@ class BrokerEngine:
         self.room_waits = RoomWaits(clock, lambda topic: is_within_limits(self.views().state, topic))
         self.disk_mark_bytes = 0
         """The free space below which this node's disk is low."""
+        self.holders: Callable[[], Sequence[Holder]] = tuple
+        """Returns the largest topics, as the node last measured them."""
         self.on_entry: Callable[[Applied], None] | None = None
         """A callback for every applied entry. A move of topics to another shard sets it to see all changes."""
         self.measure_entry: Callable[[Applied], None] | None = None

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
+from falconq_cluster.broker.room.holders import ADVICE
 from falconq_cluster.broker.topic_counts import TopicCounts, add_to, name_of
 from falconq_cluster.broker.topic_defaults import TopicDefaults, work_queue_defaults
 from falconq_cluster.config.settings import Settings
@@ -138,9 +139,7 @@ class BrokerLimits:
 def disk_low(members: list[str]) -> FalconQError:
     """The refusal of a message while the disks of these members are nearly full."""
     text = f"the disks of {', '.join(members)} are nearly full, so no majority has room"
-    return FalconQError(
-        "disk_low", f"{text}; enlarge them, or remove messages or outcomes", details={"retryAfterMs": DISK_RETRY_MS}
-    )
+    return FalconQError("disk_low", f"{text}; {ADVICE}", details={"retryAfterMs": DISK_RETRY_MS})
 
 
 def keeps_too_long(keep_ms: int, limits: BrokerLimits) -> FalconQError:

@@ -337,7 +337,10 @@ class Settings(FromAllSources):
     partitions_per_topic_max: int = Field(256, ge=1, le=256, description="Partitions of one topic (400 beyond it).")
     consumers_per_topic_max: int = Field(10_000, ge=1, le=10_000, description="Consumers of one topic (429 beyond it).")
     delayed_per_topic_max: int = Field(
-        100_000, ge=1, le=10_000_000, description="Delayed messages of one topic (429 beyond it)."
+        10_000_000,
+        ge=1,
+        le=10_000_000,
+        description="Delayed messages of one topic (429 beyond it). By default, one topic may use all of delayed_max.",
     )
     delayed_max: int = Field(
         1_000_000, ge=1, le=10_000_000, description="Delayed messages of all topics (429 beyond it)."

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.publish import Published, PublishResult
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.broker.broker import Broker
@@ -110,6 +111,8 @@ class Pipeline:
             # A node that can't serve clients may have stale data, so a write gets its trouble instead of a 404.
             is_doubtful = request.operation.changes and error.code.code in _ABSENCES
             shown = (self._service.refusal() if is_doubtful else None) or error
+            if shown.code.code == "disk_low":  # Other errors may come before the caller is known.
+                shown = self._service.explained(shown, request.caller)
             response, pause_ms = request.failure(shown, self.refusal(shown)), request.pause_ms(shown)
             if request.hop is not None:
                 request.hop.note_refusal(shown)
@@ -144,7 +147,7 @@ class Pipeline:
                 )
             if not self._access.enter_publish(request, len(body)):
                 return None
-            return self._publishes.begin(request, body, partial(self._published, render, done))
+            return self._publishes.begin(request, body, partial(self._published, request.caller, render, done))
         except FalconQError:
             return None
         except Exception as error:  # noqa: BLE001  # Any defect becomes a 500.
@@ -152,12 +155,16 @@ class Pipeline:
 
     def _published(
         self,
+        caller: Caller,
         render: Callable[[Published], Response],
         done: Callable[[Response], None],
         result: PublishResult | FalconQError,
     ) -> None:
         outcome = result.single() if isinstance(result, PublishResult) else result
-        done(render(outcome) if isinstance(outcome, Published) else self.refusal(outcome))
+        if isinstance(outcome, Published):
+            done(render(outcome))
+        else:
+            done(self.refusal(self._service.explained(outcome, caller)))
 
     def _check(self, request: Request, *, is_plain: bool = False) -> None:
         """Makes the checks that don't depend on who the caller is. Raises: FalconQError."""

@@ -44,6 +44,7 @@ from falconq_cluster.broker.api.activity import (
 from falconq_cluster.broker.api.schedules import keeps_skipping
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, is_dead_letter_queue, undeleted_count
 from falconq_cluster.broker.room.fill import fill_of, is_full, lost_dead_letter_count
+from falconq_cluster.broker.room.holders import Holder
 from falconq_cluster.broker.room.waits import RoomWait
 from falconq_cluster.clock import Alarm, Clock, until_tick_ms
 from falconq_cluster.machine.commands.consumers import StartKind
@@ -56,6 +57,7 @@ from falconq_cluster.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.node.largest_topics import LargestTopics
 from falconq_cluster.node.long_jobs import LongestJob
 from falconq_cluster.node.losses import Losses, Recent, with_recent
 from falconq_cluster.node.timings import Timings
@@ -209,6 +211,8 @@ class Sampler:
         """
         self.lost: Mapping[tuple[str], int] = {}
         """Maps each topic that has recently lost messages to their number, as of the last complete sample."""
+        self.holders: Sequence[Holder] = ()
+        """The largest topics of the last complete sample, the largest first."""
         self.room_waits: Mapping[SeriesName, RoomWait] = {}
         """The longest wait for room of each consumer and of each topic, when the latest sample began."""
         self._topics: dict[str, _Topic] = {}
@@ -317,12 +321,14 @@ class Sampler:
         skipping: dict[SeriesName, int] = {}
         unattended: dict[SeriesName, int] = {}
         lost: dict[tuple[str], int] = {}
+        largest = LargestTopics()
         for name in list(self._machine().state.topics.sorted_names):
             if (state := self._machine().state.topics.get(name)) is not None:
                 topic = gone.pop(name, None) or _Topic(TopicActivity((name, "")), _Meter(self._times[-2]))
                 self._topics[name] = topic
                 yield from self._read_topic(topic, state)
                 topics.append(topic.shown)
+                largest.add(topic.shown)
                 consumers += topic.shown.consumers
                 if topic.shown.attention_count or topic.shown.backlog:
                     failing.update(each.name for each in topic.shown.consumers if each.status == "failing")
@@ -344,6 +350,7 @@ class Sampler:
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
         self.with_pauses, self.unattended = with_pauses, unattended
         self.long_jobs, self.skipping, self.lost = long_jobs, skipping, lost
+        self.holders = largest.holders()
         self._has_caught_up |= is_caught_up
         self._latest = Activity(self._wall_ms, topics, consumers, self._intervals(now_ms), elapsed_ms)
         self._forget_deleted()

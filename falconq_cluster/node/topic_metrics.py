@@ -14,7 +14,9 @@ from typing import TypeVar
 
 from falconq_cluster.broker.dead_letter_queues import is_dead_letter_queue
 from falconq_cluster.broker.room.fill import fill_of
+from falconq_cluster.broker.room.holders import SHOWN_MAX
 from falconq_cluster.broker.topic_counts import OTHER_PRIORITIES, OTHER_TOPICS, PRIORITIES_MAX, TopicCount, add_to
+from falconq_cluster.machine.commands.capacity import limits_within
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.views.consumers import ConsumerView
 from falconq_cluster.node.activity import Sampler
@@ -63,6 +65,8 @@ class TopicMetrics:
         yield from self._show_redeliveries()
         self._show_waits()
         sampler = self._sampler
+        for holder in sampler.holders[:SHOWN_MAX]:
+            metrics.largest_topic_bytes.add(holder.topic, holder.consumer, value=holder.size_bytes)
         yield from _show_largest(metrics.topic_recently_lost, sampler.lost, self._topics_max)
         if names:
             yield from _show_largest(metrics.consumer_unattended, sampler.unattended, self._consumers_max)
@@ -106,6 +110,7 @@ class TopicMetrics:
     def _show_topics(self, names: list[str]) -> Iterator[None]:
         metrics, others, gauges = self._metrics, _Others(), _Gauges()
         now_ms, self._letter_levels_left = self._node.raft.log_time_ms(), LETTER_LEVELS_MAX
+        most_delayed = 0
         for number, name in enumerate(names):
             if number % STEP_TOPICS == 0:
                 yield
@@ -122,6 +127,7 @@ class TopicMetrics:
                     others.add(priority, count, age_ms)
             label = name if is_named else OTHER_TOPICS
             gauges.add(metrics.topic_delayed, label, topic.delayed_count)
+            most_delayed = max(most_delayed, topic.delayed_count)
             gauges.add(metrics.topic_stored_bytes, label, topic.stored_bytes)
             if topic.outcomes.size_bytes:
                 gauges.add(metrics.topic_outcome_bytes, label, topic.outcomes.size_bytes)
@@ -131,6 +137,14 @@ class TopicMetrics:
                 yield
         others.show((OTHER_TOPICS,), metrics.topic_stored, metrics.topic_oldest_age)
         gauges.show_others()
+        self._show_delayed_fill(most_delayed)
+
+    def _show_delayed_fill(self, most_delayed: int) -> None:
+        """`most_delayed` is the highest number of delayed messages in one topic."""
+        machine = self._node.machine
+        limits = limits_within(machine.limits, self._node.engine.limits.capacity)
+        of_all, of_topic = machine.state.delays.count / limits.delayed_max, most_delayed / limits.delayed_per_topic_max
+        self._metrics.delayed_fill.set(max(of_all, of_topic))
 
     def _add_risk(self, letters: TopicState, label: str, gauges: _Gauges) -> bool:
         """Adds the rows of a dead-letter topic or queue. Returns whether that may have read the store."""

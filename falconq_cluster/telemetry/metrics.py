@@ -149,6 +149,10 @@ class Metrics:
         self.delayed = self._gauge(
             "falconq_delayed_messages", "Messages that wait for the time when they are due; equal on all nodes."
         )
+        self.delayed_fill = self._gauge(
+            "falconq_delayed_fill_ratio",
+            "Used share of `delayed_max`. On the leader, that of `delayed_per_topic_max` if it is higher for a topic.",
+        )
         self.trimmed = self._counter("falconq_trimmed_messages_total", "On the leader: messages removed by retention.")
         self.trimmed_bytes = self._counter("falconq_trimmed_bytes_total", "On the leader: bytes removed by retention.")
         self.lost = self._counter(
@@ -251,6 +255,12 @@ class Metrics:
             "falconq_topic_stored_bytes",
             "On the leader: size of all that the topic keeps, including delayed messages and outcomes.",
             ("topic",),
+        )
+        self.largest_topic_bytes = self._rows(
+            GaugeMetricFamily,
+            "falconq_largest_topic_bytes",
+            "Size of the three largest topics, each with the consumer that has most unfinished messages, if any has.",
+            ("topic", "consumer"),
         )
         self.topic_delayed = self._rows(
             GaugeMetricFamily,

@@ -15,7 +15,8 @@ from falconq_cluster.config.addresses import Address, parse_peers
 from falconq_cluster.config.jwt import ClaimRule, read_rules
 from falconq_cluster.config.settings import Settings, load_settings
 from falconq_cluster.errors import ConfigurationError
-from falconq_cluster.machine.commands.capacity import Capacity
+from falconq_cluster.machine.commands.capacity import Capacity, limits_within
+from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.units import parse_duration_ms, parse_size
 
 ISSUER = {"jwt_issuer": "i", "jwt_keys": "https://i/keys", "jwt_roles": "sub=a -> admin"}
@@ -290,9 +291,16 @@ def test_an_address_is_read_as_it_is_written(host: str, port: int) -> None:
     assert Address.parse(str(address)) == address
 
 
-def test_a_limit_of_capacity_is_said_in_commands_only_when_it_is_not_the_default() -> None:
-    assert capacity_from(load_settings()) == Capacity()
-    assert capacity_from(load_settings({"topics_max": 5, "held_max": 7})) == Capacity(topics_max=5, held_max=7)
+def test_a_limit_of_capacity_is_said_in_commands_only_when_it_is_not_that_of_the_machine() -> None:
+    own = {"delayed_per_topic_max": MachineLimits().delayed_per_topic_max}
+    assert capacity_from(load_settings(own)) == Capacity()
+    assert capacity_from(load_settings(own | {"topics_max": 5, "held_max": 7})) == Capacity(topics_max=5, held_max=7)
+
+
+@pytest.mark.parametrize("given", [{}, {"delayed_max": 5_000_000}])
+def test_one_topic_may_use_the_whole_limit_of_delayed_messages(given: dict[str, int]) -> None:
+    limits = limits_within(MachineLimits(), capacity_from(load_settings(given)))
+    assert limits.delayed_per_topic_max >= limits.delayed_max
 
 
 @pytest.mark.parametrize(

@@ -240,6 +240,8 @@ class BatchRoutes(Routes):
         ):
             return Response(answers.encode_ranges(result.ranges), index=index, headers=MINIMAL, about=about)
         errors = {failed: error_of_event(error, batch.key_of(failed)) for failed, error in result.errors.items()}
+        if (first := min(errors, default=None)) is not None:  # In each result, the explanation would fill the response.
+            errors[first] = self._service.explained(errors[first], request.caller)
         texts: dict[int, bytes] = {}
         async with self._gate.passed(1, deadline_ms=request.deadline_ms + ENCODE_MS):
             for number, part in enumerate(answers.result_texts(PublishResult(result.ranges, errors)), 1):

@@ -70,6 +70,7 @@ async def test_what_workers_have_in_hand_and_what_is_delayed_is_shown_beside_the
     in_flight = {priority: value for kind, _, priority, _, value in LINE.findall(text) if kind == "in_flight_messages"}
     assert in_flight == {"low": "2.0", "high": "0.0"}
     assert 'falconq_delayed_messages{shard="shard-0"} 1.0' in text
+    assert 'falconq_delayed_fill_ratio{shard="shard-0"} 1e-06' in text
     assert (await shown(http, node))["lag_messages"] == {("t", "c", "low"): 0, ("t", "c", "high"): 0}
 
 
@@ -241,3 +242,15 @@ async def test_every_node_shows_the_same_timings_and_a_job_is_exported_once_acro
     shown = [await until("the node shows the run", partial(run_times, node)) for node in (first, second)]
     assert shown[0] == shown[1]
     assert sum([await cluster.metric(node, "falconq_consumer_job_run_seconds_count") for node in cluster.running]) == 1
+
+
+async def test_the_fill_of_delayed_messages_is_that_of_a_lower_limit_for_each_topic(
+    make_cluster: Callable[..., Cluster], http: Http
+) -> None:
+    cluster = make_cluster(count=1, delayed_per_topic_max=4)
+    node = cluster["n1"]
+    node.start()
+    await cluster.wait_ready()
+    for topic in "aab":
+        await http.call("POST", f"{node.url}/v1/topics/{topic}/messages", json={"message": 1, "delayMs": 3_600_000})
+    assert 'falconq_delayed_fill_ratio{shard="shard-0"} 0.5' in (await http.get(node, "/metrics")).body["text"]
