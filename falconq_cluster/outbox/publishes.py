@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import datetime
 from http import HTTPStatus
 
@@ -14,6 +15,8 @@ from falconq_cluster.client.connections.exchange import NODE, Call, Reply
 from falconq_cluster.config.addresses import NAME_PATTERN, NAME_RULE
 from falconq_cluster.errors import quoted
 from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
+from falconq_cluster.times import rfc3339
+from falconq_cluster.units import DAY_MS
 
 BAD_MESSAGE = (
     errors.BadRequest,
@@ -39,13 +42,15 @@ OF_ONE_TOPIC = (
     errors.WrongShard,
 )
 """With these errors, a working cluster refuses one topic's messages for the present."""
+DELAY_MS_MAX = 365 * DAY_MS
+"""A node refuses a longer delay."""
 _ONLY_FROM_NODES = frozenset(each.kind for each in (*BAD_MESSAGE, *OF_ONE_TOPIC))
 _EXPIRED = re.compile(r"the message expires at (\d+), before it can be delivered")
 
 
 class _Due(msgspec.Struct, rename="camel"):
     due_at: str | None = None
-    delay_ms: int | None = None
+    delay_ms: float | None = None
 
 
 def publish(row: Row) -> Call[None]:
@@ -58,7 +63,34 @@ def publish(row: Row) -> Call[None]:
     if row.body is None:
         raise errors.BodyTooLarge(f"the body has more than {BODY_BYTES_MAX} bytes, which no node accepts")
     target, headers = path("v1", "topics", row.topic, "messages"), {**JSON, **key_header(row.key)}
-    return Call("POST", target, _read, row.body.encode(), headers, may_pause=False, result_codes=_ONLY_FROM_NODES)
+    body = _body(row.body, row.created_s)
+    return Call("POST", target, _read, body, headers, may_pause=False, result_codes=_ONLY_FROM_NODES)
+
+
+def _body(written: str, created_s: float) -> bytes:
+    """Turns a delay into a due time, so that it counts from when the row was written, however long that has waited."""
+    body = written.encode()
+    if b"delayMs" not in body:
+        return body
+    with suppress(ValueError, RecursionError):  # The node will say what is wrong with the row.
+        due = msgspec.json.decode(body, type=_Due)
+        if due.due_at is None and due.delay_ms and 0 < due.delay_ms <= DELAY_MS_MAX and due.delay_ms % 1 == 0:
+            fields: dict[str, object] = {**msgspec.json.decode(body, type=dict[str, msgspec.Raw])}
+            del fields["delayMs"]
+            fields["dueAt"] = rfc3339(round(created_s * 1000 + due.delay_ms))
+            return msgspec.json.encode(fields)
+    return body
+
+
+def due_ms(row: Row) -> int:
+    """Returns when the row's message is due, in ms since 1970. It is 0 without a delay, or with an unreadable one."""
+    try:
+        due = msgspec.json.decode(row.body or "", type=_Due)
+        if due.delay_ms:
+            return round(row.created_s * 1000 + due.delay_ms)
+        return round(datetime.fromisoformat(due.due_at.upper()).timestamp() * 1000) if due.due_at else 0
+    except (ValueError, OverflowError, RecursionError):
+        return 0
 
 
 def _read(reply: Reply) -> None:
@@ -79,11 +111,5 @@ def is_of_one_topic(error: ProblemError) -> bool:
 
 def has_merely_expired(row: Row, refusal: ProblemError) -> bool:
     """Whether the cluster's clock has passed the message's expiry. To expire before one is due is a mistake instead."""
-    if (expired := _EXPIRED.search(refusal.message)) is None:
-        return False
-    try:
-        due = msgspec.json.decode(row.body or "", type=_Due, strict=False)
-        due_ms = datetime.fromisoformat(due.due_at.upper()).timestamp() * 1000 if due.due_at else 0
-    except ValueError:
-        return False
-    return round(row.created_s * 1000 + due.delay_ms if due.delay_ms else due_ms) < int(expired[1])
+    expired = _EXPIRED.search(refusal.message)
+    return expired is not None and due_ms(row) < int(expired[1])

@@ -10,6 +10,7 @@ Rules:
 - If the cluster refuses the message itself, the row gets an error, and its chain goes on without it. A row that has
   merely expired is deleted instead.
 - After any other failure, the row stays, and its topic is paused while the other topics go on.
+- While a topic is paused for `delayed_full`, rows without a delay go on, unless their chain waits (passing.py).
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ import asyncio
 import logging
 import math
 import time
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
-
-import msgspec
+from typing import NamedTuple
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import DelayedFull
+from falconq_cluster.outbox.chains import chains
+from falconq_cluster.outbox.passing import Passing
 from falconq_cluster.outbox.publishes import BAD_MESSAGE, has_merely_expired, is_of_one_topic, publish
 from falconq_cluster.outbox.table import ADVICE, WAIT_S, DatabaseError, Row, Table
 
@@ -43,43 +44,6 @@ CHECK_S = 1.0
 """The relay checks this often whether it sees all rows."""
 YIELDED_POLLS = 3
 """A relay that is cut off from the cluster leaves the lock free for so many polls, so that another one gets it."""
-
-
-class _Keys(msgspec.Struct, rename="camel"):
-    """The fields that make the order of publishes matter. A publish with a unique key may replace an earlier one."""
-
-    partition_key: Any = None
-    partition: Any = msgspec.field(name="partitionID", default=None)
-    unique_key: Any = None
-
-
-def _keys(row: Row) -> list[Hashable]:
-    """Returns what the row may have in common with others, or else its own key."""
-    try:
-        values = msgspec.structs.astuple(msgspec.json.decode(row.body or "", type=_Keys))
-        return [(row.topic, kind, str(value)) for kind, value in enumerate(values) if value is not None] or [row.key]
-    except (ValueError, RecursionError):  # Its publish will say what is wrong with it.
-        return [row.key]
-
-
-def chains(rows: Sequence[Row]) -> list[list[Row]]:
-    """Groups the rows that must be published one after the other. A row with several keys joins their chains."""
-    joined_to: dict[Hashable, Hashable] = {}
-
-    def chain_of(key: Hashable) -> Hashable:
-        while key in joined_to:
-            key = joined_to[key]
-        return key
-
-    keys = [_keys(row) for row in rows]
-    for first, *others in keys:
-        for other in others:
-            if (joining := chain_of(other)) != (chain := chain_of(first)):
-                joined_to[joining] = chain
-    grouped: defaultdict[Hashable, list[Row]] = defaultdict(list)
-    for row, (first, *_) in zip(rows, keys, strict=True):
-        grouped[chain_of(first)].append(row)
-    return list(grouped.values())
 
 
 @dataclass(slots=True)
@@ -105,6 +69,8 @@ class _Pause(NamedTuple):
     until: float
     length_s: float
     is_of_one_topic: bool
+    passing: Passing | None
+    """It finds the rows that go on during the pause, if the cluster refuses only delayed ones."""
 
 
 class OutboxRelay:
@@ -182,7 +148,7 @@ class OutboxRelay:
         async with table.transaction() as has_lock:
             await self._check_sight(table, began)
             paused = [topic for topic, pause in self._pauses.items() if began < pause.until]
-            rows = await table.read(paused) if has_lock else []
+            rows = [*await table.read(paused), *await self._read_passing(table, paused)] if has_lock else []
             this = Round(has_lock, bool(rows))
             # A relay that was frozen until it lost the lock must not publish what another has long since deleted.
             deadline = min(time.monotonic() + ROUND_S, began + self._lock_s)
@@ -200,6 +166,12 @@ class OutboxRelay:
         self._update_pauses(this, began)
         self._can_use_table = are_marked
         return this
+
+    async def _read_passing(self, table: Table, paused: Sequence[str]) -> list[Row]:
+        """Returns rows that may pass delayed ones. The topics take turns, so that a round has one search at most."""
+        searches = filter(None, (self._pauses[topic].passing for topic in paused))
+        search = min(searches, key=lambda each: each.next_at, default=None)
+        return [] if search is None or time.monotonic() < search.next_at else await search.read(table)
 
     async def _check_sight(self, table: Table, now: float) -> None:
         if now >= self._checked_at + CHECK_S:
@@ -234,7 +206,9 @@ class OutboxRelay:
             this.published.append(row)
 
     def _update_pauses(self, this: Round, began: float) -> None:
-        moving = {row.topic for row in this.published}
+        # Rows that have passed during a pause say nothing about those that wait.
+        still_paused = {topic for topic, pause in self._pauses.items() if began < pause.until}
+        moving = {row.topic for row in this.published} - still_paused
         # A pause is remembered beyond its end, so that the next one can be longer.
         pauses = {
             topic: pause
@@ -243,7 +217,14 @@ class OutboxRelay:
         }
         for topic, error in this.failures.items():
             length_s = min(2 * pauses[topic].length_s, PAUSE_S_MAX) if topic in pauses else PAUSE_S_MIN
-            pauses[topic] = _Pause(time.monotonic() + length_s, length_s, is_of_one_topic(error))
+            passing = self._passing(topic) if isinstance(error, DelayedFull) else None
+            pauses[topic] = _Pause(time.monotonic() + length_s, length_s, is_of_one_topic(error), passing)
             if topic not in self._pauses or length_s == PAUSE_S_MAX:
-                log.warning("The rows for topic %.100r wait because of %s: %s", topic, error.code.code, error.message)
+                text = "The %s for topic %.100r wait because of %s: %s"
+                log.warning(text, "delayed rows" if passing else "rows", topic, error.code.code, error.message)
         self._pauses = pauses  # It is replaced as a whole, because the probes read it in other threads.
+
+    def _passing(self, topic: str) -> Passing:
+        """Returns the search of the topic's last pause if it had one, since that knows the rows already."""
+        last = self._pauses.get(topic)
+        return (last and last.passing) or Passing(topic)

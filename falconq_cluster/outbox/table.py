@@ -46,9 +46,7 @@ SELECT pg_try_advisory_xact_lock('{table}'::regclass::oid::int, hashtext('falcon
 # The recursion jumps through the index from one topic to the next, so the backlog of a paused topic is never read.
 # With `min`, it would scan the whole index while the statistics say that the table is empty.
 # The topics then take turns, each with its oldest rows.
-# Only the TCP timeout ends a session that is blocked in sending rows to a frozen relay. A server that lacks the option
-# logs each attempt to set it, so it is set only on Linux, and only if there is a row to send.
-_READ = """
+_OF_ALL_TOPICS = """
 WITH RECURSIVE topics (name) AS (
     (SELECT topic FROM {table} WHERE error IS NULL ORDER BY topic LIMIT 1)
     UNION ALL
@@ -61,12 +59,26 @@ WITH RECURSIVE topics (name) AS (
         FROM {table} WHERE error IS NULL AND topic = name ORDER BY id LIMIT %(rows)s
     ) own
     WHERE name <> ALL (%(paused)s::text[]) ORDER BY turn, id LIMIT %(rows)s
-)
+)"""
+_OF_IDS = """
+WITH oldest AS (
+    SELECT id, key, topic, CASE WHEN octet_length(body) <= %(body)s THEN body END AS body, created_at, 0 AS turn
+    FROM {table} WHERE error IS NULL AND topic = %(topic)s AND id BETWEEN %(first)s AND %(last)s
+        AND id = ANY (%(ids)s::bigint[])
+)"""
+# Only the TCP timeout ends a session that is blocked in sending rows to a frozen relay. A server that lacks the option
+# logs each attempt to set it, so it is set only on Linux, and only if there is a row to send.
+_TCP_TIMEOUT = "(SELECT set_config('tcp_user_timeout', %(lock)s, true) WHERE strpos(version(), 'linux') > 0)"
+_WAITING_IDS = f"""
+SELECT ARRAY(SELECT id FROM {{table}} WHERE error IS NULL AND topic = %(topic)s ORDER BY id LIMIT %(rows)s),
+    {_TCP_TIMEOUT}
+"""  # noqa: S608 (it is a constant)  # nosec B608
+_READ_OLDEST = f"""
 SELECT id, key::text, topic, body, extract(epoch FROM created_at)::float8,
-    (SELECT set_config('tcp_user_timeout', %(lock)s, true) WHERE strpos(version(), 'linux') > 0)
+    {_TCP_TIMEOUT}
 FROM (SELECT *, sum(octet_length(body)) OVER (ORDER BY turn, id) - octet_length(body) AS bytes FROM oldest) sized
 WHERE bytes < %(bytes)s OR body IS NULL ORDER BY turn, id
-"""
+"""  # noqa: S608 (it is a constant)  # nosec B608
 _DELETE = "DELETE FROM {table} WHERE key = ANY (%(keys)s::uuid[])"
 _REFUSE = """
 UPDATE {table} AS outbox SET error = refused.error
@@ -182,8 +194,20 @@ class Table:
 
     async def read(self, paused: Sequence[str]) -> list[Row]:
         """Returns the next rows of all topics except the paused ones. Those of one topic are in the order of `id`."""
-        limits = {"rows": ROWS_MAX, "bytes": BYTES_MAX, "body": BODY_BYTES_MAX, "lock": f"{self._lock_s}s"}
-        rows = [Row._make(each[:-1]) for each in await self._fetch(_READ, paused=list(paused), **limits)]
+        return await self._read(_OF_ALL_TOPICS, paused=list(paused), rows=ROWS_MAX)
+
+    async def waiting_ids(self, topic: str, count_max: int) -> list[int]:
+        """Returns the ids of the topic's oldest rows, in order."""
+        found = await self._fetch(_WAITING_IDS, topic=topic, rows=count_max, lock=f"{self._lock_s}s")
+        return list(found[0][0])
+
+    async def read_ids(self, topic: str, ids: Sequence[int]) -> list[Row]:
+        """Returns the topic's rows with these ascending ids, or as many of the first ones as `BYTES_MAX` allows."""
+        return await self._read(_OF_IDS, topic=topic, ids=list(ids), first=ids[0], last=ids[-1])
+
+    async def _read(self, selection: str, **parameters: object) -> list[Row]:
+        limits = {"bytes": BYTES_MAX, "body": BODY_BYTES_MAX, "lock": f"{self._lock_s}s"}
+        rows = [Row._make(each[:-1]) for each in await self._fetch(selection + _READ_OLDEST, **limits, **parameters)]
         if rows and not self._has_deleted:
             # A relay that can read rows but not delete them would publish them for ever, so it must fail before that.
             async with self._connection.transaction(force_rollback=True):

@@ -15,7 +15,8 @@ from falconq_cluster.client import errors
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.outbox import command
 from falconq_cluster.outbox.address import connection_string
-from falconq_cluster.outbox.relay import OutboxRelay, chains
+from falconq_cluster.outbox.chains import chains
+from falconq_cluster.outbox.relay import OutboxRelay
 from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
 
 
