@@ -180,16 +180,19 @@ class Client(BaseClient[Transport]):
     delete_dead_letters = _drives(of_dead_letters.delete_dead_letters)
     retry_flow = _drives(of_jobs.retry_flow)
 
-    def apply(self, source: DeclarationSource, *, dry_run: bool = False) -> list[dict[str, Any]]:
+    def apply(
+        self, source: DeclarationSource, *, dry_run: bool = False, allow_drop: bool = False
+    ) -> list[dict[str, Any]]:
         """Makes topics, consumers, schedules and SQS queues match a declaration, as `falconq apply` does.
 
         `source` is the path of a YAML file, a mapping of the same shape, or a list of those, which are applied as one.
         Values may have units, such as `"2m"` or `"5/s"`, or be a `timedelta`. It returns the changes as
-        `falconq apply --json` prints them, and with `dry_run` it makes none.
+        `falconq apply --json` prints them, and with `dry_run` it makes none. A change of limits that could drop
+        unfinished messages now is left out with a warning, and has `leftOut`, unless `allow_drop` is true.
 
         Raises: ValueError, before anything is changed, for a mistake or a change that the cluster would refuse.
         """
-        return apply_declaration(self.ask, source, dry_run=dry_run)
+        return apply_declaration(self.ask, source, dry_run=dry_run, allow_drop=allow_drop)
 
     def consume(
         self,

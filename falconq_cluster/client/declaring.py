@@ -12,10 +12,10 @@ DeclarationSource = str | PathLike[str] | Mapping[str, Any] | Sequence[str | Pat
 """The path of a YAML file, a mapping of the same shape, or a list of those."""
 
 
-def apply_declaration(ask: Ask, source: DeclarationSource, *, dry_run: bool) -> list[dict[str, Any]]:
+def apply_declaration(ask: Ask, source: DeclarationSource, *, dry_run: bool, allow_drop: bool) -> list[dict[str, Any]]:
     try:
         from falconq_cluster.declarations.applying import apply  # noqa: PLC0415 (see above)
     except ModuleNotFoundError as error:
         error.add_note("Install the client with its extra `apply`.")
         raise
-    return apply(ask, source, dry_run=dry_run)
+    return apply(ask, source, dry_run=dry_run, allow_drop=allow_drop)

@@ -15,6 +15,7 @@ from falconq_cluster.client.calls import consumers, schedules, sqs_queues, topic
 from falconq_cluster.client.calls.building import Ask
 from falconq_cluster.client.errors import Forbidden, ScheduleNotFound
 from falconq_cluster.declarations.changes import Change, changes_of, schedule_body
+from falconq_cluster.declarations.drops import split_off_drops
 from falconq_cluster.declarations.permissions import denial
 from falconq_cluster.declarations.queue_declarations import TAGS, attributes_of
 from falconq_cluster.declarations.rehearsal import Rehearsal
@@ -28,7 +29,7 @@ Source = str | PathLike[str] | Mapping[str, Any]
 log = logging.getLogger(__name__)
 
 
-def apply(ask: Ask, source: Source | Sequence[Source], *, dry_run: bool) -> list[dict[str, Any]]:
+def apply(ask: Ask, source: Source | Sequence[Source], *, dry_run: bool, allow_drop: bool) -> list[dict[str, Any]]:
     """Takes all steps without asking, as `Client.apply` describes it."""
     documents = []
     for each in [source] if isinstance(source, str | PathLike | Mapping) else source:
@@ -36,20 +37,41 @@ def apply(ask: Ask, source: Source | Sequence[Source], *, dry_run: bool) -> list
             documents.append(read_mapping(each, log.warning))
         else:
             documents += read_topic_file(decode(Path(each).read_bytes(), str(each)), str(each), log.warning)
-    changes = plan(ask, merged(documents, log.warning), log.warning, dry_run=dry_run)
+    changes = plan(ask, merged(documents, log.warning), log.warning, dry_run=dry_run, allow_drop=allow_drop)
     if not dry_run:
-        make(ask, changes, log.warning)
+        make(ask, to_make(changes), log.warning)
     return [msgspec.json.decode(msgspec.json.encode(each.as_json())) for each in changes]
 
 
-def plan(ask: Ask, declaration: Declaration, warn: Warn, *, dry_run: bool, has_token: bool = True) -> list[Change]:
+def plan(
+    ask: Ask, declaration: Declaration, warn: Warn, *, dry_run: bool, allow_drop: bool, has_token: bool = True
+) -> list[Change]:
     """Returns the changes, and makes none. A dry run only warns of a missing role, as its token may be read-only.
+
+    Without `allow_drop`, those that could drop unfinished messages are marked as left out.
 
     Raises: ValueError, with a line for each change that the cluster would refuse; ProblemError.
     """
     changes = list(changes_of(ask, declaration, warn))
-    if not changes:
-        return changes
+    if not allow_drop:
+        changes = [part for each in changes for part in split_off_drops(ask, each)]
+    for each in changes:
+        if each.at_risk_count:
+            text = f"{each.wanted.name} keeps its limits, because the declared ones could drop unfinished messages"
+            advice = "apply again once they are finished, or allow it with --allow-drop (in Python, allow_drop)"
+            warn(f"{text}, of which it has {each.at_risk_count}; {advice}")
+    if made := to_make(changes):
+        _check(ask, made, warn, dry_run=dry_run, has_token=has_token)
+    return changes
+
+
+def to_make(changes: list[Change]) -> list[Change]:
+    """Returns the changes that are not left out."""
+    return [each for each in changes if not each.at_risk_count]
+
+
+def _check(ask: Ask, changes: list[Change], warn: Warn, *, dry_run: bool, has_token: bool) -> None:
+    """Rehearses and authorises the changes."""
     rehearsal = Rehearsal(ask)
     refusals = [
         f"{each.wanted.name}: {reason}\n"
@@ -69,7 +91,6 @@ def plan(ask: Ask, declaration: Declaration, warn: Warn, *, dry_run: bool, has_t
         if not dry_run:
             raise Forbidden(f"{text}; nothing was changed", details=error.details)
         warn(f"this token could not change {text}")
-    return changes
 
 
 def make(ask: Ask, changes: list[Change], warn: Warn) -> None:

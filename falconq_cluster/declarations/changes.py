@@ -45,10 +45,12 @@ class Change:
     """The settings that differ."""
     is_deletion: bool = False
     """Whether it is a schedule that its set no longer has."""
+    at_risk_count: int = 0
+    """How many unfinished messages it could drop. Unless this is 0, the change is left out."""
 
     def lines(self) -> Iterator[str]:
         sign = "-" if self.is_deletion else "+" if self.before is None else "~"
-        yield f"{sign} {self.wanted.name}"
+        yield f"! {self.wanted.name} (left out)" if self.at_risk_count else f"{sign} {self.wanted.name}"
         for name, value in self.settings.items():
             old = "" if self.before is None else f"{self._text(name, self.before.get(name))} -> "
             yield f"    {name}: {old}{self._text(name, value)}"
@@ -63,7 +65,8 @@ class Change:
         if self.wanted.schedule is not None:
             names["schedule"] = self.wanted.schedule
         deleted = {"deleted": True} if self.is_deletion else {}
-        return {**names, "new": self.before is None, **deleted, "settings": self.settings}
+        left_out = {"leftOut": True} if self.at_risk_count else {}
+        return {**names, "new": self.before is None, **deleted, **left_out, "settings": self.settings}
 
 
 def changes_of(ask: Ask, declaration: Declaration, warn: Warn) -> Iterator[Change]:

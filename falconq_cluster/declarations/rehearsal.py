@@ -106,6 +106,14 @@ class Rehearsal:
             self._undecided.add(wanted.topic)
         return reason
 
+    def configs_around(self, wanted: Wanted, settings: Mapping[str, Any]) -> tuple[TopicConfig, TopicConfig] | None:
+        """Changes an existing topic, and returns its settings before and after, or None if that can't be rehearsed."""
+        with suppress(_Unknown):
+            if (topic := self._topic(wanted.topic)) is not None:
+                before = topic.config
+                return None if self._set_topic(wanted.topic, settings) else (before, topic.config)
+        return None
+
     def _set_topic(self, name: str, settings: Mapping[str, Any]) -> str | None:
         given, later = read_settings(msgspec.json.encode(settings), depth_max=DEPTH_MAX)
         if name not in self._tx.state.topics and name.endswith(DEAD_SUFFIX):

@@ -21,6 +21,7 @@ import yaml
 from cryptography import x509
 
 from falconq_cluster import __version__
+from falconq_cluster.client import Client
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.declarations.topic_file import read_topic_file
 from tests.cluster.support.processes import free_ports
@@ -598,6 +599,25 @@ def test_the_job_of_a_sync_fails_at_a_refused_declaration_and_the_next_one_appli
         refused = sync(2)
         assert (refused.returncode, "partitions" in refused.stderr) == (1, True), refused.stderr
         assert sync(4).returncode == 0
+
+
+def test_a_job_with_unchanged_values_drops_no_backlog_for_which_a_limit_was_raised(tmp_path):
+    declared = {"retention": "1MiB", "overflow": "drop-oldest", "consumers": {"reader": {}}}
+    command = [*write_job({"topics": {"events": declared}}, tmp_path), "apply", "--seconds=120"]
+
+    def run_job():
+        environment = {"FALCONQ_URL": node.url}
+        return subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=300)
+
+    with single_node(tmp_path) as node, Client(node.url) as client:
+        run_job()
+        client.put_topic("events", {"retention": {"bytes": 100 << 20}})
+        for _ in range(10):
+            client.publish_batch("events", ["x" * 1000] * 500)
+        done = run_job()
+        assert ("left out" in done.stdout, "5000" in done.stderr) == (True, True)
+        topic = client.topic("events")
+        assert (topic.stored_count, topic.settings["retention"]) == (5000, {"bytes": 100 << 20})
 
 
 def test_a_waiting_job_connects_anew_each_time_and_ends_when_its_values_are_replaced(tmp_path):

@@ -44,6 +44,9 @@ def apply(
         ),
     ] = None,
     yes: Yes = False,
+    allow_drop: Annotated[
+        bool, typer.Option("--allow-drop", help="Also lower limits that could drop unfinished messages now.")
+    ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show the changes, and exit with 1 if there are any.")
     ] = False,
@@ -55,8 +58,9 @@ def apply(
     The file maps each name under 'topics' to its settings, and likewise each name under a topic's 'schedules'. A
     topic's 'consumer' has the settings of its only consumer, and 'consumers' maps several by name. The file maps each
     name under 'queues' to its SQS attributes and 'tags'. Settings that it leaves out stay as they are, except in a
-    schedule. Nothing is deleted, except the schedules that a file with a 'scheduleSet' no longer has. A consumer in the
-    file never expires, unless the file gives it an expireAfterMs.
+    schedule. Nothing is deleted, except the schedules that a file with a 'scheduleSet' no longer has. A change of
+    limits that could drop unfinished messages is left out with a warning, even with --yes. A consumer in the file never
+    expires, unless the file gives it an expireAfterMs.
 
     Examples:
         falconq apply -f topics.yaml
@@ -66,7 +70,8 @@ def apply(
     """
     if STANDARD_STREAM in files and not (yes or dry_run):
         raise stop("pass --yes or --dry-run with '-f -', because stdin can't also answer the question", EXIT_USAGE)
-    apply_wanted(connection, read_wanted(files, defaults_from), yes=yes, dry_run=dry_run, as_json=as_json)
+    wanted = read_wanted(files, defaults_from)
+    apply_wanted(connection, wanted, yes=yes, allow_drop=allow_drop, dry_run=dry_run, as_json=as_json)
 
 
 def read_wanted(files: Sequence[Path], defaults_from: Path | None = None) -> Declaration:
@@ -94,14 +99,21 @@ def read_wanted(files: Sequence[Path], defaults_from: Path | None = None) -> Dec
 
 
 def apply_wanted(
-    connection: Connection, wanted: Declaration, *, yes: bool, dry_run: bool = False, as_json: bool = False
+    connection: Connection,
+    wanted: Declaration,
+    *,
+    yes: bool,
+    allow_drop: bool = False,
+    dry_run: bool = False,
+    as_json: bool = False,
 ) -> None:
     """Shows the changes and applies them, or exits with an error."""
-    from falconq_cluster.declarations.applying import make, plan
+    from falconq_cluster.declarations.applying import make, plan, to_make
 
+    has_token = connection.target.token is not None
     with connection.client() as client:
         try:
-            changes = plan(client.ask, wanted, warn, dry_run=dry_run, has_token=connection.target.token is not None)
+            changes = plan(client.ask, wanted, warn, dry_run=dry_run, allow_drop=allow_drop, has_token=has_token)
         except ValueError as error:
             *reasons, last = str(error).split("\n")
             for reason in reasons:
@@ -111,11 +123,11 @@ def apply_wanted(
             print_json([each.as_json() for each in changes])
         else:
             echo(*[line for each in changes for line in each.lines()] or ["no changes"])
-        if not changes:
-            return
-        if dry_run:
+        if changes and dry_run:
             raise typer.Exit(EXIT_NOTHING)
+        if not (made := to_make(changes)):
+            return
         confirm("Apply these changes?", yes=yes)
-        make(client.ask, changes, warn)
+        make(client.ask, made, warn)
     if not as_json:
-        echo(f"applied {counted(len(changes), 'change')}")
+        echo(f"applied {counted(len(made), 'change')}")
