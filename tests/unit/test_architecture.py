@@ -160,6 +160,7 @@ CLOCK_READERS = (
     "cli/commands/publish",
     "cli/commands/shard_split",
     "supervisor",
+    "outbox/passing",
     "outbox/relay",
     "cli/bench/load",
     "dev",
