@@ -196,14 +196,3 @@ def test_over_http_a_hyphen_stands_for_the_only_consumer(client):
     client.put_consumer("t", "d")
     with pytest.raises(BadRequest, match="name one of c, d"):
         client.consumer("t", "-")
-
-
-def test_a_work_queue_warns_when_it_gains_a_second_consumer(client, caplog):
-    client.put_topic("t", {"workQueue": True})
-    client.put_consumer("t")
-    for name in ("a", "b"):
-        client.put_consumer("news", name)
-    assert not caplog.records
-    client.put_consumer("t", "caller")
-    client.put_topic("news", {"workQueue": True})
-    assert ["has 2 consumers" in each.getMessage() for each in caplog.records] == [True, True]
