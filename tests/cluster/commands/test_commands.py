@@ -97,10 +97,10 @@ def test_a_mistake_in_a_file_or_an_argument_publishes_nothing(falconq):
 
 
 def test_a_mistake_in_a_pipe_is_reported_with_the_number_that_was_published(falconq):
-    done = piped("publish piped", input=b'1\n\n2\n{"cut": \n3\n', stdout=subprocess.PIPE)
+    done = piped("publish cut-off", input=b'1\n\n2\n{"cut": \n3\n', stdout=subprocess.PIPE)
     assert (done.returncode, done.stdout) == (2, b"published 2 messages\n")
     assert b"stdin:4 is not valid JSON" in done.stderr
-    assert falconq("replay piped").stdout == "1\n2\n"
+    assert falconq("replay cut-off").stdout == "1\n2\n"
 
 
 def test_broken_json_is_shown_at_its_own_line(falconq):
