@@ -36,6 +36,7 @@ from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION, LATEST_VERSION
 from falconq_cluster.machine.views import export
 from tests.unit.machine.helpers import Node, problems_of
+from tests.unit.machine.mixed.keeping import has_old_default
 from tests.unit.machine.mixed.replicas import _without_estimate
 from tests.unit.machine.mixed.run import Run
 from tests.unit.machine.mixed.workload import TOPICS
@@ -220,7 +221,8 @@ class MovedRun(Run):
         if self.pair.home.machine.cluster.version > self.node.machine.cluster.version:
             self.replicas.apply(*_raises(self.node))
             self.pair.other.command(*_raises(self.pair.other))
-            self.replicas.effects["arrivals from an older shard"] += 1
+            configs = (topic.config for topic in self.pair.home.machine.state.topics.values())
+            self.replicas.effects["arrivals with the old default"] += sum(map(has_old_default, configs))
         problems = [problem for node in self.pair.nodes for problem in problems_of(node)]
         assert problems == [], problems
 

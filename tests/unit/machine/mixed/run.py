@@ -391,6 +391,8 @@ class Run:
         # The random part has dropped some of the operations that its scans returned.
         machine.state.topics[name].forget_settlements()
         for _ in range(1000):
+            if machine.state.topics[name].sweep:
+                self.node.now_ms += 1000  # After a purge, a sweep of outcomes repeats for some seconds.
             self._apply(*first, trim(self.node.now_ms))
             was_blocked = not trim(0).scans  # A log is searched for gaps only then.
             operation = self.workload.scan(name, self.node.now_ms + WAIT_MS, is_room_short=is_room_short)

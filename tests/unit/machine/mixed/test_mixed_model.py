@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from falconq_cluster.machine import machine
+from falconq_cluster.machine.commands.topics import NeedRoom
 from falconq_cluster.machine.delivery import consumers, outcomes
 from falconq_cluster.machine.operations import consumers as managing
 from falconq_cluster.machine.operations.dead_letters import redrive
@@ -22,6 +23,7 @@ from tests.unit.machine.mixed.run import (
     OPERATIONS,
     ExpiringRun,
     FlowRun,
+    KeepingRun,
     OutcomeRun,
     Run,
     ScheduleRun,
@@ -30,11 +32,21 @@ from tests.unit.machine.mixed.run import (
 )
 
 SEARCHED_SEEDS = range(1, 201)
+KEEPING_SEEDS = range(2, 600, 10)
 
 KEPT_SEEDS = (458379566, 458379624)
 """They reach a move task whose pull only drops messages, and a dropped index whose ring holds an empty key."""
 LATER_TAGS = {63, *range(151, 256)}
 """The operations with these tags came after the kept seeds, and would change what those draw."""
+
+
+@pytest.fixture
+def version_13(monkeypatch):
+    """Lets a seed draw what it drew while cluster version 13 was the latest."""
+    monkeypatch.delitem(GENERATORS, NeedRoom)
+    for module in ("run", "operations"):
+        monkeypatch.setattr(f"tests.unit.machine.mixed.{module}.LATEST_VERSION", 13)
+    monkeypatch.setattr(LargeRun.__init__, "__defaults__", (13,))
 
 
 def run_until_a_seed_fails(kind=Run):
@@ -53,18 +65,21 @@ def test_a_restarting_twin_writes_the_same_rows_and_every_promise_holds(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1828323774), (UniqueRun, 1828323898), (UniqueRun, 1828323978)])
+@pytest.mark.usefixtures("version_13")
 def test_a_unique_job_is_followed_beyond_a_deleted_consumer_or_topic_and_through_a_move_task(kind, seed):
     kind(seed).run()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1828400024), (Run, 1828400112)])
+@pytest.mark.usefixtures("version_13")
 def test_a_lookup_is_right_while_jobs_are_being_forgotten_and_after_a_reset_of_the_clock(kind, seed):
     kind(seed).run()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1920300144), (Run, 1920300202)])
+@pytest.mark.usefixtures("version_13")
 def test_a_lookup_is_right_beside_a_planted_consumer_and_after_a_second_redrive_of_one_letter(kind, seed):
     kind(seed).run()
 
@@ -80,19 +95,22 @@ def test_a_lookup_is_right_beside_a_planted_consumer_and_after_a_second_redrive_
         pytest.param(LargeRun, 77531743, id="messages expire on both sides of a cursor"),
     ],
 )
+@pytest.mark.usefixtures("version_13")
 def test_the_model_agrees_where_rare_features_meet(kind, seed):
     kind(seed).run()
 
 
+@pytest.mark.usefixtures("version_13")
 def test_one_operation_may_lease_a_job_in_one_round_and_its_replacement_in_the_next():
     UniqueRun(92000008).run()
 
 
 @pytest.mark.parametrize("seed", KEPT_SEEDS)
+@pytest.mark.usefixtures("version_13")
 def test_a_kept_seed_passes_with_the_operations_that_it_had(monkeypatch, seed):
     for kind in OPERATIONS:
         if kind.__struct_config__.tag in LATER_TAGS:
-            monkeypatch.delitem(GENERATORS, kind)
+            monkeypatch.delitem(GENERATORS, kind, raising=False)
     Run(seed).run()
 
 
@@ -144,6 +162,43 @@ def test_a_full_topic_with_expiring_messages_drops_only_its_live_excess(seed):
     ExpiringRun(seed).run()
 
 
+@pytest.mark.slow
+@pytest.mark.rule("P15")
+@pytest.mark.parametrize("seed", KEEPING_SEEDS[:4])
+def test_a_log_keeps_unfinished_messages_and_gives_up_finished_ones_for_age_or_room(seed):
+    KeepingRun(seed).run()
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P15")
+@pytest.mark.parametrize(
+    ("guard", "runs", "finding"),
+    [
+        ("P15-age", KeepingRun, "has lost the unfinished"),
+        ("P15-early", KeepingRun, "has lost the unfinished"),
+        ("P15-young", KeepingRun, "needs no room, and has lost the young"),
+        ("P15-low-disks", KeepingRun, "settled batches of .* are left"),
+        ("P15-straggler", KeepingRun, "settled batches of .* are left"),
+        ("P15-upgrade", KeepingRun, "still has the old default|has lost the unfinished"),
+        ("P15-consumers", Run, "a pull has added a consumer"),
+    ],
+)
+def test_the_model_notices_a_missing_part_of_the_rule_of_what_a_topic_keeps(guard, runs, finding):
+    with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
+        list(map(runs.run, map(runs, KEEPING_SEEDS)))
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P15")
+def test_a_family_from_an_older_shard_is_converted_like_a_twin_that_was_upgraded_in_place():
+    for seed in range(3, 100, 3):
+        run = MovedRun(seed)
+        run.run()
+        if run.replicas.effects["arrivals with the old default"]:
+            return
+    pytest.fail("no topic with the old default has arrived in a newer shard")
+
+
 def test_a_seed_repeats_exactly():
     first, second = Run(1), Run(1)
     first.run()
@@ -177,9 +232,12 @@ def test_the_model_notices_a_late_resume_that_brings_a_run_back():
         ("SINGLE_RECALL_VERSION", LargeRun, range(3, 300, 10), "exceed the bound"),
         ("OWN_TIMES_VERSION", Run, SEARCHED_SEEDS, "still take room"),
         ("IDLE_CONSUMERS_VERSION", Run, range(8, 300, 4), "has lost its backlog"),
+        ("NAMED_EXPIRY_VERSION", KeepingRun, KEEPING_SEEDS, "was given no expiry"),
     ],
 )
-def test_the_fixed_seeds_notice_a_repair_that_is_undone(monkeypatch, repair, runs, seeds, finding):
+def test_the_fixed_seeds_notice_a_repair_that_is_undone(request, monkeypatch, repair, runs, seeds, finding):
+    if repair in ("KEPT_CONSUMERS_VERSION", "IDLE_CONSUMERS_VERSION"):  # Later versions have no default expiry.
+        request.getfixturevalue("version_13")
     for name, module in list(sys.modules.items()):
         if name.startswith("falconq_cluster.") and hasattr(module, repair):
             monkeypatch.setattr(module, repair, LATEST_VERSION + 1)
@@ -208,6 +266,7 @@ def test_no_step_exceeds_its_bound_in_a_large_state(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("version_13")
 def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
     LargeRun(1325502743).run()
 
