@@ -25,7 +25,7 @@ from falconq_cluster.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.machine.commands.capacity import Capacity, capacity_of
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.node.disk_space import BUFFER_SHARE, IN_FLIGHT_SHARE, JOURNAL_SHARE, Space, space_of
+from falconq_cluster.node.disk_space import BUFFER_SHARE, JOURNAL_SHARE, TABLE_SHARE, Space, space_of
 from falconq_cluster.node.gossip import Bulletins
 from falconq_cluster.node.node import Node
 from falconq_cluster.raft.ports import EventLog
@@ -137,7 +137,7 @@ def fitted_to_disk(settings: Settings) -> Settings:
     lowered = {
         "journal_bytes_max": space.share(JOURNAL_SHARE, settings.journal_bytes_max),
         "journal_segment_bytes": space.share(BUFFER_SHARE, settings.journal_segment_bytes),
-        "outstanding_bytes_max": space.share(IN_FLIGHT_SHARE, settings.outstanding_bytes_max),
+        "outstanding_bytes_max": space.share(BUFFER_SHARE, settings.outstanding_bytes_max),
     }
     return settings.model_copy(update=lowered)
 
@@ -150,7 +150,7 @@ def store_opener(
     return partial(
         LevelStore.open,
         write_buffer_bytes=space.share(BUFFER_SHARE, WRITE_BUFFER_BYTES),
-        table_bytes=space.share(BUFFER_SHARE, TABLE_BYTES),
+        table_bytes=space.share(TABLE_SHARE, TABLE_BYTES),
         is_compressed=settings.store_compression,
         open_tables_max=settings.store_open_tables_max,
         on_trouble=on_trouble,

@@ -24,9 +24,15 @@ from falconq_cluster.raft.ports import EventLog
 CHECK_MS = 500
 CHECKS_PER_MARK = 32
 """The disk is measured this often while the journal takes as many bytes as the mark has, however fast that goes."""
-JOURNAL_SHARE, BUFFER_SHARE, IN_FLIGHT_SHARE = 16, 64, 128
-"""These may take the disk's size divided by this: the journal; one of its segments or the store's write buffer; and the
-commands that a node has proposed and not applied, which can no longer be refused."""
+JOURNAL_SHARE = 16
+"""The journal may take the disk's size divided by this. Followers that lag can make it four times as large."""
+BUFFER_SHARE = 128
+"""A segment of the journal, the store's write buffer, and the commands in flight may each take this share of the disk.
+
+A merge rewrites several buffers at once, and commands in flight can no longer be refused.
+"""
+TABLE_SHARE = 512
+"""A table of the store may take this share of the disk, or else LevelDB's minimum. A merge rewrites a dozen at once."""
 SHARE_BYTES_MIN = 256 << 10
 COPY_MARK_MIN = 64 << 20
 """When families are copied here from another shard, `disk_low_bytes` counts as at least this much.
