@@ -158,7 +158,7 @@ class Settings(FromAllSources):
         description="A follower stops serving while it applies entries this much later than the other members.",
     )
     journal_segment_bytes: int = Field(
-        16 * MIB, ge=64 * KIB, description="Size of one journal file; at most 1/64 of the disk."
+        16 * MIB, ge=64 * KIB, description="Size of one journal file; at most 1/128 of the disk."
     )
     journal_cache_bytes: int = Field(
         64 * MIB,
@@ -187,7 +187,9 @@ class Settings(FromAllSources):
     )
     store_check_bytes_per_s: int = Field(4 * MIB, ge=64 * 1024, description="Rate at which a check reads the store.")
     store_repair: bool = Field(
-        default=True, description="Repair a damaged store from the other members, and a damaged journal from the store."
+        default=True,
+        description="Repair a damaged store from the other members, and a damaged journal from the store. "
+        "It also lets a follower delete its outdated store if a snapshot does not fit beside it.",
     )
     store_repair_interval_ms: int = Field(
         86_400_000, ge=0, description="Damage within this time after a repair stops the node."

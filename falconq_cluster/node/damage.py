@@ -5,6 +5,8 @@ Rules:
   another leader can be elected. Damage in the journal ends it only if the store has not yet applied a lost entry.
 - A note in the data directory keeps the next start from using that data: the node would serve until it reads the
   damaged part again, and each crash leaves requests with an unknown outcome.
+- An intact store is replaced in the same way if the snapshot that it needs does not fit beside it. That says nothing
+  about the disk's health, so it neither counts as a repair nor has to wait after one.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from falconq_cluster.raft.journal.salvage import salvage
 from falconq_cluster.raft.membership.disk_identity import DiskIdentity
 from falconq_cluster.raft.repair.checkpoints import Checkpoint, checkpoint_of
 from falconq_cluster.raft.repair.damaged_store import DamagedStore
-from falconq_cluster.raft.repair.notes import DamageNote, DamageNotes
+from falconq_cluster.raft.repair.notes import OUTDATED, DamageNote, DamageNotes
 from falconq_cluster.raft.repair.room import FreeSpace, SnapshotRoom
 from falconq_cluster.raft.replica import POINTER, read_generations, read_pointer
 from falconq_cluster.storage.files import FileSystem
@@ -135,7 +137,7 @@ class DamageGuard:
 
     def begin_repair(self, finding: str, checkpoint: Checkpoint | None, space: Callable[[], FreeSpace]) -> DamagedStore:
         """Raises: CorruptionError if the store may not be repaired; OSError."""
-        obstacle = self._obstacle(checkpoint)
+        obstacle = self._obstacle_to_replacing(checkpoint) if finding == OUTDATED else self._obstacle(checkpoint)
         if obstacle or checkpoint is None:
             if self._files.exists(self.notes.path):
                 finding += f" (found before the last stop; see {self.notes.path})"
@@ -174,6 +176,20 @@ class DamageGuard:
             else:
                 self._end(RestartProcess(error.finding, EXIT_DISK))
 
+    def store_outdated(self, checkpoint: Checkpoint | None) -> None:
+        """Restarts the process to replace its intact store, beside which a snapshot has no room. Raises: OSError.
+
+        It does nothing if the store may not be replaced. The snapshot then gets the last bytes of the disk.
+        """
+        if not self._obstacle_to_replacing(checkpoint):
+            with self._ending:
+                self.notes.request_replacement()
+                self._end(RestartProcess(OUTDATED, EXIT_DISK))
+
+    def take_request(self, checkpoint: Checkpoint | None) -> str | None:
+        """Returns the finding if the last run has asked to replace its store, and that is allowed. Raises: OSError."""
+        return OUTDATED if self.notes.take_request() and not self._obstacle_to_replacing(checkpoint) else None
+
     def journal_damaged(self, error: BaseException) -> None:
         """Notes the journal's damage on disk and ends the process.
 
@@ -195,15 +211,21 @@ class DamageGuard:
 
     def _obstacle(self, checkpoint: Checkpoint | None) -> str:
         """Returns why the store may not be repaired, or "" if it may."""
+        if obstacle := self._obstacle_to_replacing(checkpoint):
+            return obstacle
         last = self.notes.last_repair
+        if last is not None and abs(self._clock.wall_ms() - last.wall_ms) < self._limits.store_repair_interval_ms:
+            return "the last repair was less than store_repair_interval_ms ago, so the disk is probably failing"
+        return ""
+
+    def _obstacle_to_replacing(self, checkpoint: Checkpoint | None) -> str:
+        """Returns why the node may not run without its store until it has another, or "" if it may."""
         if not self._limits.store_repair:
             return "store_repair is off"
         if checkpoint is None or not checkpoint.cluster.cluster_id:
             return "the node has no record of its cluster's members outside the store"
         if checkpoint.cluster.members.keys() <= {self._node_id}:
             return "there is no other member"
-        if last is not None and abs(self._clock.wall_ms() - last.wall_ms) < self._limits.store_repair_interval_ms:
-            return "the last repair was less than store_repair_interval_ms ago, so the disk is probably failing"
         return ""
 
 

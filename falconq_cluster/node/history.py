@@ -39,7 +39,7 @@ TEXTS: Mapping[str, str] = {
     "snapshot_installed": "{node} installed a snapshot from {source}, up to index {index}",
     "snapshot_given_up": "{node} abandoned a snapshot: {reason}",
     "store_repair_started": "{node} repairs its store from the other members: {finding}",
-    "damaged_store_deleted": "{node} deleted its damaged store, because its disk has no room for two",
+    "damaged_store_deleted": "{node} deleted its old store, because its disk has no room for two",
     "store_repair_needs_room": "{node} can't repair its store, because its disk lacks {missing_bytes} bytes",
     "journal_repaired": "{node} has dropped the damaged part of its journal, which it no longer needs: {finding}",
     "store_repaired": "{node} has repaired its store from {source}",

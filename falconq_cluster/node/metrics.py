@@ -112,7 +112,8 @@ class NodeMetrics:
         check, repair = self._node.data_check, self._node.damage.notes.last_repair
         metrics.store_checked.set(check.checked_ms / 1000)
         metrics.store_check_overdue.set(check.overdue_ms / 1000)
-        metrics.store_is_repairing.set(self._node.raft.is_repairing)
+        damaged = self._node.replica.damaged
+        metrics.store_is_repairing.set(damaged is not None and not damaged.is_outdated)
         metrics.store_repaired.set(0 if repair is None else repair.wall_ms / 1000)
         space = space_of(self._node.settings.data_dir)
         metrics.disk_free.set(space.free)

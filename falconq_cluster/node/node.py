@@ -128,8 +128,9 @@ class Node:
         self.journal, self._logged_disks = self._open_journal(identity, is_store_damaged=noted is not None)
         if self.journal.recovered is not None and self.journal.recovered.file is not None:
             parts.log("journal_tail_cut", detail=str(self.journal.recovered))
-        checkpoints = Checkpoints(files, data_dir)
-        self.replica = self._open_replica(checkpoints, noted)
+        checkpoints = self._checkpoints = Checkpoints(files, data_dir)
+        requested = self.damage.take_request(checkpoints.held_by(self.journal.term_at))
+        self.replica = self._open_replica(checkpoints, noted or requested)
         refuse_lost_journal(self.journal.last_index, self.replica.machine, identity.disk_id)
         is_about_to_change = _check_members(self.replica, self.journal, settings, identity.disk_id)
         if self.replica.damaged is None:
@@ -185,6 +186,7 @@ class Node:
             limits=settings.check,
             log=parts.log,
         )
+        core.on_snapshot_grown = self._keep_room_for_snapshot
         core.request_check = self.data_check.request
         core.membership.is_repairing = lambda: self.raft.is_repairing
 
@@ -275,6 +277,12 @@ class Node:
         damaged.measure()
         parts.log("store_repair_started", finding=finding)
         return replica
+
+    def _keep_room_for_snapshot(self) -> None:
+        """Restarts into a repair, which may delete the store first, before an incoming snapshot fills the disk."""
+        space = self._free_space()
+        if space.free < 2 * space.burst_bytes:  # The store in use may write too.
+            self.damage.store_outdated(self._checkpoints.held_by(self.journal.term_at))
 
     def _free_space(self) -> FreeSpace:
         space = self._parts.disk_space()

@@ -71,6 +71,8 @@ class Core:
     """Called with the bytes that a sync has appended to the journal, before they are acknowledged."""
     on_status: Callable[[], None] = lambda: None
     """Called when another member has reported its status, which includes how low its disk is."""
+    on_snapshot_grown: Callable[[], None] = lambda: None
+    """Called for each chunk of a snapshot that is stored beside an intact store. It may end the process (P27)."""
     request_check: Callable[[], None] = lambda: None
     """Called when there is a reason to check this node's data (P26)."""
     freeze: Freeze = field(default_factory=Freeze)

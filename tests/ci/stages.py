@@ -362,6 +362,12 @@ LONG = (
         packages=(*BASICS, "awscli"),
     ),
     long(
+        "large-disks",
+        "Three full disks of 1 GiB are drained out of order, and a follower rejoins",
+        f"{PYTEST} -s tests/cluster/disks/large_disks.py",
+        packages=BASICS,
+    ),
+    long(
         "arm",
         "The image's build, a node and the stored data under QEMU for ARM, and the wheels for macOS",
         f"{PYTEST} -s tests/arm.py",

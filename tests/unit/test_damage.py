@@ -12,7 +12,7 @@ from falconq_cluster.errors import EXIT_DISK, REPLACE_DATA, CorruptionError, Sto
 from falconq_cluster.machine.format.rows import ClusterRow
 from falconq_cluster.node.damage import DamageGuard, RepairLimits, RestartProcess
 from falconq_cluster.raft.repair.checkpoints import FILE_NAME, Checkpoint, Checkpoints
-from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
+from falconq_cluster.raft.repair.notes import DAMAGE_FILE, OUTDATED, SET_ASIDE
 from falconq_cluster.raft.repair.room import FreeSpace
 from falconq_cluster.storage.files import RealFileSystem
 from falconq_cluster.storage.store import StoreDamageError
@@ -78,6 +78,40 @@ def test_a_start_finishes_a_repair_that_crashed_after_its_switch_and_counts_the_
     assert not (tmp_path / DAMAGE_FILE).exists()
     assert "store_repair_interval_ms" in meet_damage(tmp_path, generation=1, wall_ms=2 * DAY_MS - 1).reason
     assert isinstance(meet_damage(tmp_path, generation=1, wall_ms=2 * DAY_MS), RestartProcess)
+
+
+@pytest.mark.rule("P27")
+def test_only_the_next_start_replaces_an_outdated_store(tmp_path):
+    guard, ends = guard_of(tmp_path)
+    guard.store_outdated(CHECKPOINT)
+    assert [type(end) for end in ends] == [RestartProcess]
+    assert [guard_of(tmp_path)[0].take_request(CHECKPOINT) for _ in range(2)] == [OUTDATED, None]
+    assert guard_of(tmp_path)[0].read_note() is None
+
+
+@pytest.mark.rule("P27")
+@pytest.mark.parametrize(("checkpoint", "limits"), [(None, {}), (CHECKPOINT, {"store_repair": False})])
+def test_an_outdated_store_stays_in_use_if_a_repair_is_not_allowed(tmp_path, checkpoint, limits):
+    guard, ends = guard_of(tmp_path, **limits)
+    guard.store_outdated(checkpoint)
+    assert ends == []
+    guard.notes.request_replacement()
+    assert guard.take_request(checkpoint) is None
+
+
+@pytest.mark.rule("P27")
+def test_replacing_an_outdated_store_neither_waits_after_a_repair_nor_counts_as_one(tmp_path):
+    (tmp_path / "store/0").mkdir(parents=True)
+    guard_of(tmp_path)[0].notes.finish("a table", 7, DAY_MS)
+    guard, _ = guard_of(tmp_path, wall_ms=DAY_MS + 1)
+    outdated = guard.begin_repair(OUTDATED, CHECKPOINT, lambda: PLENTY)
+    outdated.delete()
+    assert guard_of(tmp_path)[0].read_note() == OUTDATED, "a start would open the emptied store"
+    for step in outdated.replacing([]):
+        step()
+    later, _ = guard_of(tmp_path)
+    assert (later.read_note(), later.notes.last_repair.wall_ms) == (None, DAY_MS)
+    assert not (tmp_path / SET_ASIDE).exists()
 
 
 def test_a_damaged_journal_refuses_the_next_start(tmp_path):

@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from falconq_cluster.raft.repair.checkpoints import Checkpoint
-from falconq_cluster.raft.repair.notes import DamageNote, DamageNotes
+from falconq_cluster.raft.repair.notes import OUTDATED, DamageNote, DamageNotes
 from falconq_cluster.raft.repair.room import SnapshotRoom
 from falconq_cluster.storage.files import FileSystem
 from falconq_cluster.storage.held import HELD
@@ -28,6 +28,11 @@ class DamagedStore:
     room: SnapshotRoom
     has_room: bool = True
     """Whether the disk has space for the next snapshot. If not, that pull is a trial: it is read but not stored."""
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the store is intact, and is replaced only because a snapshot did not fit beside it."""
+        return self.finding == OUTDATED
 
     def measure(self) -> None:
         """Decides `has_room`, assuming that the snapshot will be as large as this store."""

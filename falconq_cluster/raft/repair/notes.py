@@ -3,6 +3,9 @@
 The file `damaged` names the store that must not be opened again. The repair is over as soon as the pointer file
 `store/CURRENT` names another store, so a crash leaves either the whole damaged store or the whole new one. `finish`
 then cleans up, and is idempotent.
+
+The file `outdated` asks only the next start to replace an intact store in the same way. That store gets a note only
+just before it is deleted or replaced, so until then any later start uses it again.
 """
 
 from __future__ import annotations
@@ -15,7 +18,10 @@ from falconq_cluster.storage.files import FileSystem
 
 DAMAGE_FILE = "damaged"
 REPAIRED_FILE = "repaired"
+OUTDATED_FILE = "outdated"
 SET_ASIDE = "store/damaged"
+OUTDATED = "the store is behind the leader's journal, and the disk has no room for a snapshot beside it"
+"""The finding for a store that is replaced although it is intact. Notes are compared with it, so it must not change."""
 
 
 class DamageNote(msgspec.Struct, frozen=True):
@@ -56,6 +62,9 @@ class DamageNotes:
 
     def finish(self, finding: str, generation: int, wall_ms: int) -> None:
         """Sets the damaged store aside and records the repair, once the pointer durably names another store."""
+        if finding == OUTDATED:  # It is removed like any store that a snapshot replaces, and the disk is not suspect.
+            self.remove()
+            return
         files, old = self._files, self.store_path(generation)
         if files.exists(old):
             self.remove_set_aside()
@@ -69,6 +78,18 @@ class DamageNotes:
         """Durably forgets the noted damage."""
         self._files.remove_file(self.path)
         self._files.sync_directory(self._data_dir)
+
+    def request_replacement(self) -> None:
+        """Asks the next start to replace the store, which is outdated."""
+        self._files.replace_file(f"{self._data_dir}/{OUTDATED_FILE}", b"")
+
+    def take_request(self) -> bool:
+        """Returns whether `request_replacement` was called before this start, and forgets that."""
+        path = f"{self._data_dir}/{OUTDATED_FILE}"
+        if is_requested := self._files.exists(path):
+            self._files.remove_file(path)
+            self._files.sync_directory(self._data_dir)
+        return is_requested
 
     def remove_set_aside(self) -> None:
         """Frees the room of a damaged store that a repair has replaced."""

@@ -2,6 +2,8 @@
 
 A leader serves its snapshot to any member that asks, so this also works under a leader of an earlier release. The node
 goes on taking entries meanwhile, because the leader may need it for a majority.
+
+A follower whose disk has no room for a snapshot beside its intact store restarts, and then takes the same path.
 """
 
 from __future__ import annotations
@@ -33,17 +35,26 @@ class StoreRepair:
         damaged = self._core.replica.damaged
         return damaged is not None and not damaged.has_room
 
+    @property
+    def waits_for_room(self) -> bool:
+        """Whether a pull would be in vain, because the store may not be deleted now, or that would not be enough."""
+        if self.needs_room and not self._are_others_enough():
+            return True
+        now = self._core.clock.monotonic_ms()
+        return bool(self._missing_bytes()) and now < (self._measured_ms or 0) + MEASURE_AGAIN_MS
+
     def explain(self) -> list[str]:
         """Why the repair keeps this node from serving, and what it waits for."""
-        if self._core.replica.damaged is None:
+        if (damaged := self._core.replica.damaged) is None:
             return []
+        state = "its store is outdated" if damaged.is_outdated else "its store is damaged"
         if self._puller.pull is not None:
-            return ["its store is damaged, and is being copied from the leader"]
+            return [f"{state}, and is being copied from the leader"]
         if missing_bytes := self._missing_bytes():
-            return [f"its store is damaged, and the disk lacks {missing_bytes} bytes for a new one: enlarge it"]
+            return [f"{state}, and the disk lacks {missing_bytes} bytes for a new one: enlarge it"]
         if self.needs_room and not self._are_others_enough():
-            return ["its store is damaged, and the disk has no room for two: enlarge it, or start the other members"]
-        return ["its store is damaged, and the repair waits for a leader with an intact one"]
+            return [f"{state}, and the disk has no room for two: enlarge it, or start the other members"]
+        return [f"{state}, and the repair waits for a leader with an intact one"]
 
     def beat(self) -> None:
         """Starts a snapshot pull if one is needed. A leader also opens bulk connections to the peers under repair."""
@@ -56,11 +67,7 @@ class StoreRepair:
         leader, now = core.library.leader, core.clock.monotonic_ms()
         if core.replica.damaged is None or leader is None or now < self._next_ms:
             return
-        if not core.membership.is_intact(leader) or not core.election.hears_live_leader():
-            return
-        if self.needs_room and not self._are_others_enough():
-            return
-        if self._missing_bytes() and now < (self._measured_ms or 0) + MEASURE_AGAIN_MS:
+        if not core.membership.is_intact(leader) or not core.election.hears_live_leader() or self.waits_for_room:
             return
         self._next_ms = now + RETRY_MS
         self._puller.start(source=leader, term=core.library.term)
@@ -68,10 +75,13 @@ class StoreRepair:
     def keep_room(self) -> str | None:
         """Abandons a snapshot that is larger than expected before it fills the disk, and then returns the reason."""
         damaged, pull = self._core.replica.damaged, self._puller.pull
-        if damaged is None or pull is None or pull.is_whole or pull.store.is_trial:
-            return None
         # Free space is checked only after the first write, when any deletion of the damaged store has finished.
-        if not pull.written_count or not damaged.room.is_running_out():
+        if pull is None or pull.is_whole or pull.store.is_trial or not pull.written_count:
+            return None
+        if damaged is None:
+            self._core.on_snapshot_grown()
+            return None
+        if not damaged.room.is_running_out():
             return None
         self._puller.give_up()
         damaged.room.ran_out(pull.size_bytes)

@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 BURST_BYTES = 20 * 1024 * 1024
 """What an incoming store may write at once: a table of LevelDB's whole buffer, and a window of chunks."""
+BURST_SHARE = 10
+"""A burst is at most the disk's size divided by this, because LevelDB's buffer is smaller on a small disk."""
 PAIR_BYTES = 14
 """What a table needs for a pair besides its key and value."""
 
@@ -21,7 +23,7 @@ class FreeSpace(NamedTuple):
 
     @property
     def burst_bytes(self) -> int:
-        return min(BURST_BYTES, self.size // 4)
+        return min(BURST_BYTES, self.size // BURST_SHARE)
 
 
 @dataclass(slots=True)

@@ -185,6 +185,8 @@ class SnapshotInstall:
             core.promise(peer, SnapshotInstalled(frame.term, frame.index))
             core.request_step()
             return
+        if self.repair.waits_for_room:
+            return
         if self.puller.pull is None:
             core.log("snapshot_pull_started", source=peer, term=frame.term, index=frame.index)
         self.puller.start(source=peer, term=frame.term)

@@ -86,6 +86,15 @@ class Backlog:
             for _ in range(PUBLISHERS):
                 group.create_task(publish_until_refused())
 
+    async def fill_completely(self, bytes_min: int) -> None:
+        """Fills the topic until it is refused with at least this many bytes of jobs. A merge may cause a refusal."""
+
+        async def is_full() -> bool:
+            await self.fill()
+            return len(self.unfinished) * JOB_BYTES >= bytes_min
+
+        await until(f"{bytes_min} bytes of jobs are accepted", is_full)
+
     async def finish(self, count: int) -> None:
         """Finishes this many jobs, in the order in which the topic delivers them."""
         goal = self.finished_count + count
@@ -146,5 +155,5 @@ async def on_small_disks(cluster: Cluster, mount: Callable[..., None], mebibytes
     finally:
         sampling.cancel()
         ends = [line for node in nodes for line in node.log.read_text().splitlines() if "process_ended" in line]
-        assert not ends
+        assert not ends, ends
     assert cluster.running == nodes

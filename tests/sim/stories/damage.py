@@ -74,6 +74,16 @@ class DamageCommands(ABC):
         table.content, table.durable = bytearray(100_000), bytearray(100_000)
         directory.names["table"] = directory.durable["table"] = table
 
+    def _fill_disk(self, name: str) -> None:
+        """Leaves the node's disk no room for a snapshot, so that it restarts when it receives one."""
+        host = self._host(name)
+        host.free_bytes, host.disk_bytes, host.has_store_damage = 0, 100, True
+
+    def _expect_store_kept(self, name: str) -> None:
+        """Expects that the store which `crowd` has enlarged is still in place."""
+        if "table" not in store_directory(self._host(name)).names:
+            raise Violation(f"{name} has deleted its store")
+
     def _enlarge(self, name: str) -> None:
         """Gives the node's disk room for a second store."""
         self._host(name).free_bytes = 1 << 40
@@ -85,6 +95,11 @@ class DamageCommands(ABC):
     def _expect_repairing(self, name: str, seconds: str) -> None:
         host = self._host(name)
         self._await(lambda: host.node is not None and node_of(host).raft.is_repairing, seconds)
+
+    def _expect_intact(self, name: str) -> None:
+        """Expects the node to run with its store."""
+        if node_of(self._host(name)).raft.is_repairing:
+            raise Violation(f"{name} has not opened its store")
 
     def _expect_repaired(self, name: str, seconds: str) -> None:
         """Expects the node to be ready with an intact store, on the disk that it had."""
