@@ -109,7 +109,6 @@ class BrokerEngine:
             metrics=self.metrics,
             config_of=self.topic_config,
             may_delay_many=lambda topic: self.views().may_delay_many(topic, limits.capacity),
-            delayed_count=lambda: self._state()[0].state.delays.count,
         )
         self.index_waits = IndexWaits(raft=raft, clock=clock, limits=limits)
         self.freshness = Freshness(raft=raft, clock=clock, limits=limits, metrics=self.metrics, waits=self.index_waits)

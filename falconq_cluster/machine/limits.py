@@ -7,7 +7,7 @@ Rules:
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +103,8 @@ class MachineLimits:
 
     Each takes two keys (P12).
     """
-    delayed_per_topic_max: int = 100_000
-    """Delayed messages of a topic. Part of the published API."""
+    delayed_per_topic_max: int = 10_000_000
+    """Delayed messages of a topic. By default, only `delayed_max` limits them."""
     delayed_max: int = 1_000_000
     """Delayed messages of all topics."""
     release_keys_max: int = 500
@@ -118,3 +118,9 @@ class MachineLimits:
     """Keys and producers on disk, for up to two windows: more than 10,000 new keys a second in windows of 5 minutes."""
     dedupe_max: int = 16_000_000
     """For all topics: about 2 GB of disk, and 4 GB with the longest keys."""
+
+
+def limits_before_v14(limits: MachineLimits) -> MachineLimits:
+    """Returns the limits with the defaults of earlier cluster versions, which had a lower one for delayed messages."""
+    is_default = limits.delayed_per_topic_max == MachineLimits().delayed_per_topic_max
+    return replace(limits, delayed_per_topic_max=100_000) if is_default else limits

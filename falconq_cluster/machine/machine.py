@@ -94,7 +94,7 @@ from falconq_cluster.machine.delivery.key_index import index_appended
 from falconq_cluster.machine.events import Event, OriginOpened
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, MetaRow, OriginRow, decode_row, encode_row
-from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.limits import MachineLimits, limits_before_v14
 from falconq_cluster.machine.operations.access import manage_token
 from falconq_cluster.machine.operations.append import append, append_keyed, append_many
 from falconq_cluster.machine.operations.cleanup import expire
@@ -138,6 +138,7 @@ from falconq_cluster.machine.versions import (
     CLOCK_STEPS_VERSION,
     FIRST_VERSION,
     KEY_QUEUES_VERSION,
+    MANY_DELAYED_VERSION,
     SORTED_CHANGES_VERSION,
     SUPERSEDING_VERSION,
 )
@@ -189,7 +190,7 @@ class Machine:
 
     def __init__(self, reader: Reader, limits: MachineLimits, state: State, meta: MetaRow) -> None:
         self._reader = reader
-        self._limits = limits
+        self._limits, self._limits_before_v14 = limits, limits_before_v14(limits)
         self.state = state
         """Callers may only read this, and what they read is valid only until the next `apply`."""
         self._meta = meta
@@ -283,7 +284,7 @@ class Machine:
 
     @property
     def limits(self) -> MachineLimits:
-        return self._limits
+        return self._limits if self.state.cluster.version >= MANY_DELAYED_VERSION else self._limits_before_v14
 
     @property
     def reader(self) -> Reader:
@@ -329,7 +330,7 @@ class Machine:
     def _tx(self, index: int, stamp_ms: int, elapsed_ms: int) -> Transaction:
         log_time_ms = max(stamp_ms - self.state.clock.offset_ms, self._meta.log_time_ms)
         elapsed_ms = max(elapsed_ms, self._meta.elapsed_ms)
-        return Transaction(self.state, self._reader, self._limits, index, log_time_ms, elapsed_ms)
+        return Transaction(self.state, self._reader, self.limits, index, log_time_ms, elapsed_ms)
 
     def _is_next(self, tx: Transaction, command: Command) -> bool:
         if not command.origin:

@@ -14,7 +14,8 @@ What only old versions or their data need has the version in its name. None of i
   operations/directory.py, and `expect_before_v10` in shards/moves/target.py.
 - Before version 11: `_may_be_there_before_v11` in operations/dead_letters/history.py.
 - Before version 12: `_topic_before_v12` and `_consumer_before_v12` in broker/settings_operations.py.
-- Before version 14: operations/abandoned_before_v14.py, and operations/dead_letters/defaults_before_v14.py.
+- Before version 14: operations/abandoned_before_v14.py, operations/dead_letters/defaults_before_v14.py, and
+  `limits_before_v14` in limits.py.
 - The modules named legacy.py convert data from before release 0.1.0.
 """
 
@@ -223,6 +224,8 @@ NAMED_EXPIRY_VERSION = 14
 """A consumer expires only if it was given an expiry."""
 SOLE_CONSUMER_VERSION = 14
 """A pull creates only the first consumer of a work queue."""
+MANY_DELAYED_VERSION = 14
+"""By default, one topic may have as many delayed messages as all topics together."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

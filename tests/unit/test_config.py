@@ -292,9 +292,8 @@ def test_an_address_is_read_as_it_is_written(host: str, port: int) -> None:
 
 
 def test_a_limit_of_capacity_is_said_in_commands_only_when_it_is_not_that_of_the_machine() -> None:
-    own = {"delayed_per_topic_max": MachineLimits().delayed_per_topic_max}
-    assert capacity_from(load_settings(own)) == Capacity()
-    assert capacity_from(load_settings(own | {"topics_max": 5, "held_max": 7})) == Capacity(topics_max=5, held_max=7)
+    assert capacity_from(load_settings()) == Capacity()
+    assert capacity_from(load_settings({"topics_max": 5, "held_max": 7})) == Capacity(topics_max=5, held_max=7)
 
 
 @pytest.mark.parametrize("given", [{}, {"delayed_max": 5_000_000}])

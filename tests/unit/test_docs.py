@@ -56,8 +56,7 @@ def test_a_setting_can_be_appended_to_the_production_file() -> None:
 
 
 def test_every_limit_of_capacity_is_a_setting_with_the_same_default() -> None:
-    # The machine's defaults are part of stored logs, so a higher default is only that of the setting.
-    limits = asdict(MachineLimits()) | {"delayed_per_topic_max": CEILINGS.delayed_max}
+    limits = asdict(MachineLimits())
     for name, ceiling in msgspec.structs.asdict(CEILINGS).items():
         field = Settings.model_fields[name]
         (most,) = [bound.le for bound in field.metadata if isinstance(bound, Le)]

@@ -17,17 +17,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.broker.limits import BrokerLimits
 from falconq_cluster.broker.proposals.waiters import Waiter
-from falconq_cluster.machine.commands.append import (
-    Append,
-    AppendEach,
-    Appended,
-    AppendMany,
-    AppendManyKept,
-    AppendUnique,
-    Part,
-)
+from falconq_cluster.machine.commands.append import Append, Appended, AppendMany, AppendManyKept, AppendUnique, Part
 from falconq_cluster.machine.commands.base import TopicRequest
-from falconq_cluster.machine.commands.capacity import CEILINGS, Capacity, UseReserve, WithinCapacity
+from falconq_cluster.machine.commands.capacity import Capacity, UseReserve, WithinCapacity
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.deliver import AckAndAppend
 from falconq_cluster.machine.limits import MachineLimits
@@ -47,12 +39,8 @@ It is kept small because cancelling one message rewrites the whole batch, and us
 
 _APPENDS = Append, AppendMany
 """This is a tuple because a union of types would be built again for each message."""
-_OWN_LIMITS = Capacity()
+_OWN_LIMITS = WithinCapacity(Capacity())
 """The machine's default limits, which a command need not carry."""
-_NODE_DEFAULTS = Capacity(delayed_per_topic_max=CEILINGS.delayed_per_topic_max)
-"""The default settings of a node. They differ from the machine's only for a topic with many delayed messages."""
-_FEW_DELAYED = MachineLimits().delayed_per_topic_max // 2
-"""With fewer delayed messages than this, commands in progress take no topic to the machine's limit."""
 
 
 @dataclass(slots=True)
@@ -111,13 +99,11 @@ def batch_operations(
     log_time_ms: int,
     now_ms: int,
     may_delay_many: Callable[[str], bool],
-    delayed_count: int,
 ) -> list[BatchedOperation]:
     """Returns the operations of one command, each with its deadline in log time (P10).
 
     If this node's capacity limits differ from the machine's defaults, an operation that sets them comes first.
-    `may_delay_many` tells whether a topic is far from its limits on delayed messages, and `delayed_count` is their
-    number in all topics.
+    `may_delay_many` tells whether a topic is far from its limits on delayed messages.
     """
     batched: list[BatchedOperation] = []
     # A message may be merged only into the last append for its topic, partition and level. Merging it into an earlier
@@ -154,24 +140,10 @@ def batch_operations(
         merge.add(single, waiter)
     for merge in merges:
         merge.close()
-    if _needs_capacity(limits.capacity, batched, delayed_count):
-        batched.insert(0, BatchedOperation(WithinCapacity(limits.capacity), []))
+    within = WithinCapacity(limits.capacity)
+    if within != _OWN_LIMITS:
+        batched.insert(0, BatchedOperation(within, []))
     return batched
-
-
-def _needs_capacity(capacity: Capacity, batched: list[BatchedOperation], delayed_count: int) -> bool:
-    """Whether the command must carry the node's limits. Doing so always would make a lone publish a sixth dearer."""
-    if capacity != _NODE_DEFAULTS:
-        return capacity != _OWN_LIMITS
-    return delayed_count >= _FEW_DELAYED or any(_has_timing(each.operation) for each in batched)
-
-
-def _has_timing(operation: ClientOperation | WithinCapacity | UseReserve) -> bool:
-    """Whether the operation appends messages with a delay or an expiry."""
-    if isinstance(operation, Append):
-        return isinstance(operation, AppendEach) and any(operation.timing)
-    many = operation.append if isinstance(operation, AckAndAppend) else operation
-    return isinstance(many, AppendMany) and any(any(_timing(part)) for part in many.parts)
 
 
 def _single(operation: ClientOperation) -> Append | Part | None:

@@ -57,12 +57,10 @@ class Proposer:
         metrics: BrokerMetrics,
         config_of: Callable[[str], TopicConfig | None],
         may_delay_many: Callable[[str], bool],
-        delayed_count: Callable[[], int],
     ) -> None:
         self._raft = raft
         self._config_of = config_of
         self._may_delay_many = may_delay_many
-        self._delayed_count = delayed_count
         self._misrouted: list[Waiter] = []
         """Appends refused because their topic gained partitions. They are requeued once no command is outstanding."""
         self._held_up_to = 0
@@ -334,7 +332,6 @@ class Proposer:
             log_time_ms=self._raft.log_time_ms(),
             now_ms=now_ms,
             may_delay_many=self._may_delay_many,
-            delayed_count=self._delayed_count(),
         )
         command = Command(self._raft.node_id, self._epoch, self._next_sequence, [o.operation for o in operations])
         encoded = encode_command(command)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from falconq_cluster.assembly import capacity_from
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.proposals import batching
 from falconq_cluster.broker.proposals.batching import TIMED_COUNT_MAX
-from falconq_cluster.config.settings import load_settings
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, AppendMany, DedupeId, Part
 from falconq_cluster.machine.commands.base import Refused
@@ -260,16 +257,6 @@ def test_a_node_with_limits_of_its_own_says_them_before_what_its_clients_ask_for
     assert command.operations[0] == WithinCapacity(said)
     assert [type(ask.outcome.result) for ask in asks] == [Appended, Appended, Appended, Refused]
     assert cluster["n2"].engine.metrics.operation_count == 4
-
-
-def test_a_node_with_the_default_settings_says_its_limits_only_where_delayed_messages_matter(monkeypatch):
-    monkeypatch.setattr(batching, "_FEW_DELAYED", 2)
-    cluster = settled("n1", "n2", leader="n1", limits=BrokerLimits(capacity=capacity_from(load_settings())))
-    for operation in (append('"a"'), timed('"b"', delay_ms=60_000)) * 2 + (append('"c"'),):
-        cluster["n2"].submit(operation)
-        cluster.settle()
-    said = [type(command.operations[0]) is WithinCapacity for command in commands_of(cluster, "n2")]
-    assert said == [False, True, False, True, True]
 
 
 def test_a_node_with_the_machines_limits_says_nothing():

@@ -153,6 +153,14 @@ def test_a_deleted_topic_takes_its_delayed_messages_with_it_and_a_new_one_of_its
     assert waiting(node) == []
 
 
+@pytest.mark.parametrize(("version", "expected"), [(13, Refused), (14, Appended)])
+def test_from_version_14_on_one_topic_may_use_the_whole_limit(version, expected):
+    node = Node(version=version)
+    for _ in range(100):
+        assert isinstance(node.result(delayed(part(*["m"] * 1000))), Appended)
+    assert isinstance(node.result(delayed(part("one more"))), expected)
+
+
 def test_delayed_messages_are_bounded_in_each_topic_and_in_all():
     node = Node(MachineLimits(delayed_per_topic_max=2, delayed_max=3))
     assert isinstance(node.result(delayed(part("a", "b"), key="k")), Appended)

@@ -1,1 +1,0 @@
-"""An age limit that looks like a size gets a warning, wherever it is written."""
