@@ -1,6 +1,7 @@
 """Runs inside a project, whose worker for the backend `default` is running. The arguments name the scenarios."""
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -350,6 +351,17 @@ def declared_topics():
         assert (found.args, found.task.priority, found.return_value) == ([100], 100, [[100], {}])
         progress = client.job(f"django.retrying.{queue_name}", job_id_of(found)).progress
         assert "samples.echo" not in str(progress), progress
+
+    large = task.using(queue_name="own").enqueue(text := os.urandom(2000).hex())
+    with worker("--backend retrying own"):
+        finished(large)
+    while client.topic("django.retrying.own").stored_count:
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    found = task.get_result(large.id)
+    assert (found.return_value, large.id in repr(found)) == ([[text], {}], True)
+    with TestCase().assertRaisesRegex(NoResult, "too large"):  # noqa: PT027 (the project has no pytest)
+        _ = found.args
 
     without_call = task.using(queue_name="own").enqueue()
     [pulled] = client.pull("django.retrying.own", "django", wait_ms=20_000)

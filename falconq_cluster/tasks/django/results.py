@@ -11,7 +11,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 from django.conf import settings
@@ -57,6 +57,8 @@ class Call(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """The random part of the result's id. Applications put these ids into URLs, and a job's id can be guessed."""
     is_keyed: bool = False
     """Whether the result's id was issued before the publish, so that the job is found by `secret` as its unique key."""
+    lacks_arguments: bool = False
+    """Whether `sealed` has left out the arguments because of their size."""
 
     def load(self, queue_name: str, alias: str) -> Any:
         """Returns the task. Raises: ImportError, and InvalidTask if the name is that of anything else."""
@@ -74,7 +76,9 @@ def sealed(call: Call) -> str:
     """
     data = zlib.compress(msgspec.json.encode(call))
     if len(data) > SEALED_BYTES_MAX:
-        data = zlib.compress(msgspec.json.encode(msgspec.structs.replace(call, args=[], kwargs={})))
+        data = zlib.compress(
+            msgspec.json.encode(msgspec.structs.replace(call, args=[], kwargs={}, lacks_arguments=True))
+        )
     return b64encode(_with_key_stream(data, call.secret)).decode()
 
 
@@ -130,9 +134,29 @@ class Result(base.TaskResult):
         return value
 
 
+def _missing_arguments(result: Result) -> NoReturn:
+    raise NoResult(
+        f"the arguments of task {result.id} were too large to be kept after it succeeded; to keep such arguments, "
+        "declare its topic with workQueue: false"
+    )
+
+
+class ResultWithoutArguments(Result):
+    """A result whose `args` and `kwargs` raise `NoResult`, because empty ones would be wrong."""
+
+    args = kwargs = property(_missing_arguments, lambda _result, _value: None)
+
+    def __post_init__(self) -> None:
+        """Django would normalize the arguments here."""
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(id={self.id!r}, status={self.status!r})"
+
+
 def new_result(task: Any, call: Call, job_id: str) -> Result:
     """Returns the result of a task that has not started."""
-    return Result(
+    kind = ResultWithoutArguments if call.lacks_arguments else Result
+    return kind(
         task=task,
         id=f"{task.queue_name}-{(NO_JOB_ID if call.is_keyed else job_id).replace('.', '-')}-{call.secret}",
         status=Status.READY,
