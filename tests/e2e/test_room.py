@@ -105,9 +105,7 @@ async def test_the_settings_form_stores_what_it_shows_of_a_work_queue(page, clus
     await keep.fill("0")
     assert await saved() == (True, {"bytes": 2_000_000, "acked": True}, "reject", 0)
     await work_queue.uncheck()
-    assert await saved() == (False, {"bytes": 2_000_000, "acked": True}, "reject", 0)
-    await expect(page.locator("dialog[open]")).to_contain_text("Its dead letters no longer count toward its limits.")
-    await page.get_by_role("button", name="Close", exact=True).click()
+    assert await saved() == (False, {"ms": 1_209_600_000, "bytes": 2_000_000}, "reject", 0)
     await work_queue.check()
     assert (await saved())[0]
     await page.get_by_label("overflow").select_option("drop-oldest")

@@ -101,10 +101,8 @@ def test_one_word_makes_a_work_queue_and_keeps_its_limit_of_size(client, caplog)
     for wrong in ({"overflow": "drop-oldest"}, {"retention": {"acked": False}}):
         with pytest.raises(BadRequest, match=r"work ?[qQ]ueue"):
             client.put_topic("t", {"workQueue": True} | wrong)
-    assert "workQueue" not in client.put_topic("t", {"workQueue": False}).settings
-    assert "dead letters no longer count" in caplog.messages[0]
-    client.put_topic("t", {"retention": "30d"})
-    assert "has no 'acked'" in caplog.messages[1]
+    log = client.put_topic("t", {"workQueue": False}).settings
+    assert ("workQueue" in log, log["retention"], log["overflow"]) == (False, {"ms": 604_800_000}, "reject")
 
 
 def test_a_work_queue_may_get_its_settings_from_several_documents(client):
@@ -112,7 +110,7 @@ def test_a_work_queue_may_get_its_settings_from_several_documents(client):
     with pytest.raises(ValueError, match="topic t: 'overflow'"):
         client.apply([queue, {"topics": {"t": {"overflow": "drop-oldest"}}}])
     with pytest.raises(ValueError, match="topic t: 'overflow'"):
-        client.apply([queue, {"topics": {"t": client.put_topic("t").settings}}])
+        client.apply([queue, {"topics": {"t": client.put_topic("t", {"overflow": "drop-oldest"}).settings}}])
     documents = [dead, queue, {"topics": {"t": {"retention": "1GB"}}}]
     assert client.apply(documents)
     assert not client.apply(documents)
@@ -127,15 +125,11 @@ def test_a_declared_work_queue_stays_one_when_its_limit_changes(client):
     assert client.topic("t").settings["retention"] == {"bytes": 2 * 10**9, "acked": True}
 
 
-def test_a_retention_that_hardly_means_what_was_wanted_warns(client, caplog):
+def test_a_size_replaces_the_age_limit_and_drops_nothing(client, caplog):
     changed = client.put_topic("t", {"retention": "10GB"})
-    assert changed.settings["retention"] == {"bytes": 10**10}
+    assert (changed.settings["retention"], changed.settings["overflow"]) == ({"bytes": 10**10}, "reject")
     assert client.put_topic("t", changed.settings).version == changed.version
-    client.put_topic("t", {"overflow": "reject"})
-    client.put_topic("t", {"maxDeliveries": 3})
-    age, finished = caplog.messages
-    assert "age limit of 14 days" in age
-    assert "workQueue" in finished
+    assert not caplog.records
 
 
 def test_settings_take_units_and_create_their_topic(client):

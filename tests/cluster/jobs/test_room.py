@@ -478,12 +478,13 @@ async def test_a_refusal_names_the_consumer_for_which_the_messages_stay(queue):
     assert "its consumer 'forgotten' has no workers, so start one or delete the consumer" in refusal
 
 
-async def test_a_refusal_says_if_acknowledgements_free_no_room(queue):
+async def test_a_full_log_says_what_frees_room_and_takes_messages_again_once_they_are_finished(queue):
     log = queue("log")
-    await log.put(retention={"bytes": "1MiB"}, overflow="reject")
-    await log.finish((await log.fill(50 * ORDER))[0])
-    refusal = await refusal_of(log, 50 * ORDER)
-    assert "its limit retention.bytes is 1048576; it keeps acknowledged messages, so make it a work queue" in refusal
+    await log.put(retention={"bytes": "1MiB"})
+    accepted_count, _ = await log.fill(50 * ORDER)
+    assert "is 1048576; it has no consumers, so start a worker" in await refusal_of(log, 50 * ORDER)
+    await log.finish(accepted_count)
+    assert (await log.fill(50 * ORDER))[0] >= accepted_count
 
 
 async def test_a_waiting_pull_with_a_quota_of_messages_in_flight_gets_a_whole_batch(queue, http, url):
