@@ -138,13 +138,14 @@ def _requested_config(tx: Transaction, operation: SetTopic, topic: TopicState | 
     """Returns the topic's settings with those of the request, before they are validated."""
     if topic is None:
         return with_settings(_default(tx, operation.topic), operation.given)
-    config, given = safe_config(tx.state, topic), operation.given
-    wants_work_queue = operation.later_settings().is_work_queue
+    given, wants_work_queue = operation.given, operation.later_settings().is_work_queue
     if topic.later.is_work_queue and wants_work_queue is None:
         given = for_work_queue(given)
-    elif topic.later.is_work_queue and not wants_work_queue and tx.state.cluster.version >= KEPT_MESSAGES_VERSION:
-        config = replace(config, retention=retention_of_log(config.retention))
-    return with_settings(config, given)
+    config = with_settings(safe_config(tx.state, topic), given)
+    wants_log = wants_work_queue is False and given.retention is None and suits_work_queue(config)
+    if wants_log and tx.state.cluster.version >= KEPT_MESSAGES_VERSION:
+        return replace(config, retention=retention_of_log(config.retention))
+    return config
 
 
 def _drops_by_choice(tx: Transaction, config: TopicConfig) -> bool:

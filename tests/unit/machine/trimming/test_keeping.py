@@ -214,7 +214,8 @@ def test_an_age_limit_on_a_work_queue_drops_no_job(node, retention):
 
 def test_work_queue_is_short_for_acked_with_reject(node):
     assert configure(node, retention=Retention(acked=True)).later.is_work_queue
-    assert not configure(node, overflow=DROP_OLDEST).later.is_work_queue
+    dropping = configure(node, overflow=DROP_OLDEST, later=LaterTopicSettings(is_work_queue=False))
+    assert (dropping.config.retention, dropping.later.is_work_queue) == (Retention(acked=True), False)
     assert configure(node, overflow=REJECT).later.is_work_queue
     log = configure(node, later=LaterTopicSettings(is_work_queue=False))
     assert (log.config, log.later.is_work_queue) == (NEW_TOPIC, False)
