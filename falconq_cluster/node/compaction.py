@@ -25,7 +25,10 @@ from falconq_cluster.storage.disk_errors import stop_for
 from falconq_cluster.storage.store import Store
 
 COMPACTED_BYTES_MIN = 64 << 20
-"""While retention still has more to delete, a compaction starts once this many bytes have been deleted."""
+"""While retention still has more to delete, a compaction starts once this many bytes have been deleted.
+
+A slice's bytes are enough if that is less, because a small disk would otherwise stay low for what is already deleted.
+"""
 LAST_BYTES_MIN = 1 << 20
 """Once retention has nothing more to delete, this many deleted bytes are enough to start a compaction."""
 HOLES_MAX = 10_000
@@ -140,7 +143,7 @@ class Compaction:
             self._tables[table] = min(start, trimmed[0]), max(stop, trimmed[1])
 
     def _consider(self) -> None:
-        least = LAST_BYTES_MIN if self._is_over else COMPACTED_BYTES_MIN
+        least = LAST_BYTES_MIN if self._is_over else min(COMPACTED_BYTES_MIN, self._slice_bytes())
         if self._is_busy or self._is_stopped or (self._size_bytes < least and self._hole_count < HOLES_MAX):
             return
         store, ranges = self._store(), self._ranges

@@ -248,6 +248,15 @@ def test_a_few_deletions_that_span_the_store_are_compacted_in_slices(tmp_path: P
     assert max(written) < 32 * MIB, "one step has needed more than half of the mark"
 
 
+def test_a_small_disk_gets_its_space_back_while_retention_has_more_to_delete(node: Node, monkeypatch) -> None:
+    compacted = []
+    monkeypatch.setattr(LevelStore, "compact", lambda _store, start, stop, _bytes_max: compacted.append((start, stop)))
+    reclaiming = Compaction(lambda: node.store, AtOnce(), node.clock, node.fatal, mark_bytes=lambda: 64 * MIB)
+    trimmed = keys.BATCH + b"a", keys.BATCH + b"b"
+    reclaiming.applied([Erased((trimmed,), 8 * MIB, is_over=False)])
+    assert compacted == [trimmed]
+
+
 def compaction_of_three_ranges():
     """Returns a compaction that has begun, its list of stores, and two functions.
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.cluster.support.backlog import JOB_BYTES, MIB, RARE_EVERY, Backlog, on_small_disks
+from tests.cluster.support.backlog import BATCH_JOBS, JOB_BYTES, MIB, RARE_EVERY, Backlog, on_small_disks
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import stays
 
@@ -27,7 +27,7 @@ async def drain_and_rejoin(cluster: Cluster, mount: Callable[..., None], *, mebi
 
         jobs = Backlog(cluster, "jobs")
         await jobs.create(workQueue=True, fairness="key")
-        await jobs.fill_completely(mebibytes * MIB // 2)
+        await jobs.fill_completely(mebibytes * MIB * 55 // 100)
         report("filled")
 
         await jobs.finish(2 * (len(jobs.unfinished) // RARE_EVERY + 1))
@@ -36,9 +36,13 @@ async def drain_and_rejoin(cluster: Cluster, mount: Callable[..., None], *, mebi
 
         follower = (await cluster.followers())[0]
         assert await asyncio.to_thread(follower.terminate) == 0
-        missed_count = mebibytes * MIB // 6 // JOB_BYTES
-        await jobs.finish(missed_count)
-        await jobs.fill_completely((len(jobs.unfinished) + missed_count // 2) * JOB_BYTES)
+        half_count = mebibytes * MIB // 2 // JOB_BYTES
+        await jobs.finish(len(jobs.unfinished) - half_count)
+        missed_until = jobs.finished_count + half_count // 3
+        while jobs.finished_count < missed_until:
+            await jobs.publish_when_there_is_room(BATCH_JOBS)
+            await jobs.finish(len(jobs.unfinished) - half_count)
+        await jobs.fill()
         follower.start()
         await cluster.wait_ready()
         await cluster.converge()
