@@ -265,8 +265,8 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         "The topic is full",
         is_retryable=True,
         cause="Its `overflow` lets no stored message be removed.",
-        remedy="Raise the limit, or retry later. Settling frees room only if the topic's `retention` has `acked`. "
-        "In a work queue, dead letters count too. If a forward gets this, keep its lease and send it again.",
+        remedy="Raise the limit, or retry once its consumers have finished some messages. Dead letters and kept "
+        "outcomes count too. If a forward gets this, keep its lease and send it again.",
         guide="docs/guides/retention.md#full-topics",
     ),
     ErrorCode(

@@ -7,7 +7,5 @@ topics:
     keepOutcomeMs: 1d
     # A repeated publish, as of a row of the outbox after an outage of the relays, is recognized for this long.
     dedupeWindowMs: 1d
-    # A worker with a mistyped consumer name is refused. It would otherwise run every job a second time.
-    autoCreateConsumers: false
     consumer:
       rate: 20/s

@@ -319,9 +319,8 @@ groups:
             In less than three days, a dead letter that nobody has retried or deleted will reach the topic's age limit
             and be deleted. It may be the only copy of a failed job.
           runbook: >-
-            Read the dead letters with falconq dlq list, and retry or delete them. To keep them for longer, set a longer
-            retention on the topic that the alert names. Setting retention replaces all of that topic's retention
-            limits, so repeat its present size limit if it has one. For an SQS dead-letter queue, raise its
+            Read the dead letters with falconq dlq list, and retry or delete them. To keep them until then, set
+            overflow=reject on the topic that the alert names. For an SQS dead-letter queue, raise its
             MessageRetentionPeriod instead.
       - alert: FalconQDeadLettersNearlyFull
         expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
@@ -333,10 +332,9 @@ groups:
             The alert fires at 50%, because an outage that fails every job can fill the other half within minutes. At
             the limit, the oldest dead letters are deleted to make room for new ones.
           runbook: >-
-            Pause the failing consumer, and retry or delete the dead letters. You can also keep the cluster from ever
-            dropping a dead letter. If the alert names the topic mail.dead, for example, make the topic mail a work
-            queue with a size limit, and then set retention=forever on mail.dead. The dead letters then count toward the
-            size limit of that work queue, which refuses new messages when it is full.
+            Pause the failing consumer, and retry or delete the dead letters. To drop none, set overflow=reject on the
+            topic that the alert names. Then give the topic that they come from overflow=reject and a size limit, toward
+            which its dead letters count.
       - alert: FalconQMessagesLost
         expr: max by (namespace, job, topic) (falconq_topic_recently_lost_messages) > 0
         labels:
@@ -344,14 +342,12 @@ groups:
         annotations:
           summary: The retention of {{ $labels.topic }} has dropped {{ $value }} messages that somebody still needed.
           description: >-
-            In the last 15 minutes, an age or size limit has removed at least one message that a consumer had not
-            settled, a job of a work queue, or a dead letter. The cluster can't bring these messages back, and may drop
-            more. Messages that you purge don't trigger this alert. Some topics are meant to drop messages, so this
-            alert is only a warning. Route it to your pager for the topics that must lose none.
+            In the last 15 minutes, a topic whose overflow drops messages has removed a dead letter, or a message that a
+            consumer had not finished. The cluster can't bring these messages back, and may drop more. Messages that you
+            purge don't trigger this alert.
           runbook: >-
-            Raise the topic's retention at once, or make the topic a work queue, which refuses new messages instead of
-            dropping old ones. For dead letters, see FalconQDeadLettersNearlyFull. To find the affected consumer, read
-            each consumer's field named lost, which counts the messages that it has missed. Start that consumer's
+            Set overflow=reject on the topic, so that it refuses new messages instead of dropping old ones, or raise its
+            retention. Each consumer's field named lost counts the messages that it has missed. Start that consumer's
             workers, or delete the consumer if nobody uses it. If the topic is meant to drop what slow consumers have
             not read, silence this alert for that topic.
       - alert: FalconQTopicNearlyFull

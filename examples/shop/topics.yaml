@@ -4,7 +4,6 @@ topics:
     retention: 1GiB
     fairness: key
     dedupeWindowMs: 1d
-    autoCreateConsumers: false
     consumers:
       billing: {}
   shop.items: *queue

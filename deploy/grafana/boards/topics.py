@@ -51,7 +51,7 @@ KEPT = [
     Panel(
         "Messages kept",
         {"{{topic}} {{priority}}": largest(highest("falconq_topic_stored_messages", "topic, priority", CHOSEN))},
-        "The largest ones. They stay until retention removes them, also when all consumers have them.",
+        "The largest ones. A message stays until every consumer has finished it, or longer in an ordinary topic.",
         alerts=("FalconQDiskLow",),
     ),
     Panel(
@@ -64,7 +64,7 @@ KEPT = [
     Panel(
         "Age of the oldest message kept",
         {"{{topic}} {{priority}}": largest(highest("falconq_topic_oldest_age_seconds", "topic, priority", CHOSEN))},
-        "It levels off at the topic's retention.",
+        "It exceeds the topic's retention while a consumer has not finished that message.",
         "s",
         alerts=("FalconQDiskLow",),
     ),

@@ -1,7 +1,7 @@
 # The queues of the tutorial's shop. A flow must end within keepOutcomeMs, even behind one customer's backlog.
 topics:
   shop.orders:
-    <<: &queue {workQueue: true, retention: 256MiB, keepOutcomeMs: 1d, autoCreateConsumers: false}
+    <<: &queue {workQueue: true, retention: 256MiB, keepOutcomeMs: 1d}
     fairness: key
     # A row of the outbox is stored once if the relays are back within this time.
     dedupeWindowMs: 1d

@@ -93,7 +93,7 @@ async def follow_cli(cluster: Cluster, tmp_path: Path) -> None:
         "retried 1 job",
         "printer +acked +1",
         r"~ topic images\n    partitions: 2 -> 4\n~ consumer images/builder\n    leaseMs: 60000 -> 120000\n",
-        r"    expireAfterMs: 604800000 -> 0\n\+ schedule images/cleanup\n.*\n.*\n\+ topic",
+        r"\+ schedule images/cleanup\n.*\n.*\n\+ topic",
         "no changes\nn2 is now the leader",
         "cluster.backup is intact",
     ):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from pathlib import Path
@@ -30,14 +29,13 @@ until curl -s "$NODE/v1/topics/videos/messages/$id" | grep '"leaseExpiresAt":"' 
 
 
 async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, large, tidy, once, monthly = (text for _, text in fenced("guides/recipes.md", cluster))
+    long_job, large = (text for _, text in fenced("guides/recipes.md", cluster))
     [trigger] = [text for language, text in fenced("reference/formats.md", cluster) if language == "yaml"]
     source = example("python/knative_source.py", cluster)
     (tmp_path / "nodes.py").write_text(example("python/nodes.py", cluster))
     async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
-        await a_large_message_is_a_file(large, tidy, cluster, tmp_path)
-        await a_monthly_job_bills_each_message_once(once, monthly, client, cluster, tmp_path)
+        await a_large_message_is_a_file(large, cluster, tmp_path)
         await an_event_passes_through_a_topic_unchanged(trigger, source, client, tmp_path)
 
 
@@ -61,31 +59,12 @@ async def a_long_job_keeps_its_lease(script: str, client: AsyncClient, cluster: 
     assert is_done(await client.consumer("videos"))
 
 
-async def a_large_message_is_a_file(program: str, tidy: str, cluster: Cluster, folder: Path) -> None:
+async def a_large_message_is_a_file(program: str, cluster: Cluster, folder: Path) -> None:
     share = folder / "share"
     share.mkdir()
     (folder / "holiday.mp4").write_bytes(bytes(2**21))
     written = await run(sys.executable, "-c", program.replace("/srv/films", str(share)), folder=folder, cluster=cluster)
     assert written == "holiday has 2097152 bytes\n"
-    (film,) = share.iterdir()
-    for age_days, is_kept in ((14, True), (17, False)):
-        os.utime(film, times=(film.stat().st_atime, film.stat().st_ctime - age_days * 86400))
-        await run("sh", "-c", tidy.replace("/srv/films", str(share)), folder=folder, cluster=cluster)
-        assert film.exists() == is_kept
-
-
-async def a_monthly_job_bills_each_message_once(
-    once: str, monthly: str, client: AsyncClient, cluster: Cluster, folder: Path
-) -> None:
-    await run("sh", "-ec", once, folder=folder, cluster=cluster)
-    assert (await client.topic("usage")).settings["retention"]["ms"] == 70 * 86_400_000
-    assert (await client.consumer("usage", "billing")).expire_after_ms == 0
-    put_program(folder / ".venv/bin/bill", "#!/bin/sh\ncat >> billed")
-    await client.publish_batch("usage", range(401))
-    await cluster.converge()
-    await run("sh", "-c", monthly, folder=folder, cluster=cluster)
-    assert [json.loads(line)["message"] for line in (folder / "billed").read_text().splitlines()] == [*range(401)]
-    assert is_done(await client.consumer("usage", "billing"))
 
 
 async def an_event_passes_through_a_topic_unchanged(
