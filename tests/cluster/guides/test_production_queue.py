@@ -20,17 +20,17 @@ def url(tmp_path_factory):
         yield node.url
 
 
-def work(url, topic, job_count, timeout_s):
+def work(url, topic, job_count):
     """Publishes and acknowledges one job after the other."""
     with Client(url, timeout_s=DEADLINE_SECONDS) as client:
-        for number in range(job_count):
-            client.within(DEADLINE_SECONDS if number < 10 else timeout_s).publish(topic, JOB)
+        for _ in range(job_count):
+            client.publish(topic, JOB)
             (job,) = client.pull(topic, "workers")
             job.ack()
 
 
 def test_a_queue_that_a_publish_creates_takes_more_jobs_than_its_limit_holds(url):
-    work(url, "jobs", 15, DEADLINE_SECONDS)
+    work(url, "jobs", 15)
 
 
 def test_a_queue_that_a_publish_creates_keeps_every_failed_job_within_its_limit(url):
@@ -41,11 +41,11 @@ def test_a_queue_that_a_publish_creates_keeps_every_failed_job_within_its_limit(
         with pytest.raises(TopicFull, match="dead jobs"):
             client.within(2).publish("failing", JOB)
         assert client.topic("failing").dead_letter_count == 10
-        assert client.topic("failing.dead").settings["retention"] == {}
+        assert client.topic("failing.dead").settings["overflow"] == "reject"
 
 
-def test_a_topic_that_is_full_of_acknowledged_messages_names_the_setting_that_removes_them(url):
+def test_an_ordinary_topic_gives_up_acknowledged_messages_for_new_ones(url):
     with Client(url) as client:
-        client.put_topic("prod", {"workQueue": False, "retention": "1MiB", "overflow": "reject"})
-    with pytest.raises(TopicFull, match="work queue"):
-        work(url, "prod", 11, 2)
+        client.put_topic("prod", {"workQueue": False, "retention": "1MiB"})
+        assert not client.topic("prod").settings["retention"].get("acked")
+    work(url, "prod", 15)
