@@ -144,7 +144,7 @@ async def watched(tmp_path: Path, http: Http) -> AsyncIterator[Cluster]:
         assert (await http.call("PUT", f"{topics}/stuck/schedules/often", json=schedule)).status == 201
         assert (await http.call("POST", f"{topics}/stuck/consumers/c/pull", json={"waitMs": 20_000})).status == 200
         await dead_letters(http, (await cluster.leader()).url, "failed", 2)
-        limits = {"retention": {"ms": 10**9, "messages": 10}}
+        limits = {"retention": {"ms": 10**9, "messages": 10}, "overflow": "drop-oldest"}
         assert (await http.call("PATCH", f"{topics}/failed.dead", json=limits)).status == 200
         yield cluster
     finally:

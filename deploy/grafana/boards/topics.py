@@ -72,7 +72,7 @@ KEPT = [
         "Delayed messages",
         {"{{topic}}": largest(highest("falconq_topic_delayed_messages", "topic", CHOSEN))},
         "They wait for the time when they are due, by log time.",
-        alerts=("FalconQLogTimeDiffers",),
+        alerts=("FalconQDelayedNearlyFull", "FalconQLogTimeDiffers"),
     ),
 ]
 EXPIRY = f"min by (topic) ({of('falconq_topic_dead_letter_expiry_seconds', CHOSEN)})"
@@ -110,7 +110,7 @@ ROOM = [
     Panel(
         "Time until a dead letter expires",
         {"{{topic}}": f"bottomk({LARGEST}, {EXPIRY})"},
-        "A dead-letter topic with an age limit appears while it has a letter that nobody has handled.",
+        "A dead-letter topic that drops by age appears while it has a letter that nobody has handled.",
         "s",
         alerts=("FalconQDeadLettersExpire",),
     ),
