@@ -73,8 +73,11 @@ def frees_early_past_one_consumer() -> Patches:
 
 
 def frees_without_need() -> Patches:
-    """A log that has an age limit and room is treated as crowded."""
-    return [(owner, "is_crowded", keeping.makes_room) for owner in (retention, retention_scan)]
+    def has_size_limit(state: Any, topic: TopicState) -> bool:
+        limits = topic.config.retention
+        return keeping.makes_room(state, topic) and bool(limits.messages or limits.bytes)
+
+    return [(owner, "is_crowded", has_size_limit) for owner in (retention, retention_scan)]
 
 
 def never_frees_early() -> Patches:

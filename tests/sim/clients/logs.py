@@ -134,6 +134,7 @@ class Logs(BrokerClients):
         set_disks(self._cluster, is_low=True)
         self._await("finished messages make room on low disks", self._has_only_stragglers)
         set_disks(self._cluster, is_low=False)
+        self._await("the nodes know that their disks have room", self._have_disks_room)
         self._straggler = b""
         self._await("the consumers finish all messages", self._is_drained)
         self._is_working = False
@@ -168,6 +169,9 @@ class Logs(BrokerClients):
         views = self._views()
         stored = views.peek(TOPIC, partition=None, offset=0, count=1000) if views else None
         return stored is not None and all(each.message == self._straggler for each in stored)
+
+    def _have_disks_room(self) -> bool:
+        return not any(host.node.node.raft.disks_low() for host in self._cluster.live_hosts())
 
     def _is_drained(self) -> bool:
         views = self._views()
