@@ -197,7 +197,7 @@ class Settings(FromAllSources):
     disk_low_bytes: int = Field(
         1024 * MIB,
         ge=0,
-        description="Free disk space below which new work is refused; at most a quarter of a disk of 96 MiB or more. "
+        description="Free disk space below which new work is refused; at most a quarter of a disk of 192 MiB or more. "
         "Accepted work may use half of it.",
     )
     leader_fallback_ms: int = Field(

@@ -44,8 +44,8 @@ SHARE_MAX = 4
 
 A quarter is kept free because compaction needs room for a second copy of what it rewrites.
 """
-MERGE_BYTES = 24 << 20
-"""LevelDB rewrites its whole first level at once, which has 10 MiB and more however small the disk is.
+MERGE_BYTES = 48 << 20
+"""LevelDB rewrites its first two levels at once, which reach 35 MiB under large writes however small the disk is.
 
 A disk whose quarter is less than this keeps this much free instead, or three eighths if that is less still.
 """

@@ -70,8 +70,8 @@ def test_the_mark_of_a_small_disk_is_a_quarter_of_it_and_zero_is_never_reached()
 
 
 def test_a_tiny_disk_keeps_room_for_a_merge_of_the_store():
-    marks = [Space(0, size * MIB).mark(1000 * MIB) // MIB for size in (32, 64, 96, 128)]
-    assert marks == [12, 24, 24, 32]
+    marks = [Space(0, size * MIB).mark(1000 * MIB) // MIB for size in (64, 128, 192, 256)]
+    assert marks == [24, 48, 48, 64]
 
 
 def test_a_disk_is_measured_before_its_time_once_the_journal_has_written_a_share_of_the_mark():
