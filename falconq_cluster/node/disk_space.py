@@ -4,6 +4,7 @@ Rules:
 - The mark is the free space below which the disk is low. It leaves room for the journal, the flushes and the
   compactions that consuming and retention need.
 - Jobs that were already accepted may still write until the free space falls to half of the mark (machine/room/).
+- The disk is *tight* from twice the mark on. Finished messages are then removed early, so that they cause no refusal.
 - New work is taken again once the free space exceeds the mark by a quarter.
 - The disk is measured twice a second, and whenever the journal has taken a small share of the mark since the last time.
 - On a small disk, the node's own files and its commands in flight are limited to shares of the disk. Otherwise they
@@ -110,6 +111,7 @@ class DiskWatch(Periodic):
         self._depth = Depth.WITHIN
         self._unmeasured_bytes = 0
         self.mark_bytes = 0
+        self.is_tight = False
 
     def note_written(self, size_bytes: int) -> None:
         """Counts bytes that the journal has written, and measures at once if there are enough of them."""
@@ -122,6 +124,7 @@ class DiskWatch(Periodic):
         self._unmeasured_bytes = 0
         space = self._measure()
         before, self.mark_bytes = self._depth, space.mark(self._low_bytes)
+        self.is_tight = space.free < 2 * self.mark_bytes
         self._depth = space.depth(self._low_bytes, was_low=bool(before))
         if bool(self._depth) != bool(before):
             self._log("disk_has_room" if before else "disk_low", free_bytes=space.free, mark_bytes=self.mark_bytes)

@@ -173,6 +173,7 @@ class Node:
             log=parts.log,
             changed=self._disk_space_changed,
         )
+        self.engine.upkeep.retention.is_disk_tight = lambda: self._disk_watch.is_tight
         core.on_written, core.on_status = self._disk_watch.note_written, self.engine.disks_changed
         self.data_check = DataCheck(
             self.replica,

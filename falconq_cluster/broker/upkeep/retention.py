@@ -9,7 +9,8 @@ Rules:
 - A topic that grows too large is trimmed at once. If removing settled messages may be enough, it is first scanned for
   them. For age and settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one
   loop iteration.
-- While the disks are low, and once after a log has refused a write, its settled messages go whatever their age.
+- A log's settled messages go whatever their age while the leader's disk is tight or a majority's are low, and once
+  after the log has refused a write.
 - A topic is not scanned again until what its last scan found is applied, so that a scan knows of all settled messages
   that the topic still has (P15).
 """
@@ -59,6 +60,8 @@ class RetentionSweep(Duty):
     def __init__(self, *, raft: RaftView, machine: Callable[[], Machine], clock: Clock, limits: BrokerLimits) -> None:
         super().__init__(raft, clock)
         self._machine, self._limits = machine, limits
+        self.is_disk_tight: Callable[[], bool] = lambda: False
+        """Tells whether this node's disk is getting full (node/disk_space.py)."""
         self._pause, self._rest_alarm = self._new_alarm(self.consider), self._new_alarm(self._rested)
         self._scan_alarm, self._sweep_alarm = self._new_alarm(self._continue_scan), self._new_alarm(self._sweep)
         self._over: dict[str, None] = {}
@@ -280,7 +283,7 @@ class RetentionSweep(Duty):
             is_waiting = any(name in each for each in (self._found, self._settled, self._full, self._proposed))
             if is_waiting:
                 continue
-            is_room_short = name in self._refusing or bool(self._raft.disks_low())
+            is_room_short = name in self._refusing or self.is_disk_tight() or bool(self._raft.disks_low())
             self._refusing.discard(name)
             self._early.discard(name)
             if name in machine.state.trimmable:

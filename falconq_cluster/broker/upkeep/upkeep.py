@@ -75,14 +75,14 @@ class Upkeep:
         self._metrics = metrics
         self.noticed: Callable[[Notable], None] = lambda _event: None
         """Called with each notable event."""
-        self._retention = RetentionSweep(raft=raft, machine=machine, clock=clock, limits=limits)
+        self.retention = RetentionSweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._expiry = ExpirySweep(raft=raft, machine=machine, clock=clock, limits=limits)
         self._delayed = DelayedRelease(raft=raft, state=lambda: machine().state, clock=clock)
         self._schedules = ScheduleRunner(raft=raft, views=views, clock=clock, limits=limits, waits=room_waits)
         self._flows = FlowRunner(raft=raft, views=views, clock=clock)
         self.schedule_shares = self._schedules.shares
         self.ticks = Ticks(raft=raft, machine=machine, clock=clock)
-        self._duties = (self._retention, self._expiry, self._delayed, self._schedules, self._flows, self.ticks)
+        self._duties = (self.retention, self._expiry, self._delayed, self._schedules, self._flows, self.ticks)
 
     def take(self) -> list[bytes]:
         """On the leader: the upkeep commands to append now."""
@@ -100,24 +100,24 @@ class Upkeep:
                     if self._flows.watched:
                         self._flows.changed(event)
                 case Erased():
-                    self._retention.erased(event.count, keeps_up=event.keeps_up)
+                    self.retention.erased(event.count, keeps_up=event.keeps_up)
                     self._count_trimmed(event)
                 case TopicPurged():
                     self._flows.topic_changed(event.topic)
-                    self._retention.consider()
+                    self.retention.consider()
                     self._count_trimmed(event)
                     self.noticed(event)
                 case TopicDeleted():
                     self._flows.topic_changed(event.topic)
-                    self._retention.consider()
+                    self.retention.consider()
                     # A topic that has moved to another shard is not reported as deleted.
                     if not is_foreign(self._machine().state, event.topic):
                         self.noticed(event)
                 case ConsumerUnlinked():
                     self._flows.consumer_unlinked(event)
-                    self._retention.consider()
+                    self.retention.consider()
                 case KeysExpired():
-                    self._retention.consider()
+                    self.retention.consider()
                 case ClockSetBack():
                     self.consider()
                     self.noticed(event)
@@ -154,7 +154,7 @@ class Upkeep:
                     self._metrics.expired_message_count += event.count
                 case _:
                     pass
-        self._retention.changed(events)
+        self.retention.changed(events)
 
     def _count_runs(self, event: SchedulesRan) -> None:
         if not self._raft.is_leader:

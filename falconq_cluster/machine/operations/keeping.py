@@ -4,9 +4,9 @@ Rules (P15):
 - With the overflow `reject`, which is the default, the limits of age and size remove only finished messages. A topic
   without consumers has none, and a topic that is full of unfinished messages refuses publishes (room/admission.py).
 - With `retention.acked`, finished messages go at once. Any other topic is a *log*, which keeps them until they reach
-  its age limit, or until it is *crowded*, which means that it exceeds a limit of size.
-- The leader also has finished messages removed *early*, with `NeedRoom`, while the disks are low or after their topic
-  has refused a write. Only a log whose retention is forever keeps them even then.
+  its age limit, or until it is *crowded*, which means that it has used three quarters of a limit of size.
+- The leader also has finished messages removed *early*, with `NeedRoom`, when the disks are getting full or
+  after their topic has refused a write. Only a log whose retention is forever keeps them even then.
 """
 
 from __future__ import annotations
@@ -36,14 +36,15 @@ def makes_room(state: State, topic: TopicState) -> bool:
 
 
 def is_crowded(state: State, topic: TopicState) -> bool:
-    """Whether the topic is a log that must remove finished messages to get within its limits of size.
+    """Whether the topic is a log that must remove finished messages, because it has used three quarters of a limit.
 
-    Finished messages count toward the quota `storedBytes` until they are gone, so they leave a quarter of it free.
+    The last quarter takes new messages meanwhile. So a write seldom depends on how many of the others are finished,
+    which is known only roughly if there are several consumers.
     """
-    retention, quota = topic.config.retention, topic.quotas.stored_bytes
+    retention = topic.config.retention
     is_over = (
-        0 < retention.messages < topic.retained_count
-        or 0 < retention.bytes < topic.retained_bytes + topic.outcomes.size_bytes
-        or 0 < 3 * quota < 4 * topic.stored_bytes
+        0 < 3 * retention.messages < 4 * topic.retained_count
+        or 0 < 3 * retention.bytes < 4 * (topic.retained_bytes + topic.outcomes.size_bytes)
+        or 0 < 3 * topic.quotas.stored_bytes < 4 * topic.stored_bytes
     )
     return is_over and makes_room(state, topic)

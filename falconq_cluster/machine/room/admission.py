@@ -162,10 +162,19 @@ def _refusal(
 
 
 def fullest(state: State, topic: TopicState) -> Usage | None:
-    """Returns the usage of the topic's fullest limit among those that refuse publishes, or None if it has none."""
+    """Returns the usage of the topic's fullest limit among those that refuse publishes, or None if it has none.
+
+    The settled messages of a log are left out, since they give way.
+    """
     if topic.is_dead_letters:
         return None  # Dead letters enter it whatever its limits are.
-    return max(_refusing_limits(state, topic), key=lambda each: (each.used << 32) // each.most, default=None)
+    usages = _refusing_limits(state, topic)
+    if topic.retained_count and makes_room(state, topic):
+        retention, quota = topic.config.retention, stored_usage(topic)
+        size = topic.retained_bytes * settled_by_all(topic) // topic.retained_count
+        quota = quota._replace(used=quota.used - size)
+        usages = [each for each in (quota, *_usages(state, topic, (retention.messages, retention.bytes))) if each.most]
+    return max(usages, key=lambda each: (each.used << 32) // each.most, default=None)
 
 
 def _refusing_limits(state: State, topic: TopicState) -> list[Usage]:

@@ -315,11 +315,13 @@ class KeepModel:
         if not is_log(topic.config) or self._now.version < KEPT_MESSAGES_VERSION:
             return gone
         unfinished = [message for message in gone if not self._is_finished(topic, message, views)]
-        # The limit must still have been exceeded before the last batch went.
+        # Three quarters of the limit must still have been exceeded before the last batch went.
         finished_count = len(gone) - len(unfinished)
         count = len(list(topic.kept())) - max(finished_count - BATCH_COUNT_MAX, 0)
         size = count * RECORD_BYTES + max(self._history_bytes.get(topic.name, (0,)))
-        is_crowded = self.is_safe(topic) and (count > topic.kept_max or 0 < topic.config.retention.bytes < size)
+        is_crowded = self.is_safe(topic) and (
+            count > 0.75 * topic.kept_max or 0 < 0.75 * topic.config.retention.bytes < size
+        )
         return unfinished if is_crowded or topic.name in self._short_of_room else gone
 
     def _is_unneeded(self, topic: KeptTopic, message: Message, views: Views) -> bool:

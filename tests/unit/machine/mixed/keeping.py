@@ -52,11 +52,11 @@ def sizes_of(state):
 
 
 def is_crowded(state, sizes):
-    """Whether a topic that holds this much exceeds its retention, or three quarters of its quota."""
+    """Whether a topic that holds this much exceeds three quarters of its retention or its quota."""
     retention, size = state.config.retention, sizes.message_bytes + sizes.outcome_bytes
     return (
-        0 < retention.messages < sizes.count
-        or 0 < retention.bytes < size
+        0 < retention.messages * 0.75 < sizes.count
+        or 0 < retention.bytes * 0.75 < size
         or 0 < state.quotas.stored_bytes * 0.75 < size + sizes.delayed_bytes
     )
 

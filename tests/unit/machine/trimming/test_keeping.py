@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from falconq_cluster.broker.room.fill import fill_of
 from falconq_cluster.machine.commands.append import Appended
 from falconq_cluster.machine.commands.cluster import RaiseVersion
 from falconq_cluster.machine.commands.consumers import (
@@ -126,7 +127,31 @@ def test_finished_messages_cause_no_refusal_and_the_newest_of_them_stay(node, re
         node.consume()
         if number % 50 == 49:
             upkeep(node)
-    assert [int(message) for message in kept(node)] == list(range(196, 300))
+    assert [int(message) for message in kept(node)] == list(range(222, 300))
+
+
+def test_consumers_that_are_equally_far_behind_cause_no_refusal(node):
+    configure(node, retention=Retention(messages=100))
+    publish_each(node, *["m"] * 55)
+    for _ in range(200):
+        assert [len(node.consume(1, consumer=name)) for name in "abc"] == [1, 1, 1]
+        node.publish("m")
+        upkeep(node)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"retention": Retention(messages=105)},
+        {"retention": Retention(bytes=MIB)},
+        {"later": LaterTopicSettings(quotas=Quotas(stored_bytes=MIB))},
+    ],
+)
+def test_the_fill_of_a_log_counts_only_its_unfinished_messages(node, given):
+    configure(node, **given)
+    publish_each(node, *["x" * 10_000] * 70)
+    node.consume(49)
+    assert fill_of(node.machine.state, node.machine.state.topics["t"]) == pytest.approx(0.2, abs=0.01)
 
 
 def test_finished_messages_behind_an_unfinished_one_give_way_too(node):
@@ -137,7 +162,7 @@ def test_finished_messages_behind_an_unfinished_one_give_way_too(node):
         node.publish(str(number))
         assert settle(node, SettleKind.ACK, *places(node.result(lease_pull(1)))) == 1
         upkeep(node)
-    assert kept(node) == ["straggler", *map(str, range(41, 50))]
+    assert kept(node) == ["straggler", *map(str, range(44, 50))]
 
 
 def test_a_large_write_fits_once_its_refusal_has_had_the_finished_messages_removed(node):
