@@ -1505,7 +1505,8 @@ def test_topics_and_rates_are_set_and_durations_take_units(script):
     const { rate } = await client.putConsumer(name, "c", { rate: "100/min" });
     assert.deepEqual([rate, (await client.consumer(name, "c")).rate], [{ messages: 100, perMs: 60_000 }, rate]);
     await client.putTopic(name, { retention: "10GB", leaseMs: "2m", defaultPriority: "high" });
-    assert.match(warnings.join(), /age limit of 14 days/);
+    await client.putTopic(`${name}.dead`, { retention: "10GB" });
+    assert.match(warnings.join(), /does not limit the dead letters/);
     await client.putTopic(name, { workQueue: true });
     const { retention, leaseMs } = await client.topic(name);
     assert.deepEqual([retention, leaseMs], [{ bytes: 1e10, acked: true }, 120_000]);

@@ -39,7 +39,7 @@ from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
-from tests.history import RELEASE_0_4_0, RELEASE_0_5_0
+from tests.history import RELEASE_0_5_0
 
 ADMIN = "an-admin-token-for-these-tests"
 MakeApp = Callable[..., Any]
@@ -140,12 +140,11 @@ def test_an_age_limit_is_removed_only_if_it_would_drop_results(make_app: MakeApp
     assert limits() == {"bytes": 1 << 30}
 
 
-@pytest.mark.parametrize("release", [RELEASE_0_4_0, RELEASE_0_5_0])
 def test_earlier_nodes_take_the_writes_of_a_task_and_keep_an_age_limit_for_results(
-    make_app: MakeApp, tmp_path: Path, release: str
+    make_app: MakeApp, tmp_path: Path
 ) -> None:
     old = Node("old", tmp_path, free_ports(1)[0], 0)
-    old.start(**earlier_release(release, tmp_path).environment)
+    old.start(**earlier_release(RELEASE_0_5_0, tmp_path).environment)
     address = old.url.replace("http", "falconq")
     try:
         with Client(old.url, timeout_s=DEADLINE_SECONDS) as client, accepted.processing(accepted.AcceptedTask("task")):
@@ -153,8 +152,6 @@ def test_earlier_nodes_take_the_writes_of_a_task_and_keep_an_age_limit_for_resul
             make_app(address=address).send_task("sent", ignore_result=True)
             topic = client.topic("celery")
             assert (topic.stored_count, topic.settings["retention"]["acked"]) == (1, True)
-            if release == RELEASE_0_4_0:
-                return  # The result backend needs 0.5.0.
             for expires_s, retention_ms in (60, 3_600_000), (7200, 10_800_000), (60, 10_800_000):
                 make_app(address=address, result_expires=expires_s).backend.mark_as_done(uuid4().hex, 1)
                 make_app(address=address, result_expires=None).backend.forget("another")
