@@ -18,7 +18,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 from falconq_cluster.client import Client
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import FIRST_VERSION
 from tests.cluster.support.pages import DOCS, put_program
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -170,7 +170,7 @@ class Installation:
             (machine.root / "installed").write_text(str(source))
             machine.run(block(production, "systemctl enable"))
         with self.client("admin-token") as admin:
-            wait_for("the cluster has formed", lambda: admin.cluster().cluster_version == LATEST_VERSION)
+            wait_for("the cluster has formed", lambda: (admin.cluster().cluster_version or 0) > FIRST_VERSION)
         self.wait_until_ready()
         self.run(block(production, "./tokens.sh"))
 

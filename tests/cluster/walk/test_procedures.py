@@ -15,6 +15,7 @@ import pytest
 
 from falconq_cluster import __version__
 from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.waiting import wait_for
 from tests.cluster.walk.installation import ROOT, block, blocks, page
 from tests.history import LAST_RELEASE, export
@@ -72,6 +73,8 @@ def upgrade(installation):
     assert __version__ not in releases()
     on_each_machine(installation, block(page("upgrade.md"), "pip install"))
     assert releases() == {__version__}
+    with installation.client("admin-token") as admin:
+        wait_for("the cluster version has risen", lambda: admin.cluster().cluster_version == LATEST_VERSION)
 
 
 def renew_certificates(installation):
