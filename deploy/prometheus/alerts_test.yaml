@@ -754,8 +754,9 @@ tests:
                 Enlarge the volumes, or free room in the largest topics, which the alert and falconq topic list name. A
                 message stays until every consumer has finished it, so start the workers of the consumer that is behind,
                 or delete that consumer if nobody uses it. A topic without consumers keeps everything, so purge it if
-                nobody will read it. Retry or delete dead letters. To delete the stored results of jobs, run falconq
-                topic delete-outcomes. Never delete a node's files to make room.
+                nobody will read it. A shorter retention frees finished messages. Retry or delete dead letters. To
+                delete the stored results of jobs, run falconq topic delete-outcomes. Never delete a node's files to
+                make room.
 
   - name: Healthy shards with logs of different lengths are silent
     interval: 15s

@@ -133,8 +133,8 @@ spec:
               Enlarge the volumes, or free room in the largest topics, which the alert and falconq topic list name. A
               message stays until every consumer has finished it, so start the workers of the consumer that is behind, or
               delete that consumer if nobody uses it. A topic without consumers keeps everything, so purge it if nobody
-              will read it. Retry or delete dead letters. To delete the stored results of jobs, run falconq topic
-              delete-outcomes. Never delete a node's files to make room.
+              will read it. A shorter retention frees finished messages. Retry or delete dead letters. To delete the
+              stored results of jobs, run falconq topic delete-outcomes. Never delete a node's files to make room.
         - alert: FalconQDiskFillsSoon
           expr: predict_linear(falconq_disk_free_bytes[1h], 4 * 3600) < 0 and falconq_disk_free_bytes / falconq_disk_size_bytes < 0.4
           for: 15m
