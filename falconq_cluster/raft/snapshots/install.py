@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.errors import StopProcess
+from falconq_cluster.machine.room.rule import Depth
 from falconq_cluster.raft.core import Core
 from falconq_cluster.raft.frames import (
     Frame,
@@ -36,7 +37,7 @@ SECOND_OPINION_MS = 500
 CUT_AGAIN_MS = 1000
 JOURNAL_PINNED_TIMES = 4
 """Followers and transfers keep the journal up to this many times its usual size, or, while the disk has
-room, up to a snapshot's size."""
+room, up to a snapshot's size. A disk that has used half of its reserve keeps no more than the usual size."""
 
 
 class SnapshotInstall:
@@ -325,7 +326,9 @@ class SnapshotInstall:
         is_large = journal.bytes_on_disk > core.times.journal_bytes_max
         index = flushed if is_large else flushed - core.times.journal_keep_entries
         size_bytes = journal.bytes_on_disk
-        is_bearable = size_bytes < JOURNAL_PINNED_TIMES * core.times.journal_bytes_max
+        # The others go on taking messages while they have room, so entries kept for them could fill this disk alone.
+        is_disk_short = core.membership.disk_depth > Depth.RESERVE
+        is_bearable = size_bytes < (1 if is_disk_short else JOURNAL_PINNED_TIMES) * core.times.journal_bytes_max
         needed: list[int | None] = []
         if is_bearable:
             needed = [self.server.pinned_index(0), self._needed_index()]

@@ -138,6 +138,23 @@ def test_a_store_that_grows_while_it_is_pulled_keeps_the_journal_behind_the_snap
     assert bench.node.journal.bytes_on_disk < size_bytes
 
 
+@pytest.mark.parametrize(("depth", "is_kept"), [(Depth.RESERVE, True), (Depth.LAST_RESERVE, False)])
+def test_a_leader_whose_reserve_runs_out_keeps_no_large_journal_for_a_follower(
+    make_bench: MakeBench, depth: Depth, *, is_kept: bool
+):
+    bench = make_bench(times=RaftTimes(flush_entries=5, journal_keep_entries=0, journal_bytes_max=8000))
+    bench.lead()
+    publish_to(bench, 60)
+    held = bench.last_index
+    bench.ack("n3", held)
+    bench.receive("n3", f.KeepaliveReply(bench.library.term, 1))
+    publish_to(bench, 6)
+    assert 8000 < bench.node.journal.bytes_on_disk < JOURNAL_PINNED_TIMES * 8000
+    bench.driver.core.membership.disk_depth = depth
+    bench.driver.installing.cut_journal()
+    assert (bench.node.journal.first_index <= held) == is_kept
+
+
 @pytest.mark.parametrize("end", ["the follower is gone", "the disk is low"])
 def test_a_follower_that_answers_keeps_the_journal_up_to_the_size_of_the_store(make_bench: MakeBench, end: str):
     """After a snapshot it reads the journal that was kept for it, which can take longer than the transfer's pin."""
