@@ -364,7 +364,7 @@ LONG = (
     long(
         "large-disks",
         "Three full disks of 1 GiB are drained out of order, and a follower rejoins",
-        f"{PYTEST} -s tests/cluster/disks/large_disks.py",
+        f"{PYTEST} -s tests/large_disks.py",
         packages=BASICS,
     ),
     long(

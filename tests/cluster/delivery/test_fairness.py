@@ -114,6 +114,6 @@ async def test_a_task_of_each_library_has_its_key(url, client):
     taskiq = TaskiqBroker(url, topic="of-taskiq")
     await taskiq.register_task(lambda: None, "note").kicker().with_labels(partition_key=17).kiq()
     await taskiq.shutdown()
-    tasks = [client.pull(f"of-{name}", "c")[0] for name in ("celery", "dramatiq", "taskiq")]
+    tasks = [client.pull(f"of-{name}", name)[0] for name in ("celery", "dramatiq", "taskiq")]
     assert [task.partition_key for task in tasks] == ["17"] * 3
     assert tasks[0].message["headers"]["partition_key"] == "17", "Celery sends only the headers again with a retry"

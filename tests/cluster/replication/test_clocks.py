@@ -157,7 +157,7 @@ async def test_a_worker_that_was_off_for_eight_days_does_not_run_its_finished_jo
     await cluster.wait_ready()
     async with AsyncClient(cluster["n1"].url, timeout_s=DEADLINE_SECONDS) as client:
         await client.put_topic("jobs")
-        assert await client.pull("jobs", "idle") == []
+        await client.put_consumer("jobs", "idle", {"expireAfterMs": "7d"})
         await client.publish_batch("jobs", [1, 2, 3])
         for job in await client.pull("jobs", "worker", count=3):
             await job.ack()
@@ -166,7 +166,7 @@ async def test_a_worker_that_was_off_for_eight_days_does_not_run_its_finished_jo
         async def has_idle_expired():
             return "idle" not in [each.consumer for each in await client.consumers("jobs")]
 
-        await until("the consumer without finished jobs has expired", has_idle_expired)
+        await until("the consumer with an expiry has expired", has_idle_expired)
         await client.publish("jobs", 4)
         assert [job.message for job in await client.pull("jobs", "worker", count=10)] == [4]
 

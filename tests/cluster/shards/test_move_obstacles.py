@@ -223,7 +223,7 @@ async def test_a_move_needs_consent_for_fewer_replicas_and_leaves_the_target_fre
                     await client.publish("large", os.urandom(680_000))
                 refused = await cluster.run("shard", "drain", "shard-0", code=65)
                 assert "would have 1 copy in shard-1" in refused.stderr
-                assert "the families have 54 MB, and shard-1 can spare room for 13 MB" in refused.stderr
+                assert "the families have 54 MB, and shard-1 can spare room for 6 MB" in refused.stderr
                 assert (await client.shards()).named("shard-0").open
 
                 moving = asyncio.create_task(cluster.run("shard", "move", "large", "shard-1", "--force", code=65))

@@ -1,4 +1,4 @@
-"""The scenario of test_rejoining.py on disks of 1 GiB, where one compaction could need more than the reserve.
+"""The scenario of cluster/disks/test_rejoining.py on disks of 1 GiB, where a compaction could exceed the reserve.
 
 The disks take 3 GiB of memory. Run it with `.ci/run large-disks`.
 """
@@ -9,8 +9,11 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.cluster.conftest import http, make_cluster, mounted
 from tests.cluster.disks.test_rejoining import drain_and_rejoin
 from tests.cluster.support.harness import Cluster
+
+__all__ = ["http", "make_cluster", "mounted"]
 
 
 @pytest.mark.root
