@@ -288,7 +288,7 @@ class SettledScan:
             self._note_expiries(level, messages)
             for each in chunk:
                 if not each.batch.is_gap:
-                    if self._is_worthwhile(each) and (settled := self._take(each, budget, spans)):
+                    if self._is_worthwhile(each) and (settled := self._take(each, level, spans)):
                         naming.add(each, settled)
                         has_expired = has_expired or each.is_expired
                 elif each.batch.base > seen_to:  # Two spans may have the same neighbour.
@@ -406,16 +406,20 @@ class SettledScan:
             return bool(candidate.settled)
         return self.topic.config.retention.messages > 0 or bool(self.machine.state.byte_limits_of(self.topic))
 
-    def _take(self, candidate: _Candidate, budget: Budget, spans: list[_Span]) -> int:
+    def _take(self, candidate: _Candidate, level: LevelState, spans: list[_Span]) -> int:
         """Returns the bits of the settled messages that the command has room for.
 
         If some don't fit, the batch goes back into `spans`.
         """
-        batch, settled = candidate.batch, 0 if budget.is_spent else candidate.settled
+        batch, budget = candidate.batch, self.budget
+        # The command skips trimmed messages. If they used up its cuts, the same batch would be named for ever.
+        trimmed_count = max(level.trimmed_to - batch.base, 0)
+        wanted = candidate.settled >> trimmed_count << trimmed_count
+        settled = 0 if budget.is_spent else wanted
         cuts, cuts_max = cuts_of(settled, batch.record_count), max(self.machine.limits.trim_keys_max // _PIECE_KEYS, 2)
         if len(cuts) > cuts_max:
             settled &= (1 << cuts[cuts_max]) - 1
-        if settled != candidate.settled:
+        if settled != wanted:
             spans.append((batch.base, batch.end))
             budget.keys_left = min(budget.keys_left, 0)
         if settled:

@@ -64,6 +64,11 @@ def test_a_restarting_twin_writes_the_same_rows_and_every_promise_holds(seed):
 
 
 @pytest.mark.slow
+def test_the_removal_of_settled_messages_ends_in_a_batch_that_is_partly_trimmed():
+    FlowRun(314).run()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1828323774), (UniqueRun, 1828323898), (UniqueRun, 1828323978)])
 @pytest.mark.usefixtures("version_13")
 def test_a_unique_job_is_followed_beyond_a_deleted_consumer_or_topic_and_through_a_move_task(kind, seed):
@@ -175,7 +180,7 @@ def test_a_log_keeps_unfinished_messages_and_gives_up_finished_ones_for_age_or_r
     ("guard", "runs", "finding"),
     [
         ("P15-age", KeepingRun, "has lost the unfinished"),
-        ("P15-early", KeepingRun, "has lost the unfinished"),
+        ("P15-early", KeepingRun, "has lost the unfinished|were dropped, although"),
         ("P15-young", KeepingRun, "needs no room, and has lost the young"),
         ("P15-low-disks", KeepingRun, "settled batches of .* are left"),
         ("P15-straggler", KeepingRun, "settled batches of .* are left"),
