@@ -55,8 +55,6 @@ EXCHANGE_SETTINGS = {"retention": {"ms": 600_000}, "overflow": "drop-oldest", "c
 SUBSCRIPTION = {"start": "latest", "expireAfterMs": 600_000}
 MAILBOX = ".pidbox"
 """The names of kombu's exchanges for remote control end with this."""
-DELAY_MS_MAX = 31_536_000_000
-"""A year is the longest delay of the cluster. After that, a worker holds the task until it is due."""
 DECLARE_S = 3.0
 """A worker waits this long for a queue before it goes on without it."""
 EVENT_S = 1.0
@@ -484,7 +482,7 @@ def delay_ms_of(headers: Mapping[str, Any]) -> int | None:
     if not isinstance(eta, datetime) or eta.tzinfo is None:
         return None  # Only the worker knows the time zone, so it holds the task until it is due.
     delay_ms = int((eta - datetime.now(UTC)).total_seconds() * 1000)
-    return min(delay_ms, DELAY_MS_MAX) if delay_ms > 0 else None
+    return delay_ms if delay_ms > 0 else None
 
 
 def ttl_ms_of(message: Mapping[str, Any]) -> int | None:

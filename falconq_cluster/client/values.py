@@ -19,6 +19,8 @@ Moment = datetime | str
 """A `datetime` with a time zone, or an RFC 3339 string."""
 Key = str | int | UUID
 """A partition key or an idempotency key. A number or a UUID stands for its text."""
+DELAY_MS_MAX = 365 * 86_400_000
+"""A year is the longest delay that the cluster accepts."""
 
 
 def key_text(key: Key | None) -> str | None:

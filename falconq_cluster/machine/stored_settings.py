@@ -22,8 +22,8 @@ MESSAGES_PER_KEY_MAX = 400
 """The highest value of `messagesPerKey`. It equals the number of messages that one pull may lease."""
 KEEP_MS_MAX = 366 * 86_400_000
 """The longest time for which an outcome is kept."""
-RETURN_MS_MAX = 604_800_000
-"""The longest delay before a redelivery."""
+RETURN_MS_MAX_BEFORE_V14 = 604_800_000
+"""Before cluster version 14, a redelivery or a pause was at most a week ahead."""
 DEDUPE_WINDOW_MS = 300_000
 """The default time for which a repeated publish is recognized as a duplicate.
 

@@ -220,6 +220,8 @@ KEPT_MESSAGES_VERSION = 14
 
 See machine/operations/keeping.py, and old_defaults.py for the topics from before.
 """
+LONG_DELAYS_VERSION = 14
+"""A redelivery or a pause may be as far ahead as any other delay."""
 NAMED_EXPIRY_VERSION = 14
 """A consumer expires only if it was given an expiry."""
 SOLE_CONSUMER_VERSION = 14

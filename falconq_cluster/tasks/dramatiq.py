@@ -31,6 +31,7 @@ from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.client.reserve import reserve_headers
 from falconq_cluster.client.tracebacks import describe, traceback_of
+from falconq_cluster.client.values import DELAY_MS_MAX
 from falconq_cluster.client.workers.leases import Source, is_transient, lease_of
 from falconq_cluster.client.workers.options import WAIT_MS
 from falconq_cluster.client.workers.outcomes import Failed, Rejected, Released
@@ -350,7 +351,7 @@ class _LeasedMessage(dramatiq.MessageProxy):
         """Replaces the ack, which would lose the retry or follow-up that could not be sent."""
         if isinstance(error, Interrupt) or isinstance(self.instead_of_ack, Released):
             self.instead_of_ack = Released()
-        elif unsent.message_id == self.message_id:
+        elif unsent.message_id == self.message_id and (delay or 0) <= DELAY_MS_MAX:
             self.instead_of_ack = Failed(
                 f"the actor {self.actor_name} failed{self.failure}", delay_s=(delay or 0) / 1000
             )
@@ -416,6 +417,8 @@ class _QueueConsumer(dramatiq.Consumer):
             early_s = float(message.options.pop("eta", None) or 0) / 1000 - time.time()
         except (ValueError, TypeError, AttributeError, DecodeError) as error:
             raise RejectMessage(str(error)) from error
+        if early_s > DELAY_MS_MAX / 1000:
+            raise RejectMessage("the message's eta is more than a year ahead")
         if early_s > 0:
             raise Postpone(early_s)
         # The worker finds the consumer that settles a message by this name.

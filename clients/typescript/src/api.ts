@@ -1166,7 +1166,7 @@ export interface components {
             uniqueKey?: string | null;
             /** @description Whether the waiting job of `uniqueKey` stays as it is, which is the default, or gets this content. */
             ifWaiting?: ("keep" | "replace") | null;
-            /** @description A job that was first due this long ago is not put off, and another is created; default: one hour. */
+            /** @description A job that was first due this long ago is not put off, and another is created; default: no limit. */
             replaceWithinMs?: number | null;
             /** @description The message's own key, which means the same as the `Idempotency-Key` of a single publish; not allowed in an atomic batch or a forward. */
             idempotencyKey?: string | null;

@@ -24,6 +24,7 @@ from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import AckRanges, LeaseRange, LeaseSettled, Range, SettleItem, SettleKind
 from falconq_cluster.machine.format.rows import TopicRow
 from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.machine.operations.delayed.waiting import return_ms_max
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.versions import FAILURE_DETAILS_VERSION, JOB_FACTS_VERSION, LATEST_VERSION
 
@@ -117,7 +118,7 @@ class Settlement:
         """For each item of the operation, the index of its action in the request."""
         self.items: list[SettleItem] = []
         named: set[str] = set()
-        named_count = 0
+        named_count, delay_ms_max = 0, return_ms_max(version)
         for position, action in enumerate(request.actions):
             try:
                 priority = (
@@ -128,6 +129,9 @@ class Settlement:
                 partition, first, count, nonce = astuple(_read_range(action.lease_id))
                 if count > 1 and (action.result or action.result_error):
                     raise FalconQError("bad_request", "a result belongs to one message; send it with its lease.id")
+                if action.ms > delay_ms_max:
+                    text = f"until all nodes are upgraded, a delay lasts at most {delay_ms_max} ms, not {action.ms}"
+                    raise FalconQError("bad_request", text)
                 if action.progress:
                     _check_progress(action, count, version, progress_bytes_max)
             except FalconQError as error:

@@ -47,8 +47,7 @@ SETTINGS = {"levels": ["result"], "autoCreateConsumers": False}
 """A publish names this level, so it is refused instead of creating a deleted topic again with the default settings."""
 KEY_CHARS_MAX = 256
 YEAR_MS = 365 * 86_400_000
-"""The longest time to live, and the longest time for which a job can be replaced."""
-REPLACE: dict[str, Any] = {"if_waiting": "replace", "replace_within_ms": YEAR_MS}
+"""The longest time to live."""
 RETENTION_MS_MIN = 3_600_000
 EXPIRY_VERSION = 12
 """From this cluster version on, an expired message frees its room in any topic. Before, only retention does that."""
@@ -181,7 +180,7 @@ class Store:
             left_s = (keep_s or math.inf) - (0 if since is None else time.monotonic() - since)
             if left_s > 0:
                 with suppress(KeyReused):  # An earlier attempt, with a longer time to live, has worked.
-                    self._publish(name, value, key, ttl_ms=_ttl_ms_of(left_s), **REPLACE)
+                    self._publish(name, value, key, ttl_ms=_ttl_ms_of(left_s), if_waiting="replace")
 
         patiently(write)
 
@@ -193,7 +192,9 @@ class Store:
         """Deletes names that will get no new value, so a retry needs no check."""
 
         def publish(keys: list[str], level: str) -> None:
-            nulls = [NewMessage(None, level, ttl_ms=_ttl_ms_of(1), unique_key=key, **REPLACE) for key in keys]
+            nulls = [
+                NewMessage(None, level, ttl_ms=_ttl_ms_of(1), unique_key=key, if_waiting="replace") for key in keys
+            ]
             for result in self._client.within(WRITE_S).publish_batch(self.topic, nulls):
                 if isinstance(result, ProblemError):
                     raise result

@@ -16,8 +16,9 @@ from falconq_cluster.cli.options import AsJson, Yes
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, confirm, counted, echo, print_json, show, stop, warn
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, table
+from falconq_cluster.client.values import DELAY_MS_MAX
 from falconq_cluster.declarations.values import POSITIONS, parse_position, settings_of_arguments
-from falconq_cluster.units import DAY_MS, parse_duration_ms
+from falconq_cluster.units import parse_duration_ms
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
@@ -276,8 +277,8 @@ def pause(
         for_ms = None if duration is None else parse_duration_ms(duration)
     except ValueError as error:
         raise stop(f"--for: {error}", EXIT_USAGE) from None
-    if duration is not None and (duration.strip().isdigit() or not 0 < (for_ms or 0) <= 7 * DAY_MS):
-        raise stop("--for needs a time with its unit, of at most a week, such as 30s or 1h", EXIT_USAGE)
+    if duration is not None and (duration.strip().isdigit() or not 0 < (for_ms or 0) <= DELAY_MS_MAX):
+        raise stop("--for needs a time with its unit, of at most a year, such as 30s or 1h", EXIT_USAGE)
     with connection.client() as client:
         consumer = consumer_of(client, topic, consumer)
         text = f"paused {_paused_name(topic, consumer, key)}" + (f" for at least {duration}" if duration else "")

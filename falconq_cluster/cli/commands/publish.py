@@ -228,7 +228,7 @@ def publish(
         IfWaiting | None, typer.Option(help="Keep that job as it is, which is the default, or replace its message.")
     ] = None,
     replace_within_s: Annotated[
-        float | None, duration_option("--replace-within", "Replace that job only up to this age. Defaults to 1h.")
+        float | None, duration_option("--replace-within", "Replace that job only this long after it was first due.")
     ] = None,
     wait: Annotated[
         bool, typer.Option("--wait", help="Print the job's result, as 'falconq wait' does. Implies --keep-outcome 1h.")

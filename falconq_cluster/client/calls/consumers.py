@@ -92,7 +92,7 @@ def pause(
     for_ms: Duration | None = None,
     reason: str | None = None,
 ) -> Call[Consumer]:
-    """Stops deliveries to the consumer until it is resumed, or with `for_ms` for up to a week.
+    """Stops deliveries to the consumer until it is resumed, or with `for_ms` for up to a year.
 
     With `partition_key` and `for_ms`, only that key is paused. Raises: PreconditionFailed for a key unless the keys
     take fair turns, as with the topic's fairness `key`.

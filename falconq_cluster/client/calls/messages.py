@@ -78,7 +78,7 @@ class NewMessage(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     if_waiting: Literal["keep", "replace"] | None = None
     """If a job with this `unique_key` waits, `keep` (the default) leaves it, and `replace` gives it this message."""
     replace_within_ms: Duration | None = None
-    """With `replace`, a job that was first due this long ago stays, and another is created. The default is one hour."""
+    """With `replace`, a job that was first due this long ago stays, and another is created. None sets no limit."""
     work_queue: bool | None = None
     """Whether a missing topic is created as a work queue, as for a `Queue`. An existing one stays as it is."""
     keep_outcome: bool | None = None

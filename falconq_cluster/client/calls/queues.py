@@ -105,7 +105,7 @@ class Postponement(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tr
     id: str
     """The id of the lease, from the message's `lease.id`."""
     delay_ms: Duration
-    """How long the message waits, up to a week."""
+    """How long the message waits, up to a year."""
     pause: PauseScope | None = None
     """With `key` or `consumer`, the other messages of its key or of its consumer wait for as long."""
     reason: str | None = None

@@ -6,6 +6,7 @@ a pull is empty. It runs the job again only after another has succeeded, which m
 
 from __future__ import annotations
 
+from falconq_cluster.client.values import DELAY_MS_MAX
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.outcomes import NO_ROOM_S, NoRoom, Postpone, refusal_for_room
 
@@ -22,7 +23,7 @@ class RefusedJobs:
         if not isinstance(error, NoRoom) and not refusal_for_room(error):
             return error
         delay_s, _ = self._jobs.get((job.topic, job.id), (NO_ROOM_S, 0))
-        self._jobs[job.topic, job.id] = 2 * delay_s, done_count
+        self._jobs[job.topic, job.id] = min(2 * delay_s, DELAY_MS_MAX / 1000), done_count
         return Postpone(delay_s)
 
     def __len__(self) -> int:

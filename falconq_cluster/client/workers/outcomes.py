@@ -27,7 +27,7 @@ from falconq_cluster.client.calls.queues import (
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.log import log
 from falconq_cluster.client.tracebacks import describe, traceback_of
-from falconq_cluster.client.values import Duration, retry_after_s, seconds
+from falconq_cluster.client.values import DELAY_MS_MAX, Duration, retry_after_s, seconds
 
 REASON_CHARS_MAX = 1_024
 REJECTS_MAX, NACKS_MAX = 100, 200
@@ -44,8 +44,6 @@ _COUNTS_MAX = {
     "postpone": LEASES_MAX,
     "complete": LEASES_MAX,
 }
-DELAY_MS_MAX = 604_800_000
-"""A week is the longest delay that a nack can have."""
 NO_HEADER_S = 10.0
 _HEADER_S_MIN = 1.0
 """The least delay taken from a `Retry-After` header. Its date may be past by our clock, which would mean no delay."""
@@ -58,10 +56,12 @@ class RejectMessage(Exception):
 
 
 class RetryLater(Exception):
-    """A handler raises this to have its message redelivered after `delay_s`, which is capped at a week.
+    """A handler raises this to have its message redelivered after `delay_s`, which may be up to a year.
 
     The delivery counts as failed. With `raise RetryLater("1m") from error`, that error is reported. The delay may be
     a `Retry-After` header, as for `Postpone`.
+
+    Raises: ValueError for a longer delay.
     """
 
     def __init__(self, delay_s: Duration | None) -> None:
@@ -70,11 +70,13 @@ class RetryLater(Exception):
 
 
 class Postpone(Exception):
-    """A handler raises this to have its message redelivered after `delay_s`, which is capped at a week.
+    """A handler raises this to have its message redelivered after `delay_s`, which may be up to a year.
 
     The delivery does not count as failed, so no number of postponements makes a dead letter. The delay may be the text
     of a `Retry-After` header, which means ten seconds if it is None or unreadable. With `pause`, the other jobs of this
     `"key"` or of the whole `"consumer"` wait for as long. Lookups show the `reason`.
+
+    Raises: ValueError for a longer delay.
     """
 
     def __init__(self, delay_s: Duration | None, *, pause: PauseScope | None = None, reason: str | None = None) -> None:
@@ -83,6 +85,13 @@ class Postpone(Exception):
 
 
 def _wait_s(delay: Duration | None) -> float:
+    delay_s = _read_s(delay)
+    if not delay_s * 1000 <= DELAY_MS_MAX:  # This also refuses NaN.
+        raise ValueError(f"a job can be delayed by at most 365 days, not by {delay_s / 86_400:g} days")
+    return delay_s
+
+
+def _read_s(delay: Duration | None) -> float:
     if delay is None:
         return NO_HEADER_S
     if isinstance(delay, int | float) and delay >= _LIKE_MS_MIN and not delay % 1000 and delay % 3600:
@@ -236,7 +245,7 @@ class Outcomes:
     def add(self, lease_id: str, error: BaseException | None) -> None:
         """Records how the handler ended; `error` is None if it returned.
 
-        Reasons and delays are made valid here, because one invalid value would fail the whole request.
+        Reasons and past delays are made valid here, because one invalid value would fail the whole request.
         """
         if isinstance(error, Crashed):
             self.alone += [lease_id] * error.is_alone
@@ -301,4 +310,4 @@ def _text_of(error: Exception) -> str:
 
 
 def _delay_ms(delay_s: float) -> int:
-    return int(min(max(0, delay_s * 1000), DELAY_MS_MAX))
+    return int(max(0, delay_s * 1000))

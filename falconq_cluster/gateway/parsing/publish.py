@@ -29,7 +29,8 @@ from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
 _BROKER_HEADERS = SYSTEM_HEADERS | {JOB_ID, UNIQUE_KEY}
-REPLACE_WITHIN_MS = 3_600_000
+REPLACE_WITHIN_MS = 2**53 - 1
+"""The default is longer than any job can wait, so that a waiting job can always be replaced."""
 HEADER_COUNT_MAX = 64
 HEADER_NAME_CHARS_MAX = 128
 HEADER_VALUE_CHARS_MAX = 4096
@@ -154,7 +155,7 @@ class PublishBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, gc=Fa
     ] = None
     replace_within_ms: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
-        describe("A job that was first due this long ago is not put off, and another is created; default: one hour."),
+        describe("A job that was first due this long ago is not put off, and another is created; default: no limit."),
     ] = None
     idempotency_key: Annotated[
         Annotated[str, msgspec.Meta(extra_json_schema={"pattern": IDEMPOTENCY_KEY.pattern})] | None,

@@ -28,6 +28,7 @@ from falconq_cluster.gateway.parsing.units import without_units
 from falconq_cluster.machine.later_settings import LaterTopicSettings, Mistake
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations import topics as bounds
+from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.operations.topics import config_mistakes
 from falconq_cluster.machine.operations.work_queues import changed_retention
 from falconq_cluster.machine.state.names import is_name
@@ -130,8 +131,8 @@ _RETRY = values.record(
     "RetryAnswer",
     "The back-off between a failed delivery and the next one.",
     [
-        Member("minMs", whole_number(0, stored.RETURN_MS_MAX), "Delay after the first failure, in ms."),
-        Member("maxMs", whole_number(0, stored.RETURN_MS_MAX), "Maximum delay, in ms."),
+        Member("minMs", whole_number(0, DELAY_MS_MAX), "Delay after the first failure, in ms."),
+        Member("maxMs", whole_number(0, DELAY_MS_MAX), "Maximum delay, in ms."),
         Member(
             "factor",
             values.number(1, bounds.FACTOR_MAX),

@@ -19,12 +19,12 @@ from falconq_cluster.machine.delivery.rates import KeyRates, key_usage, set_paus
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records
 from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
+from falconq_cluster.machine.operations.delayed.waiting import return_ms_max
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.room.paused_backlog import PAUSED_KEY
 from falconq_cluster.machine.room.rule import LATER_STAGE
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
-from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
 
 FORWARD_PAUSE_MS = 5_000
@@ -40,8 +40,9 @@ def can_pause_keys(state: State, topic: TopicState, consumer: ConsumerState) -> 
 
 def pause_for(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: PauseFor) -> Refused | None:
     """Pauses the consumer or one of its partition keys, as an operator has asked. A duration of 0 ends the pause."""
-    if not 0 <= operation.duration_ms <= RETURN_MS_MAX or len(operation.reason) > PAUSE_REASON_CHARS_MAX:
-        text = f"a pause lasts at most {RETURN_MS_MAX} ms, and its reason has up to {PAUSE_REASON_CHARS_MAX} characters"
+    most_ms = return_ms_max(tx.state.cluster.version)
+    if not 0 <= operation.duration_ms <= most_ms or len(operation.reason) > PAUSE_REASON_CHARS_MAX:
+        text = f"a pause lasts at most {most_ms} ms, and its reason has up to {PAUSE_REASON_CHARS_MAX} characters"
         return Refused("bad_request", text)
     if operation.key is not None and operation.duration_ms and not can_pause_keys(tx.state, topic, consumer):
         text = f"the keys of consumer {consumer.name!r} don't take turns, so none can be paused alone"
@@ -60,7 +61,8 @@ def pause_with_job(
     key = None
     if item.kind is SettleKind.PAUSE_KEY and (key := _key_to_pause(tx, topic, consumer, held)) is None:
         return False
-    _pause(tx, topic, consumer, key, min(max(item.ms, 1), RETURN_MS_MAX), item.reason[:PAUSE_REASON_CHARS_MAX])
+    duration_ms = min(max(item.ms, 1), return_ms_max(tx.state.cluster.version))
+    _pause(tx, topic, consumer, key, duration_ms, item.reason[:PAUSE_REASON_CHARS_MAX])
     return True
 
 

@@ -31,6 +31,7 @@ from falconq_cluster.machine.operations.dead_letters.defaults_before_v14 import 
     dead_letter_config_before_v14,
     protect_dead_letters_before_v14,
 )
+from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX, return_ms_max
 from falconq_cluster.machine.operations.homes import not_beside
 from falconq_cluster.machine.operations.old_defaults import safe_config
 from falconq_cluster.machine.operations.preamble import expired
@@ -54,7 +55,6 @@ from falconq_cluster.machine.stored_settings import (
     NEW_TOPIC,
     OVERFLOWS,
     REJECT,
-    RETURN_MS_MAX,
     STRICT,
     WEIGHTED,
     Retention,
@@ -104,7 +104,9 @@ def set_topic(tx: Transaction, operation: SetTopic) -> TopicSet | Refused:
         config = with_default_names(operation.topic, config)
     # The topic may already have more partitions than the limit allows now. Its other settings must stay changeable.
     partitions_max = max(tx.limits.partitions_per_topic_max, 0 if topic is None else len(topic.partitions))
-    mistakes = config_mistakes(config, partitions_max=partitions_max) + unknown_level_mistakes(config)
+    delay_ms_max = return_ms_max(tx.state.cluster.version)
+    mistakes = config_mistakes(config, partitions_max=partitions_max, delay_ms_max=delay_ms_max)
+    mistakes += unknown_level_mistakes(config)
     mistakes += _later_mistakes(later, config, operation.later_settings().default_priority)
     if config.dead_letter_topic == operation.topic:
         mistakes.append(("deadLetterTopic", "'deadLetterTopic' is the topic itself; dead letters need another topic."))
@@ -288,7 +290,7 @@ def no_room(tx: Transaction) -> Refused | None:
     return Refused("overloaded", f"{text}; delete some, or raise that setting on the nodes", {TOPICS_MAX: most})
 
 
-def config_mistakes(config: TopicConfig, *, partitions_max: int) -> list[Mistake]:
+def config_mistakes(config: TopicConfig, *, partitions_max: int, delay_ms_max: int = DELAY_MS_MAX) -> list[Mistake]:
     """One sentence for each invalid setting, without regard to the topic's old settings."""
     mistakes: list[Mistake] = []
     if not 1 <= config.partitions <= partitions_max:
@@ -306,7 +308,8 @@ def config_mistakes(config: TopicConfig, *, partitions_max: int) -> list[Mistake
             mistakes.append(("levels", sentence))
         elif name in levels[:index]:
             mistakes.append(("levels", f"Level {name!r} appears more than once; give each level its own name."))
-    return mistakes + _scheduler_mistakes(config.scheduler) + _delivery_mistakes(config) + _retention_mistakes(config)
+    mistakes += _scheduler_mistakes(config.scheduler) + _delivery_mistakes(config)
+    return mistakes + _retry_mistakes(config.retry, delay_ms_max) + _retention_mistakes(config)
 
 
 def _delivery_mistakes(config: TopicConfig) -> list[Mistake]:
@@ -328,13 +331,13 @@ def _delivery_mistakes(config: TopicConfig) -> list[Mistake]:
         start = config.consumer_start[:_SHOWN_CHARS_MAX]
         text = f"'consumerStart' is {start!r}; it must be {' or '.join(CONSUMER_STARTS)}."
         mistakes.append(("consumerStart", text))
-    return mistakes + _retry_mistakes(config.retry)
+    return mistakes
 
 
-def _retry_mistakes(retry: Retry) -> list[Mistake]:
-    if not 0 <= retry.min_ms <= retry.max_ms <= RETURN_MS_MAX:
+def _retry_mistakes(retry: Retry, delay_ms_max: int) -> list[Mistake]:
+    if not 0 <= retry.min_ms <= retry.max_ms <= delay_ms_max:
         text = f"'retry' waits from {retry.min_ms} to {retry.max_ms} ms; 'minMs' must be from 0 to 'maxMs', and"
-        return [("retry", f"{text} 'maxMs' must be at most {RETURN_MS_MAX}.")]
+        return [("retry", f"{text} 'maxMs' must be at most {delay_ms_max}.")]
     if not FACTOR_ONE <= retry.factor <= FACTOR_MAX * FACTOR_ONE:
         return [("retry", f"'retry' has a 'factor' that is not from 1 to {FACTOR_MAX}.")]
     return []

@@ -24,7 +24,7 @@ from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
-from falconq_cluster.client.values import Duration
+from falconq_cluster.client.values import DELAY_MS_MAX, Duration
 from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.tasks.accepted import TaskClient, complete, running_task
 from falconq_cluster.tasks.django import results
@@ -44,7 +44,6 @@ LEVELS_S = 5.0
 """A process reads a topic's levels again after this long."""
 OUTBOX_LEVELS_TIMEOUT_S = 0.5
 """With an outbox, an enqueue waits this long for the levels, and then does without the cluster."""
-DELAY_MAX = timedelta(days=365)
 ENVELOPE_BYTES = 256
 """The other fields of a publish take less than this."""
 KEEP_OUTCOME = timedelta(days=14)
@@ -165,7 +164,7 @@ class Backend(BaseTaskBackend):
         self.client  # noqa: B018 (it needs an address)
         if (size := len(msgspec.json.encode(call))) + ENVELOPE_BYTES > self.config.body_bytes_max:
             raise BodyTooLarge(f"the task has {size:,} bytes, which is more than the option body_bytes_max allows")
-        if (due_at := _due_at(call)) is not None and due_at.timestamp() - time.time() > DELAY_MAX.total_seconds():
+        if (due_at := _due_at(call)) is not None and due_at.timestamp() - time.time() > DELAY_MS_MAX / 1000:
             raise BadRequest("run_after must be at most a year ahead")
 
     def _levels(self, queue_name: str, *, is_outdated: bool) -> Levels:

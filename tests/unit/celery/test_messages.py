@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from kombu import Connection
 
-from falconq_cluster.celery.channel import DELAY_MS_MAX, delay_ms_of, payload_of
+from falconq_cluster.celery.channel import delay_ms_of, payload_of
 from falconq_cluster.celery.names import name_of
 from falconq_cluster.celery.transport import Transport, virtual_host_of
 from falconq_cluster.client import Lease, Message
@@ -78,7 +78,7 @@ def test_a_task_waits_on_the_nodes_until_its_time() -> None:
     delay_ms = delay_ms_of({"eta": (now + timedelta(hours=1)).isoformat()})
     assert delay_ms is not None
     assert 3_500_000 < delay_ms <= 3_600_000
-    assert delay_ms_of({"eta": (now + timedelta(days=900)).isoformat()}) == DELAY_MS_MAX
+    assert delay_ms_of({"eta": (now + timedelta(days=900)).isoformat()}) > 899 * 86_400_000
     for eta in (None, (now - timedelta(hours=1)).isoformat(), "2999-01-01T00:00:00", "soon"):
         assert delay_ms_of({"eta": eta}) is None
     assert delay_ms_of({}) is None

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from falconq_cluster.client import AsyncClient
+from falconq_cluster.client import AsyncClient, Postpone
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader, TopicNotFound
@@ -189,11 +189,18 @@ async def test_an_ack_is_retried_until_the_cluster_responds() -> None:
     assert (errors, queue.settled["ack"]) == ([], ["0"])
 
 
+@pytest.mark.parametrize("delay", ["366d", "31536001", 31_536_001, float("inf"), float("nan")])
+@pytest.mark.parametrize("outcome", [Postpone, RetryLater])
+def test_a_delay_of_more_than_a_year_is_refused(outcome, delay) -> None:
+    with pytest.raises(ValueError, match="at most 365 days"):
+        outcome(delay)
+
+
 def test_no_outcome_makes_the_request_for_the_others_invalid() -> None:
     outcomes = Outcomes()
-    for error in (RetryLater(-1), RetryLater(float("nan")), RetryLater(float("inf")), RejectMessage("\ud800")):
+    for error in (RetryLater(-1), RetryLater("365d"), RejectMessage("\ud800")):
         outcomes.add("lease", error)
-    assert [nack.delay_ms for nack in outcomes.nack] == [0, 0, 604_800_000]
+    assert [nack.delay_ms for nack in outcomes.nack] == [0, 31_536_000_000]
     assert outcomes.reject[0].reason == "?"
 
 

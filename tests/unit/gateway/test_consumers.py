@@ -153,7 +153,7 @@ async def test_a_reject_is_passed_on_with_its_reason(rig: Rig) -> None:
         ("POST", f"{ONE}/seek", {}, "to"),
         ("POST", f"{ONE}/pause", {"a": 1}, "a"),
         ("POST", f"{ONE}/pause", {"partitionKey": "k"}, "forMs"),
-        ("POST", f"{ONE}/pause", {"forMs": "8d"}, "forMs"),
+        ("POST", f"{ONE}/pause", {"forMs": "366d"}, "forMs"),
         ("DELETE", ONE, {"a": 1}, "body"),
         ("GET", "/v1/topics/orders/consumers?max=0", None, "max"),
     ],

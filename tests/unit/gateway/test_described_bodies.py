@@ -26,7 +26,7 @@ VALUES: list[Any] = [
     *({"policy": "weighted", "weights": {"low": weight}} for weight in (0, 1, 1000, 1001, "1", None)),
     *({"policy": "aged", "overdueAfterMs": {"low": wait}} for wait in (0, 1, 604_800_000, 604_800_001, "1")),
     *({"policy": "weighted", "more": 1}, {"minMs": 1, "maxMs": 2, "factor": 1}, {"factor": 0}, {"factor": 100.5}),
-    *({"minMs": -1}, {"minMs": 0}, {"maxMs": 604_800_000}, {"maxMs": 604_800_001}, {"more": 1}),
+    *({"minMs": -1}, {"minMs": 0}, {"maxMs": 31_536_000_000}, {"maxMs": 31_536_000_001}, {"more": 1}),
     *({"ms": 999}, {"ms": 1000}, {"bytes": 1 << 20}, {"bytes": 1}, {"messages": 0}, {"messages": 1}, {"acked": 1}),
     *({"id": "p", "sequence": sequence} for sequence in (0, 1, 2**53 - 1, 2**53, "1", None)),
     *({"id": "-p", "sequence": 1}, {"id": "", "sequence": 1}, {"id": "p"}, {"id": "p", "sequence": 1, "more": 1}),

@@ -194,7 +194,7 @@ async def test_every_unknown_setting_is_named(rig: Rig, method: str) -> None:
         ),
         ({"deadLetterTopic": None}, ["'deadLetterTopic' is null; it must be the name of a topic"]),
         ({"retry": {"minMs": 5, "maxMs": 4}}, ["'retry' waits from 5 to 4 ms"]),
-        ({"retry": {"maxMs": 10**10}}, ["from 0 to 604800000"]),
+        ({"retry": {"maxMs": 10**11}}, ["from 0 to 31536000000"]),
         ({"retry": {"factor": 0.5}}, ["it must be a number from 1 to 100"]),
         (b'{"retry": {"factor": NaN}}', ["it must be a number from 1 to 100"]),
         ({"retry": {"minMs": 1.5}}, ["'retry.minMs' is 1.5; it must be a whole number"]),

@@ -33,7 +33,8 @@ from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX
 from falconq_cluster.machine.delivery.failures import ERROR_BYTES_MAX, TRACEBACK_BYTES_MAX, shortened
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
-from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
+from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
 LEASES_MAX = DEFAULT_LIMITS.lease_count_max
 LEASE_ID_CHARS_MAX = 84
@@ -73,7 +74,7 @@ class NackBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="
 
     id: LeaseId
     delay_ms: Annotated[
-        Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX)] | None,
+        Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX)] | None,
         describe("Delay before redelivery, in ms; default: by the topic's `retry`."),
     ] = None
     priority: Annotated[Level | None, describe("Level for the redelivery, by name or number; default: unchanged.")] = (
@@ -93,7 +94,7 @@ class PostponeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
     """A message to redeliver later, without counting a failure."""
 
     id: LeaseId
-    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=RETURN_MS_MAX), describe("Delay before redelivery, in ms.")]
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=DELAY_MS_MAX), describe("Delay before redelivery, in ms.")]
     pause: Annotated[
         Literal["key", "consumer"] | None,
         describe("Also deliver no other message of its key, or none at all, meanwhile."),

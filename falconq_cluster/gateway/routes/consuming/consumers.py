@@ -48,7 +48,7 @@ from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, PauseFor, Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
-from falconq_cluster.machine.stored_settings import RETURN_MS_MAX
+from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.views.pauses import PauseView
 from falconq_cluster.times import rfc3339
 
@@ -77,7 +77,7 @@ class PauseBody(ResumeBody, forbid_unknown_fields=True, frozen=True, rename="cam
     """What to pause, and for how long."""
 
     for_ms: Annotated[
-        Annotated[int, msgspec.Meta(ge=1, le=RETURN_MS_MAX)] | None,
+        Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)] | None,
         describe("Length of the pause, which a key or a reason needs. A pause that ends later stays."),
     ] = None
     reason: Annotated[
@@ -343,7 +343,7 @@ class ConsumerRoutes(Routes):
     async def _pause(self, request: Request) -> Response:
         body = await self._read_body(request, PauseBody)
         if body.for_ms is None and (body.partition_key is not None or body.reason):
-            raise bad_field("forMs", "a pause with a key or a reason needs 'forMs', which is at most a week")
+            raise bad_field("forMs", "a pause with a key or a reason needs 'forMs', which is at most a year")
         return await self._set_pause(request, body.partition_key, body.for_ms, body.reason or "", is_paused=True)
 
     async def _resume(self, request: Request) -> Response:

@@ -23,8 +23,9 @@ from falconq_cluster.machine.format.records import cut_records
 from falconq_cluster.machine.format.rows import DelayedRow, DeletionRow, decode_row
 from falconq_cluster.machine.room.rule import Claim, Usage, fits
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import RETURN_MS_MAX_BEFORE_V14
 from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION, EXACT_DELAYS_VERSION
+from falconq_cluster.machine.versions import DELAY_ACCOUNTING_VERSION, EXACT_DELAYS_VERSION, LONG_DELAYS_VERSION
 
 DELAY_MS_MAX = 31_536_000_000
 """One year."""
@@ -59,6 +60,11 @@ def due_ms_of(tx: Transaction, part: Part) -> int:
     if part.delay_ms:
         return tx.log_time_ms + part.delay_ms
     return part.due_ms if part.due_ms > tx.log_time_ms else 0
+
+
+def return_ms_max(version: int) -> int:
+    """Returns the longest delay of a redelivery, and the longest pause, in this cluster version."""
+    return DELAY_MS_MAX if version >= LONG_DELAYS_VERSION else RETURN_MS_MAX_BEFORE_V14
 
 
 def until_ms_of(tx: Transaction, delay_ms: int) -> int | None:

@@ -80,6 +80,7 @@ from falconq_cluster.machine.operations.dead_letters.dead_letters import (
     DeadLettering,
     reason_of,
 )
+from falconq_cluster.machine.operations.delayed.waiting import return_ms_max
 from falconq_cluster.machine.operations.leases.outdated import cancel_outdated, take_outdated
 from falconq_cluster.machine.operations.leases.returning import dead_letter, wait_again
 from falconq_cluster.machine.operations.pauses import pause_with_job
@@ -90,7 +91,7 @@ from falconq_cluster.machine.room.rule import leases_that_fit
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN, RETURN_MS_MAX
+from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.machine.versions import (
     FAILURE_DETAILS_VERSION,
@@ -264,7 +265,7 @@ def settle(tx: Transaction, operation: Settle) -> LeaseSettled | Refused:
         if item.kind is ack and not item.reason and item.priority == -1:  # Fast path: a plain ack.
             acknowledge(tx, topic, consumer, held, details[position])
             continue
-        mistake = _mistake(item, topic)
+        mistake = _mistake(item, topic, return_ms_max(tx.state.cluster.version))
         if item.kind is SettleKind.PROGRESS and not (isinstance(operation, SettleJobs) and details[position]):
             mistake = "the progress is missing"
         is_pause = item.kind >= SettleKind.PAUSE_KEY
@@ -536,7 +537,7 @@ class _Leasing:
         return 0 < most <= delivery_count and not self._topic.is_dead_letters and not self._is_queue
 
 
-def _mistake(item: SettleItem, topic: TopicState) -> str | None:
+def _mistake(item: SettleItem, topic: TopicState, delay_ms_max: int) -> str | None:
     level_count = len(topic.config.levels)
     if item.kind is SettleKind.REJECT and topic.is_dead_letters:
         return "a dead letter can't be rejected; ack it, or redrive it"
@@ -544,8 +545,8 @@ def _mistake(item: SettleItem, topic: TopicState) -> str | None:
         return f"a reason has at most {REASON_CHARS_MAX} characters, not {len(item.reason)}"
     if item.kind is SettleKind.EXTEND and not LEASE_MS_MIN <= item.ms <= LEASE_MS_MAX:
         return f"a lease must be extended by {LEASE_MS_MIN} to {LEASE_MS_MAX} ms, not {item.ms}"
-    if item.kind in (SettleKind.NACK, SettleKind.CRASH) and not -1 <= item.ms <= RETURN_MS_MAX:
-        return f"a nack delays a message by 0 to {RETURN_MS_MAX} ms, not {item.ms}"
+    if item.kind in (SettleKind.NACK, SettleKind.CRASH) and not -1 <= item.ms <= delay_ms_max:
+        return f"a nack delays a message by 0 to {delay_ms_max} ms, not {item.ms}"
     if not -1 <= item.priority < level_count:
         return f"the topic has levels 0 to {level_count - 1}, not {item.priority}"
     return None
@@ -614,7 +615,7 @@ def _release(
 ) -> None:
     released = replace(row, nonce=b"", until_ms=tx.elapsed_ms, number=0, is_postponed=False)
     if delay_ms > 0 and tx.state.cluster.version >= FAILURE_DETAILS_VERSION:
-        until_ms = tx.elapsed_ms + min(delay_ms, RETURN_MS_MAX)
+        until_ms = tx.elapsed_ms + min(delay_ms, return_ms_max(tx.state.cluster.version))
         released = replace(released, until_ms=until_ms, is_postponed=True, stream_before=None)
     elif tx.puts_released_first:
         released = replace(released, is_released=True)

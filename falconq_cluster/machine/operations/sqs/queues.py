@@ -54,7 +54,7 @@ from falconq_cluster.machine.stored_settings import (
     IN_FLIGHT_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
-    RETURN_MS_MAX,
+    RETURN_MS_MAX_BEFORE_V14,
     Retention,
     TopicSettings,
 )
@@ -156,7 +156,7 @@ def _changed(tx: Transaction, topic: TopicState, before: QueueRow, config: Queue
 def _is_valid(config: QueueConfig) -> bool:
     return (
         0 <= config.visibility_ms <= LEASE_MS_MAX
-        and 0 <= config.delay_ms <= RETURN_MS_MAX
+        and 0 <= config.delay_ms <= RETURN_MS_MAX_BEFORE_V14
         and RETENTION_MS_MIN <= config.retention_ms <= RETENTION_MS_MAX
         and (config.receives_max > 0 or not config.dead_letter_topic)
     )
