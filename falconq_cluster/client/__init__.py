@@ -40,7 +40,6 @@ from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
-from falconq_cluster.client.typed.encoding import RoundTripWarning
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.outcomes import Cancelled, Postpone, RejectMessage, RetryLater
@@ -93,7 +92,6 @@ __all__ = (
     "Reject",
     "RejectMessage",
     "RetryLater",
-    "RoundTripWarning",
     "Schedule",
     "Settled",
     "Spread",

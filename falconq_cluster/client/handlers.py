@@ -98,6 +98,7 @@ class Handlers:
         for queue, handler, options in self._entries.values():
             worker = client.worker(queue.name, message_type=queue.message_type, **options)
             worker._plan = replace(worker._plan, is_of_queue=True)  # noqa: SLF001
+            worker._plan.handling.results = queue._results  # noqa: SLF001
             worker.handler(handler)
             for each in self._middleware:
                 worker.middleware(each)

@@ -15,8 +15,7 @@ from msgspec.structs import force_setattr
 
 from falconq_cluster.client.answers import Answer, Pause
 from falconq_cluster.client.reading import reader
-from falconq_cluster.client.typed.decoders import Decode, Misfit, decoder_of
-from falconq_cluster.client.typed.encoding import own_decoder
+from falconq_cluster.client.typed.decoders import Decode, Misfit, decoder_of, own_decoder
 from falconq_cluster.client.typed.records import name_of
 
 if TYPE_CHECKING:

@@ -16,22 +16,23 @@ from falconq_cluster.client.calls.messages import NewMessage, encode_message
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError
-from falconq_cluster.client.job_info import FlowProgress, JobInfo, result_decoder
-from falconq_cluster.client.typed.checking import checker_of
+from falconq_cluster.client.job_info import FlowProgress, JobInfo
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
+from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, Key, Moment
 from falconq_cluster.client.workers.job import FinalJob, Job
 
 T = TypeVar("T")
 Body = TypeVar("Body")
-FinalResult = TypeVar("FinalResult")
 if TYPE_CHECKING:
     import typing_extensions
     from sqlalchemy import Insert
 
     Result = typing_extensions.TypeVar("Result", default=None)
+    FinalResult = typing_extensions.TypeVar("FinalResult", default=Any)
 else:
+    FinalResult = TypeVar("FinalResult")
     Result = TypeVar("Result")
 
 _REPLACED_BY = {"delay_ms": "due_at", "ttl_ms": "expires_at"}
@@ -94,8 +95,8 @@ class Queue(Generic[Body, Result]):
         time.
         """
         path(name)  # Mistakes are raised here, when the module is imported.
-        self._check = checker_of(message_type)
-        result_decoder(result_type)
+        self._messages = RoundTrip(message_type)
+        self._results = None if result_type is None else RoundTrip(result_type)
         self._defaults = _given(options, QueueOptions)
         encode_message(NewMessage(None, **self._defaults))
         keys = {"partition_key": partition_key, "unique_key": unique_key}
@@ -131,7 +132,7 @@ class Queue(Generic[Body, Result]):
     ) -> Published | Coroutine[Any, Any, Published]:
         """Works like `Client.publish`. Options replace the queue's defaults and keys, and `headers` add to its own.
 
-        Raises: TypeError if the message is not of the queue's type, as every method that takes a message does.
+        Raises: TypeError if a handler would not get an equal message, as every method that takes a message does.
         """
         return _send(
             client, lambda: of_messages.publish(self.name, self._new(message, options), idempotency_key=idempotency_key)
@@ -310,7 +311,7 @@ class Queue(Generic[Body, Result]):
         A forwarded message does not ask for a kept outcome, because it inherits that from the job that forwards it.
         """
         try:
-            self._check(message)
+            encoded = self._messages.message(message)
         except Misfit as error:
             text = (
                 f"queue {self.name} takes messages of the type {name_of(self.message_type)}, and this one does not fit"
@@ -325,7 +326,7 @@ class Queue(Generic[Body, Result]):
             given["headers"] = defaults["headers"] | given["headers"]
         fields = defaults | keys | given
         needs_outcome = self.result_type is not None and "keep_outcome_ms" not in fields and not is_forwarded
-        return NewMessage(message, **fields, work_queue=True, keep_outcome=needs_outcome or None)
+        return NewMessage(encoded, **fields, work_queue=True, keep_outcome=needs_outcome or None)
 
 
 def _send(client: Client | AsyncClient, build: Callable[[], Call[T]]) -> T | Coroutine[Any, Any, T]:

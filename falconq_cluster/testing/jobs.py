@@ -18,8 +18,10 @@ from falconq_cluster.client.job_info import JobStep, JobSteps, result_decoder, w
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
 from falconq_cluster.client.tracebacks import describe
-from falconq_cluster.client.typed.encoding import BINARY, own_decoder
+from falconq_cluster.client.typed.decoders import own_decoder
+from falconq_cluster.client.typed.encoding import BINARY
 from falconq_cluster.client.typed.records import is_record
+from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Key, rfc3339
 from falconq_cluster.client.workers.decoding import job_decoder
 from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
@@ -54,17 +56,17 @@ def make_job(
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
     `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`. An
     exception among them stands for a step that has died of it.
-    Raises: TypeError or ValueError if the message could not be published, and RejectMessage if it does not fit.
+    Raises: TypeError or ValueError if the message could not be published, and ValueError if it does not fit.
     """
-    now = datetime.now(UTC)
+    now, published = datetime.now(UTC), message
     if queue is not None:
         given = {"headers": headers and dict(headers), "partition_key": partition_key, "unique_key": unique_key}
         own = queue._new(message, given)  # noqa: SLF001
-        headers, partition_key, unique_key = own.headers, own.partition_key, own.unique_key
+        published, headers, partition_key, unique_key = own.message, own.headers, own.partition_key, own.unique_key
         message_type = message_type or queue.message_type
     if unique_key is not None:
         headers = {**(headers or {}), "falconq-unique-key": str(unique_key)}
-    new = NewMessage(message, priority, partition_key, dict(headers) if headers else None)
+    new = NewMessage(published, priority, partition_key, dict(headers) if headers else None)
     delivery = msgspec.json.decode(encode_message(new), type=dict[str, msgspec.Raw]) | {
         "id": message_id or f"{secrets.randbelow(10**9)}.0",
         "offset": 0,
@@ -111,8 +113,9 @@ def _step(position: int, outcome: Any, result_type: Any) -> JobStep:
         return replace(step, status="dead", reason=str(outcome))
     if isinstance(outcome, Exception):
         return replace(step, status="dead", reason="maxDeliveries", error=describe(outcome))
-    as_result(outcome, result_type)
     step = replace(step, raw_result=encode_result(outcome))
+    check_storable(bytes(step.raw_result))
+    result_decoder(result_type)(bytes(step.raw_result))
     with_result_type(step, result_type)
     return step
 
@@ -121,8 +124,8 @@ def as_result(value: Any, result_type: Any = None, *, bytes_max: int = STORED_BY
     """Returns what a handler has returned in the form in which `Client.wait` gives it, without any node.
 
     `bytes_max` stands for the nodes' setting `result_bytes_max`.
-    Raises: TypeError or ValueError if the value would not be stored, or if it does not fit the `result_type`.
+    Raises: TypeError or ValueError if the value would not be stored, or would be read as another by the `result_type`.
     """
-    data = bytes(encode_result(value))
+    data = bytes(encode_result(value if result_type is None else RoundTrip(result_type).result(value)))
     check_storable(data, bytes_max)
     return result_decoder(result_type)(data)

@@ -1,1 +1,1 @@
-"""Messages as Python values: what is published decodes into an equal value, or there is a warning."""
+"""Messages as Python values: what a queue publishes decodes into an equal value, or the publish raises."""

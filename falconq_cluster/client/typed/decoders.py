@@ -64,6 +64,15 @@ def decoder_of(kind: Any) -> Decode:
     return whole if whole is not None and any(map(_has_validator, getattr(kind, "__metadata__", ()))) else decode
 
 
+@lru_cache(maxsize=1024)
+def own_decoder(kind: type) -> Decode | None:
+    """Returns the decoder that a worker with this `message_type` would use, or None if no worker can have it."""
+    try:
+        return decoder_of(kind)
+    except TypeError:
+        return None
+
+
 def tag_of(kind: Any) -> tuple[str, dict[bytes, Any]] | None:
     """For a union of classes that a tag field tells apart, returns that field's name and the class for each tag.
 
@@ -92,6 +101,12 @@ def _has_validator(metadata: object) -> bool:
 
 
 def _library_decoder(kind: Any) -> Decode:
+    for part in filter(is_pydantic, parts(kind)):
+        if getattr(part, "model_config", {}).get("table"):
+            reason = f"SQLModel does not validate {part.__name__}, because it has table=True"
+            raise TypeError(
+                f"messages can't be decoded into {name_of(kind)}: {reason}; use a base class without a table"
+            )
     try:
         if any(each.__module__.startswith("pydantic.v1") for part in parts(kind) for each in _bases(part)):
             raise TypeError("it is a type of Pydantic 1")

@@ -31,6 +31,20 @@ def field_names(kind: Any) -> list[str]:
     return list(kind.model_fields) if is_pydantic(kind) else [field.name for field in kind.__attrs_attrs__]
 
 
+def field_values(record: Any) -> dict[str, Any]:
+    """Returns the fields that a record has a value for, including the extra ones of a Pydantic model."""
+    kind: Any = type(record)
+    if hasattr(kind, "__pydantic_fields_set__"):  # Reading the attribute of a deprecated field would give a warning.
+        stored = vars(record)
+        return {name: stored[name] for name in kind.__pydantic_fields__ if name in stored} | (record.model_extra or {})
+    return {name: getattr(record, name) for name in field_names(kind) if hasattr(record, name)}
+
+
+def class_of(kind: Any) -> Any:
+    """Returns the `Box` of a `Box[int]`, which in Pydantic is a subclass."""
+    return get_origin(kind) or getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
 def field_types(kind: Any) -> dict[str, Any]:
     """Returns the annotations of a record, a `TypedDict` or a `NamedTuple`, and none for any other type."""
     origin = get_origin(kind) or kind

@@ -58,7 +58,7 @@ def _read_group(
     if len(raws) != count:
         raise ValueError("the records of a group do not have its length")
     try:
-        values = list(map(_decode_value, raws))
+        values = [None] * count if worker.is_typed else list(map(_decode_value, raws))
     except msgspec.ValidationError:
         values = list(map(_read_value, raws))  # It is slower, but reads any number.
     # The jobs are built column by column, so that no Python code runs for each single field.

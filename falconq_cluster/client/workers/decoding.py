@@ -1,6 +1,6 @@
 """Gives handlers their messages as the worker's `message_type`.
 
-A message that does not fit can never succeed, so it becomes a dead letter at once.
+A message that does not fit fails its try like any other error, because a newer worker may know its type.
 """
 
 from __future__ import annotations
@@ -14,10 +14,14 @@ from msgspec.structs import force_setattr
 from falconq_cluster.client.typed.decoders import Misfit, decoder_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.workers.job import Job
-from falconq_cluster.client.workers.outcomes import RejectMessage
+from falconq_cluster.client.workers.outcomes import Failed
 
 DecodeJob = Callable[[Job], None]
-"""Replaces the job's `message`. Raises: RejectMessage if it does not fit."""
+"""Replaces the job's `message`. Raises: UnfitMessage if it does not fit."""
+
+
+class UnfitMessage(Failed, ValueError):
+    """The message does not fit the worker's `message_type`. The text says why, and does not quote the message."""
 
 
 def job_decoder(kind: Any) -> DecodeJob:
@@ -28,7 +32,7 @@ def job_decoder(kind: Any) -> DecodeJob:
         try:
             force_setattr(job, "message", decode(job.raw))
         except Misfit as error:
-            raise RejectMessage(f"the message is not a valid {name_of(kind)}: {error}") from error
+            raise UnfitMessage(f"the message is not a valid {name_of(kind)}: {error}") from None
 
     return decode_job
 

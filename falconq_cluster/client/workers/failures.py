@@ -14,14 +14,13 @@ from contextlib import suppress
 
 from falconq_cluster.client.log import log
 from falconq_cluster.client.reserve import Loan
-from falconq_cluster.client.typed.decoders import Misfit
+from falconq_cluster.client.workers.decoding import UnfitMessage
 from falconq_cluster.client.workers.job import Job, Work, jobs_of
 from falconq_cluster.client.workers.outcomes import (
     CHOSEN_OUTCOMES,
     REASON_CHARS_MAX,
     Cancelled,
     Failed,
-    RejectMessage,
     Released,
     RetryLater,
     detached,
@@ -75,20 +74,20 @@ def conclude(topic: str, settings: Settings, loan: Loan, work: Work, raised: Exc
         context = job.__dict__.pop("context", None) or contextvars.copy_context()
         number, most = job.delivery_count - (job.crashes.lost_count if job.crashes else 0), settings.deliveries_max(job)
         is_last_retry = isinstance(error, RetryLater) and 0 < most <= number
+        delivery = f"delivery {number}" + (f" of {most}" if most else "")
+        delivery += ", so it becomes a dead letter" if 0 < most <= number else ""
         if refusal := refusal_for_room(error):
             loan.cover(refusal._sender)  # noqa: SLF001
             text = "The handler of topic %s found no room for message %s, so it will run again, which costs no try: %s"
             # The traceback shows any other error that the refusal has led to, or has hidden.
             is_plain = error is refusal and refusal.__context__ is None
             context.run(log.warning, text, topic, job.id, refusal, exc_info=None if is_plain else error)
-        elif isinstance(error, RejectMessage) and isinstance(error.__cause__, Misfit):
-            # The handler has not chosen this. The traceback is left out, because Pydantic's error quotes the message.
+        elif isinstance(error, UnfitMessage):
+            # The traceback is left out, because Pydantic's error quotes the message.
             reason = printable(str(error)[:REASON_CHARS_MAX])  # It may name the message's keys and values.
-            context.run(log.error, "Message %s of topic %s becomes a dead letter: %s", job.id, topic, reason)
+            context.run(log.error, "Message %s of topic %s failed in %s: %s", job.id, topic, delivery, reason)
         elif (is_last_retry or not isinstance(error, _UNLOGGED)) and not job.is_cancelled:
             text = "The handler of topic %s failed for message %s in %s."
-            delivery = f"delivery {number}" + (f" of {most}" if most else "")
-            delivery += ", so it becomes a dead letter" if 0 < most <= number else ""
             write = log.warning if is_last_retry else log.error
             context.run(write, text, topic, job.id, delivery, exc_info=error)
     for error, _ in errors.values():

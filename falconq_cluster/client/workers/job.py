@@ -21,7 +21,9 @@ from falconq_cluster.client.calls.queues import Completion, Progress
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.job_info import JobStep, JobSteps, Result
 from falconq_cluster.client.results import PROGRESS_BYTES_MAX, check_storable
+from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.tracing import trace_headers
+from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.waiting import last_of_awaited, results_of_awaited
 
 if TYPE_CHECKING:
@@ -53,6 +55,10 @@ class WorkerLink(NamedTuple):
     report: Callable[[Job, Progress], None]
     read_steps: Callable[[Job, Any, str | None, str | None], Future[JobSteps]]
     """Takes a final job, a result type, a consumer and a cursor, and gives one page of the steps before that job."""
+    is_typed: bool = False
+    """Whether the worker decodes each job's `raw` into a `message_type`, so that its plain value is not needed."""
+    results: RoundTrip | None = None
+    """The round trip of a queue's result type, or None if results have no type."""
 
 
 class JobState(TypedDict, total=False):
@@ -226,8 +232,11 @@ class Job(Message, Generic[Body], frozen=True):
         _refuse_copy(self, "set_result")
         self.__dict__["result"] = result
         if self.keeps_outcome:  # It is encoded now, so that later changes of the value have no effect.
+            results = self.__dict__["worker"].results
             try:
-                completion = Completion(self.lease.id, result)
+                completion = Completion(self.lease.id, result if results is None else results.result(result))
+            except Exception as error:  # noqa: BLE001 (the work is done, whatever a validator raises)
+                completion = Completion(self.lease.id, result_error=f"the result could not be sent: {describe(error)}")
             except SystemExit:  # It would fail the delivery, although the work is done.
                 completion = Completion(self.lease.id, result_error="encoding the result has raised SystemExit")
             self.__dict__["completion"] = completion

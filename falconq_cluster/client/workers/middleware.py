@@ -22,6 +22,7 @@ from typing import Any
 from falconq_cluster.client.log import log
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
+from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.workers.decoding import decoding, decoding_batches, expected_model, job_decoder
 from falconq_cluster.client.workers.job import Job, Work
 
@@ -41,6 +42,9 @@ class Handling:
         self._decode = None if message_type is None else job_decoder(message_type)
         self._handlers: dict[type | None, Callable[[Any], Any]] = {}
         """The handler for each class of a union `message_type`. The one under the key None gets all other messages."""
+        self.is_typed = message_type is not None
+        self.results: RoundTrip | None = None
+        """The round trip of a queue's result type, or None if results have no type."""
         self.takes_batches = False
         self.middleware: list[Around] = []
 

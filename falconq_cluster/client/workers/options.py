@@ -84,7 +84,7 @@ def worker(
     under `falconq worker`. Otherwise the worker waits until plain handlers end.
 
     With a `message_type`, such as a Pydantic model, a dataclass or a `msgspec.Struct`, each job's `message` is
-    decoded into it. A message that does not fit becomes a dead letter with the reason.
+    decoded into it. A message that does not fit fails its try, with the reason.
 
     A handler that runs for `time_limit_s` is cancelled, and its delivery fails. Only `falconq worker` can end a
     handler that ignores the cancellation. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a

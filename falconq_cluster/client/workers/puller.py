@@ -51,7 +51,8 @@ class Puller:
         self._keeper, self._ahead, self._dispatcher = keeper, ahead, dispatcher
         self.isolation = Isolation(state, settings, keeper, dispatcher, self.wake)
         dispatcher.on_room = self._gather
-        link = WorkerLink(keeper.report, dispatcher.read_steps)
+        handling = state.plan.handling
+        link = WorkerLink(keeper.report, dispatcher.read_steps, handling.is_typed, handling.results)
         self.pulls = Pulls(state, settings.lease_ms, link, on_no_room=partial(ahead.pause, REFUSED_S))
         self._unanswered: list[str] = []
         """The ids of pulls whose responses were lost. The next pulls reuse them, to get any jobs that were leased."""

@@ -102,13 +102,14 @@ def test_a_value_that_json_cannot_encode_is_refused_inside_a_model_too(client):
         (bytes, b"\xff", 5, "Expected `bytes`"),
     ],
 )
-def test_a_typed_worker_decodes_and_dead_letters_a_mismatch_with_the_reason(client, kind, value, misfit, reason):
+def test_a_typed_worker_decodes_and_fails_a_mismatch_with_the_reason(client, kind, value, misfit, reason):
+    client.put_topic("shop", {"maxDeliveries": 1})
     client.publish_batch("shop", [misfit, value])
     assert [job.message for job in drained(client, message_type=kind)] == [value]
     [letter] = client.dead_letters("shop").dead_letters
     assert (letter.message, letter.delivery_count) == (misfit, 1)
-    assert reason in letter.reason
-    assert "secret" not in letter.reason
+    assert (letter.reason, reason in letter.error) == ("maxDeliveries", True)
+    assert "secret" not in letter.error
 
 
 def test_an_undecodable_type_is_refused_before_any_message_is_dead_lettered(client):
@@ -356,6 +357,7 @@ class Cleanup(pydantic.BaseModel):
 
 
 def test_each_member_of_a_union_goes_to_its_handler_inside_the_middleware(client):
+    client.put_topic("shop", {"maxDeliveries": 1})
     client.publish_batch("shop", [Digest(), Export(3), Cleanup(), {"kind": "unknown"}])
     worker, seen = client.worker("shop", "billing", concurrency=1, message_type=Export | Digest | Cleanup), []
     worker.handler_for(Export)(lambda job: seen.append(job.message.rows))

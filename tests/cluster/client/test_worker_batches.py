@@ -90,7 +90,8 @@ def test_a_batch_is_acknowledged_except_for_the_jobs_that_fail_alone(client):
 
     assert worker.drain() == 2
     assert batches == [[1, 3, 4]]
-    assert dead(client, topic) == [{"number": "?"}, {"number": 3}]
+    assert dead(client, topic) == [{"number": 3}]
+    assert any("not a valid Row" in each.error for each in client.consumer(topic, "c").last_errors)
 
 
 def test_an_exception_is_the_outcome_of_the_whole_batch(client):

@@ -1,31 +1,29 @@
-"""What is published decodes into an equal value, or `publish` warns. The tests turn warnings into errors."""
+"""What a queue publishes decodes into an equal value, or the publish raises."""
 
 import dataclasses
 import enum
 import json
 import math
 import threading
-import warnings
 from collections import OrderedDict, deque
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
+import attrs
 import msgspec
 import pydantic
 import pydantic.v1
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from pydantic import AliasChoices, AliasGenerator, AliasPath, BaseModel, ConfigDict, Field, computed_field
+from pydantic import AliasGenerator, BaseModel, ConfigDict, Field, computed_field
 from pydantic.alias_generators import to_camel
 
-from falconq_cluster.client import Client, RejectMessage, RoundTripWarning
+from falconq_cluster.client import Client, Queue
 from falconq_cluster.client.calls.messages import publish_batch
-from falconq_cluster.testing import make_job
+from falconq_cluster.testing import as_result, make_job
 
 T = TypeVar("T")
 
@@ -35,103 +33,8 @@ class Colour(enum.Enum):
     BLUE = "blue"
 
 
-# Made-up types. A shape is an annotation, a strategy for its values, and whether all of these must be accepted.
-
-TEXTS = st.text(st.characters(codec="utf-8"), max_size=4)
-LEAVES = st.sampled_from(
-    [
-        (int, st.integers(-(2**70), 2**70), True),
-        (bool, st.booleans(), True),
-        (str, TEXTS, True),
-        (float, st.floats(allow_nan=False, allow_infinity=False), True),
-        (float, st.sampled_from([math.nan, math.inf, 1.5]), False),
-        (Decimal, st.decimals(-100, 100, places=2), True),
-        (UUID, st.uuids(), True),
-        (date, st.dates(), True),
-        (datetime, st.datetimes(datetime(1980, 1, 1), timezones=st.just(UTC)), True),  # noqa: DTZ001
-        (timedelta, st.timedeltas(timedelta(-9), timedelta(9)), True),
-        (Colour, st.sampled_from(Colour), True),
-        (bytes, st.sampled_from([b"", b"text"]), False),
-        (set[int], st.sets(st.integers(0, 99), max_size=3), True),
-        (dict[int, str], st.dictionaries(st.integers(0, 9), TEXTS, max_size=2), True),
-        (pydantic.PositiveInt, st.integers(1, 9), False),
-        (pydantic.SecretStr, st.just(pydantic.SecretStr("secret")), False),
-    ]
-)
-FIELDS = {
-    "plain": lambda name: {},
-    "alias": lambda name: {"alias": name.upper()},
-    "written": lambda name: {"serialization_alias": name.upper()},
-    "read": lambda name: {"validation_alias": name.upper()},
-    "both": lambda name: {"validation_alias": f"in_{name}", "serialization_alias": f"out_{name}"},
-    "choices": lambda name: {"validation_alias": AliasChoices(f"a_{name}", f"b_{name}")},
-    "path": lambda name: {"validation_alias": AliasPath("outer", name, 1)},
-    "excluded": lambda name: {"exclude": True},
-}
-CONFIGS = [{}, {"extra": "forbid"}, {"extra": "allow"}, {"populate_by_name": True}, {"alias_generator": to_camel}]
-CONFIGS += [{"alias_generator": AliasGenerator(serialization_alias=to_camel), "extra": "forbid"}]
-
-
-class Computing(BaseModel):
-    @computed_field
-    def field_count(self) -> int:
-        return len(type(self).model_fields)
-
-
-@st.composite
-def records(draw, inner):
-    shapes = {f"field_{number}": shape for number, shape in enumerate(draw(st.lists(inner, min_size=1, max_size=3)))}
-    # A default is what hides a field that is not read.
-    hints = {name: shape[0] | None for name, shape in shapes.items()}
-    is_safe, library = all(shape[2] for shape in shapes.values()), draw(st.sampled_from("pppds"))
-    if library == "d":
-        kind = build = dataclasses.make_dataclass("Data", [(name, hint, None) for name, hint in hints.items()])
-    elif library == "s":
-        options = {"rename": draw(st.sampled_from([None, "camel"])), "array_like": draw(st.booleans())}
-        kind = build = msgspec.defstruct("Struct", [(name, hint, None) for name, hint in hints.items()], **options)
-    else:
-        ways = {name: draw(st.sampled_from(list(FIELDS))) for name in hints}
-        fields = {name: (hint, Field(None, **FIELDS[ways[name]](name))) for name, hint in hints.items()}
-        config = ConfigDict(arbitrary_types_allowed=True, **draw(st.sampled_from(CONFIGS)))
-        base = type("Base", (draw(st.sampled_from([BaseModel, Computing])),), {"model_config": config})
-        kind = pydantic.create_model("Model", __base__=base, **fields)
-        # Pydantic can't write a struct, and a plain dataclass does not show the aliases that it gets from its model.
-        refused = ["Struct", *["Data"] * isinstance(config.get("alias_generator"), AliasGenerator)]
-        is_safe = is_safe and "excluded" not in ways.values() and not any(each in repr(hints) for each in refused)
-
-        def build(**values):
-            model = kind()
-            for name, value in values.items():
-                setattr(model, name, value)
-            return model
-
-    return kind, st.builds(build, **{name: shape[1] for name, shape in shapes.items()}), is_safe
-
-
-def containers(inner):
-    return (
-        inner.map(lambda shape: (list[shape[0]], st.lists(shape[1], max_size=2), shape[2]))
-        | inner.map(lambda shape: (dict[str, shape[0]], st.dictionaries(TEXTS, shape[1], max_size=2), shape[2]))
-        | inner.map(lambda shape: (tuple[int, shape[0]], st.tuples(st.integers(0, 9), shape[1]), shape[2]))
-    )
-
-
-FLAT = LEAVES | containers(LEAVES)
-INNER = records(FLAT)
-
-
-@settings(max_examples=settings().max_examples * 3)
-@given(records(FLAT | INNER | containers(INNER)), st.data())
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-def test_a_published_record_arrives_equal_or_is_refused(shape, data):
-    kind, values, is_safe = shape
-    value = data.draw(values)
-    try:
-        job = make_job(value, message_type=kind)
-    except (TypeError, ValueError, RoundTripWarning):
-        assert not is_safe
-    else:
-        assert job.message == value
+def arrived(kind, value):
+    return make_job(value, queue=Queue("t", kind)).message
 
 
 # Models.
@@ -190,7 +93,7 @@ CLEANUP = Cleanup(user_id=7, dry_run=True)
     ],
 )
 def test_a_worker_reads_the_names_that_a_model_writes(kind, value):
-    assert make_job(value, message_type=kind).message == value
+    assert make_job(value, message_type=kind).message == arrived(kind, value) == value
 
 
 def test_other_readers_get_the_serialization_aliases_and_computed_fields():
@@ -201,7 +104,7 @@ def test_other_readers_get_the_serialization_aliases_and_computed_fields():
 
 def test_private_attributes_and_a_repeated_hour_are_no_difference():
     at = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
-    assert make_job(Private(at=at)).message.at.timestamp() == at.timestamp()
+    assert arrived(Private, Private(at=at)).at.timestamp() == at.timestamp()
 
 
 class Animal(BaseModel):
@@ -226,50 +129,159 @@ def model_with(hint, value, **field):
         model_with(pydantic.Json[list[int]], "[1]"),
         dataclasses.make_dataclass("Model", [("field", int)])("secret"),
         model_with(pydantic.SecretStr | None, "secret", default=None, exclude=True),
-        {"inside": [Box(model_with(str, "secret", default="", exclude=True))]},
+        model_with(dict[str, Any], {"id": UUID(int=1)}),
+        model_with(dict[str, Any], {"counts": {1: "secret"}}),
+        model_with(Any, Animal(name="secret")),
+        dataclasses.make_dataclass("Model", [("field", float)])(2**53 + 1),
+        dataclasses.make_dataclass("Model", [("field", set[str])])(["secret", "secret"]),
+        dataclasses.make_dataclass("Model", [("field", Animal)])({"name": "a", "password": "secret"}),
+        attrs.make_class("Model", {"_field": attrs.field(type=bool, default=False)})(field=True),
     ],
 )
-def test_a_record_that_would_arrive_changed_is_sent_with_a_warning_that_can_be_an_error(value):
-    with pytest.raises(RoundTripWarning, match="field") as raised:
-        publish_batch("t", [value])
-    assert "secret" not in str(raised.value)
-    with warnings.catch_warnings(record=True) as shown:
-        warnings.simplefilter("default")
-        assert publish_batch("t", [value]).body == publish_batch("t", [value]).body
-    assert [each.category for each in shown] == [RoundTripWarning]
+def test_a_record_that_would_arrive_changed_is_refused_with_the_name_of_its_field(value):
+    with pytest.raises(TypeError, match="field") as of_message:
+        Queue("t", type(value)).outbox_row(value)
+    with pytest.raises(ValueError, match="field") as of_result:
+        as_result(value, type(value))
+    assert "secret" not in f"{of_message.value} {of_result.value}"
 
 
-@pytest.mark.filterwarnings("ignore::falconq_cluster.client.RoundTripWarning")
+class Entity(BaseModel):
+    id: int
+    dry_run: bool = Field(False, exclude=True)
+
+    def __eq__(self, other):
+        return self.id == other.id
+
+    def __hash__(self):
+        return self.id
+
+
+@dataclasses.dataclass
+class Uncompared:
+    animal: Animal = dataclasses.field(compare=False)
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong"),
+    [
+        (Entity(id=1), Entity(id=1, dry_run=True)),
+        (Uncompared(Animal(name="a")), Uncompared(Dog(name="a", breed="b"))),
+    ],
+)
+def test_an_equality_that_overlooks_a_field_hides_no_difference(right, wrong):
+    assert vars(arrived(type(right), right)) == vars(right)
+    with pytest.raises(TypeError, match="would arrive"):
+        arrived(type(wrong), wrong)
+
+
+NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "expected"),
+    [
+        (list[int], (1, 2), [1, 2]),
+        (tuple[int, ...], [1, 2], (1, 2)),
+        (set[UUID], [str(UUID(int=2)), UUID(int=1)], {UUID(int=1), UUID(int=2)}),
+        (list[int], {1}, [1]),
+        (dict[str, Any], {"pair": (1, 2)}, {"pair": [1, 2]}),
+        (dict[int, str], {"1": "a"}, {1: "a"}),
+        (dict[UUID, int], {str(UUID(int=1)): 1}, {UUID(int=1): 1}),
+        (Box[int], {"content": 1}, Box(1)),
+        (Cleanup, {"userId": 7, "dryRun": True, "isReal": False}, CLEANUP),
+        (Cleanup, {"user_id": 7}, Cleanup(user_id=7)),
+        (datetime, "2030-01-01T00:00:00+00:00", NEW_YEAR),
+        (datetime, NEW_YEAR.astimezone(ZoneInfo("Asia/Tokyo")), NEW_YEAR),
+        (Colour, "red", Colour.RED),
+        (Decimal, 19.9, Decimal("19.9")),
+        (float, 3, 3.0),
+        (str, enum.StrEnum("Size", "S").S, "s"),
+        (list[int], msgspec.Raw(b"[1, 2]"), [1, 2]),
+    ],
+)
+def test_a_value_may_be_given_in_a_plainer_form_than_its_type(kind, given, expected):
+    holder = dataclasses.make_dataclass("Holder", [("field", kind)])
+    assert arrived(holder, holder(given)).field == as_result(given, kind) == expected
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Box(math.nan),
+        model_with(float, math.inf),
+        model_with(float | None, math.nan),
+        model_with(Any, [math.nan]),
+        pydantic.create_model("Model", __config__={"ser_json_inf_nan": "constants"}, field=(float, ...))(
+            field=math.inf
+        ),
+    ],
+)
+def test_a_number_that_json_lacks_is_refused_with_and_without_a_queue(value):
+    for publish in (make_job, Queue("t", type(value)).outbox_row):
+        with pytest.raises(ValueError, match="JSON has no number"):
+            publish(value)
+
+
 def test_readers_without_a_type_get_the_json_of_a_record_that_would_arrive_changed():
     loose = dataclasses.make_dataclass("Loose", [("id", str), ("note", str, None)])(7)
     assert publish_batch("t", [loose]).body == b'[{"message":{"id":7,"note":null}}]'
 
 
-@pytest.mark.filterwarnings("ignore::falconq_cluster.client.RoundTripWarning")
 @pytest.mark.parametrize("value", [model_with(pydantic.SecretStr, "a"), [Box(model_with(pydantic.SecretStr, "a"))]])
 def test_a_secret_that_would_arrive_masked_is_refused(value):
     with pytest.raises(ValueError, match="field would arrive masked"):
         publish_batch("t", [value])
+    with pytest.raises(ValueError, match="field would arrive masked"):
+        Queue("t", list[Box[Any]] if type(value) is list else type(value)).outbox_row(value)
 
 
-def test_a_value_whose_type_no_annotation_names_arrives_as_json_with_one_warning(caplog):
-    event = pydantic.create_model("Event", payload=(dict[str, Any], ...))(payload={"id": UUID(int=1)})
-    for _ in range(2):
-        assert make_job(event).message.payload == {"id": str(UUID(int=1))}
-    assert [each.args for each in caplog.records] == [("Event.payload[]",)]
+class Line(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    day: date = Field(default_factory=NEW_YEAR.date)
+    note: str | None = None
+    count: int = 1
+    tags: list[str] = Field(default_factory=list)
+    kind: Literal["line"] = "line"
 
 
-def test_a_partial_update_whose_unset_fields_arrive_as_set_is_logged_once(caplog):
-    change = pydantic.create_model("Change", name=(str | None, None), email=(str | None, None))
-    order = pydantic.create_model("Order", number=(int, ...), note=(str | None, None))
-    for each in (change(name="Ada", email=None), order(number=1), change(name="Ada"), change(name="Ada")):
-        make_job(each)
-    assert [each.args[0] for each in caplog.records] == ["Change"]
-    arrived = make_job(change(name="Ada").model_dump(mode="json", exclude_unset=True), message_type=change)
-    assert arrived.message.model_fields_set == {"name"}
+class Cart(BaseModel, frozen=True):
+    lines: dict[str, tuple[Line, ...]] = {}
+    owner: str | None = None
+
+
+def test_unset_fields_stay_unset_unless_the_reader_could_not_restore_them():
+    line, changed = Line(note=None), Line()
+    changed.tags.append("gift")
+    cart = Cart(lines={"a": (line, changed)})
+    for got in (arrived(Cart, cart), arrived(Box[Cart], Box(cart)).content, as_result([cart], list[Cart])[0]):
+        assert (got, got.model_fields_set) == (cart, {"lines"})
+        written = [each.model_fields_set - {"id", "day", "kind"} for each in got.lines["a"]]
+        assert (written, got.lines["a"][0].model_fields_set) == ([{"note"}, {"tags"}], {"id", "day", "kind", "note"})
+    assert (line.model_fields_set, changed.model_fields_set) == ({"note"}, set())
+
+
+def test_a_default_is_written_if_it_tells_the_classes_of_a_union_apart():
+    paid = pydantic.create_model("Paid", order=(int, ...))
+    declined = pydantic.create_model("Declined", order=(int, ...), reason=(str, "unknown"), note=(str | None, None))
+    got = arrived(paid | declined, declined(order=1))
+    assert (got, got.model_fields_set) == (declined(order=1), {"order", "reason"})
 
 
 # Types.
+
+
+class Hero(BaseModel):
+    """SQLModel marks the class of a table in this way."""
+
+    model_config = ConfigDict(table=True)
+
+
+@pytest.mark.parametrize("kind", [Hero, list[Hero], Box[Hero]])
+def test_a_class_that_does_not_validate_is_refused_when_the_queue_is_declared(kind):
+    for types in ((kind,), (int, kind)):
+        with pytest.raises(TypeError, match="does not validate Hero"):
+            Queue("t", *types)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -287,7 +299,7 @@ def test_pydantic_checks_its_annotations_in_dataclasses_and_structs():
     basket = Basket([Payment(5, pydantic.TypeAdapter(pydantic.HttpUrl).validate_python("https://example.com/"))])
     assert make_job(basket).message == basket
     for payment, reason in (({"cents": -500}, "cents: .* greater than 0"), ({"cents": 1, "receipt": "x"}, "valid URL")):
-        with pytest.raises(RejectMessage, match=reason):
+        with pytest.raises(ValueError, match=reason):
             make_job({"payments": [payment]}, message_type=Basket)
 
 
@@ -314,7 +326,7 @@ class Render:
 
 def test_a_field_that_json_cannot_fill_is_allowed_if_messages_may_leave_it_out():
     assert make_job({"page": 1, "folder": None}, message_type=Render).message == Render(1)
-    with pytest.raises(RejectMessage, match="JSON has no Path"):
+    with pytest.raises(ValueError, match="JSON has no Path"):
         make_job({"page": 1, "folder": "/"}, message_type=Render)
 
 
@@ -337,7 +349,7 @@ class Report(BaseModel):
 @pytest.mark.parametrize("kind", [Export | Digest, Export | Digest | Report])
 def test_a_tag_chooses_the_member_of_a_union(kind):
     assert make_job(Digest(b"\xff"), message_type=kind).message == Digest(b"\xff")
-    with pytest.raises(RejectMessage, match=r"not a valid Export \| Digest"):
+    with pytest.raises(ValueError, match=r"not a valid Export \| Digest"):
         make_job({"kind": "unknown"}, message_type=kind)
 
 

@@ -109,7 +109,7 @@ def test_an_existing_topic_decides_and_stays_as_it_is(client, caplog):
     before = client.put_topic("apps", {"keepOutcomeMs": 5000})
     ids = [BUILDS.publish(client, Build(number=1), keep_outcome_ms=each).id for each in (None, "7s")]
     assert [client.job("apps", each).keep_outcome_ms for each in ids] == [5000, 7000]
-    [worker] = handling(BUILDS, lambda _: None).workers(client)
+    [worker] = handling(BUILDS, lambda _: UUID(int=1)).workers(client)
     assert (worker.topic, worker.drain(), worker.drain()) == ("apps", 2, 0)
     assert (client.topic("apps").version, complaints(caplog)) == (before.version, [])
 
@@ -221,7 +221,7 @@ def test_a_message_that_does_not_fit_is_logged_without_its_content(client, caplo
     (worker.batch_handler if is_batch else worker.handler)(print)
     assert worker.drain() == 0
     [record] = [each for each in caplog.records if each.levelno == logging.ERROR]
-    assert f"{published.id} of topic t becomes a dead letter: the message is not a valid Build" in record.getMessage()
+    assert f"{published.id} of topic t failed in delivery 1 of 20: the message is not a valid" in record.getMessage()
     assert "secret" not in caplog.text
 
 
@@ -241,7 +241,7 @@ def test_a_message_that_would_arrive_as_another_class_of_its_union_is_refused():
 
     queue = Queue("apps", Build | Rebuild)
     assert queue.outbox_row(Build(number=1)) == outbox.row("apps", NewMessage({"number": 1}, work_queue=True))
-    with pytest.raises(TypeError, match="would take it for a Build"):
+    with pytest.raises(TypeError, match="would arrive as Build"):
         queue.outbox_row(Rebuild(number=1))
 
 

@@ -1,0 +1,172 @@
+"""Compares a value with what its reader would get, and names the first field that differs.
+
+The two must be equal, and their records must have the same classes. A value may also be given in a plainer form than
+its type declares, as long as all of it arrives: a tuple for a list, a dict for a record, or the text of a `UUID`.
+Pydantic's private attributes are no part of a message.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+from datetime import datetime
+from enum import Enum
+from typing import Any
+
+import msgspec
+
+from falconq_cluster.client.typed.aliases import written_names
+from falconq_cluster.client.typed.decoders import Misfit
+from falconq_cluster.client.typed.encoding import encode_json
+from falconq_cluster.client.typed.records import class_of, field_values, is_pydantic, is_record, parts
+
+_COLLECTIONS = (list, tuple, deque, AbstractSet)
+_JSON_SCALARS = (str, int, float, bool, type(None))
+_KEY_CHARS_MAX = 40
+_MISSING = object()
+
+
+class Comparison:
+    """Compares values of one type."""
+
+    def __init__(self, kind: Any) -> None:
+        records = filter(is_record, map(class_of, parts(kind)))
+        self._trusts_equality = all(map(_compares_all_fields, records))
+
+    def check(self, sent: Any, got: Any, place: str = "") -> None:
+        """Raises: Misfit, whose text names the place and quotes no value."""
+        if self._trusts_equality and is_equal(sent, got):
+            return
+        if isinstance(sent, msgspec.Raw):
+            self.check(msgspec.json.decode(sent), msgspec.json.decode(got) if type(got) is type(sent) else got, place)
+        elif is_record(type(got)):
+            self._check_record(sent, got, place)
+        elif isinstance(sent, Mapping) and isinstance(got, Mapping):
+            self._check_mapping(sent, got, place)
+        elif isinstance(sent, _COLLECTIONS) and isinstance(got, _COLLECTIONS):
+            self._check_items(sent, got, place)
+        elif is_equal(sent, got) or _is_same_value(sent, got) or _is_json_form(sent, got):
+            return
+        elif type(sent) is type(got) and (state_of := _state_getter(type(sent))):
+            self.check(state_of(sent), state_of(got), place)
+        else:
+            raise _misfit(sent, got, place)
+
+    def _check_record(self, sent: Any, got: Any, place: str) -> None:
+        if class_of(type(sent)) is class_of(type(got)):
+            given, arrived = field_values(sent), field_values(got)
+            for name in given | arrived:
+                self.check(given.get(name, _MISSING), arrived.get(name, _MISSING), _inside(place, name))
+        elif getattr(got, "__pydantic_root_model__", False) and not is_record(type(sent)):
+            self.check(sent, got.root, place)
+        elif isinstance(sent, Mapping):
+            arrived = _by_any_name(got)
+            for name, value in sent.items():
+                self.check(value, arrived.get(name, _MISSING), _inside(place, name))
+        else:
+            raise _misfit(sent, got, place)
+
+    def _check_mapping(self, sent: Mapping[Any, Any], got: Mapping[Any, Any], place: str) -> None:
+        # A key that was given in its JSON form is found by its position.
+        keys = list(got) if len(got) == len(sent) else [_MISSING] * len(sent)
+        for (key, value), arrived_key in zip(sent.items(), keys, strict=True):
+            if key in got or arrived_key is _MISSING:
+                self.check(value, got.get(key, _MISSING), _inside(place, key))
+            else:
+                self.check(key, arrived_key, f"a key of {place or 'the dict'}")
+                self.check(value, got[arrived_key], _inside(place, key))
+        if len(got) > len(sent):
+            raise Misfit(f"{place or 'it'} would arrive with more keys")
+
+    def _check_items(self, sent: Any, got: Any, place: str) -> None:
+        if len(sent) != len(got):
+            raise Misfit(f"{place or 'it'} would arrive with another number of items")
+        if isinstance(got, AbstractSet):  # A set has no order, so the items are paired by their JSON.
+            sent, got = sorted(sent, key=encode_json), sorted(got, key=encode_json)
+        for index, pair in enumerate(zip(sent, got, strict=True)):
+            self.check(*pair, f"{place}[{index}]")
+
+
+def is_equal(one: Any, other: Any) -> bool:
+    """Like `==`, but values that can't be compared, such as NumPy's arrays, are unequal."""
+    try:
+        return bool(one == other)
+    except (ValueError, TypeError, ArithmeticError):
+        return False
+
+
+def _compares_all_fields(kind: Any) -> bool:
+    """Returns whether `==` sees every field of this record. A class's own `__eq__` may look at its id alone."""
+    method = kind.__eq__
+    is_generated = not hasattr(method, "__code__") or method.__code__.co_filename.startswith(("<string>", "<attrs"))
+    if not (is_generated or method.__module__.startswith("pydantic.")):
+        return False
+    if dataclasses.is_dataclass(kind):
+        # With `eq=False`, a class inherits a method that knows only the fields of its base.
+        return "__eq__" in vars(kind) and all(each.compare for each in dataclasses.fields(kind))
+    if hasattr(kind, "__attrs_attrs__"):
+        return "__eq__" in vars(kind) and all(each.eq and not each.eq_key for each in kind.__attrs_attrs__)
+    return True
+
+
+def _by_any_name(record: Any) -> dict[str, Any]:
+    """Returns a record's values under each key that a dict may have for them."""
+    kind, values = type(record), field_values(record)
+    written = msgspec.json.decode(encode_json(record))  # It also has the tag of a struct, and computed fields.
+    found = written if isinstance(written, dict) else {}
+    fields = kind.__pydantic_fields__ if is_pydantic(kind) else None
+    for name, value in values.items():
+        aliases = written_names(kind, name) if fields is None or name in fields else []
+        read = getattr((fields or {}).get(name), "validation_alias", None)
+        aliases += [each for each in getattr(read, "choices", [read]) if isinstance(each, str)]
+        found.update(dict.fromkeys(aliases, value))
+    return values | found
+
+
+def _state_getter(kind: Any) -> Any:
+    """For a class whose `==` says nothing about its content, returns the method that gives that content."""
+    if kind.__eq__ is object.__eq__ and not issubclass(kind, Enum | type):
+        return kind.__getstate__
+    return getattr(kind, "tolist", None)
+
+
+def _is_same_value(sent: Any, got: Any) -> bool:
+    """Recognises the equal values that `==` takes for different."""
+    if isinstance(sent, datetime) and isinstance(got, datetime) and sent.tzinfo and got.tzinfo:
+        return sent.timestamp() == got.timestamp()  # `==` fails across zones in the hour that DST repeats.
+    if type(sent) is not type(got):
+        return False
+    if hasattr(sent, "unicode_string"):  # Equal URLs of Pydantic 2.10 may compare as different.
+        return str(sent) == str(got)
+    return not is_equal(sent, sent) and not is_equal(got, got)  # Only a NaN differs from itself.
+
+
+def _is_json_form(sent: Any, got: Any) -> bool:
+    """Returns whether a text or a number has only been read as its declared type, such as a date or an enum."""
+    if type(sent) not in _JSON_SCALARS or got is _MISSING:
+        return False
+    if type(got) in _JSON_SCALARS:
+        return type(got) is int and sent == str(got)  # JSON has this form for the keys of a `dict[int, str]`.
+    try:
+        return encode_json(sent) == encode_json(got) or is_equal(msgspec.convert(sent, type(got), strict=False), got)
+    except (TypeError, msgspec.ValidationError):
+        return False
+
+
+def _inside(place: str, key: Any) -> str:
+    name = key if isinstance(key, str) and key.isidentifier() else repr(key)
+    return f"{place}.{name[:_KEY_CHARS_MAX]}".removeprefix(".")
+
+
+def _misfit(sent: Any, got: Any, place: str) -> Misfit:
+    subject = place or "it"
+    if got is _MISSING:
+        return Misfit(f"{subject} would not arrive; declare it in the type, or leave it out")
+    if type(sent) is type(got) or sent is _MISSING or sent is None or got is None:
+        return Misfit(f"{subject} would arrive with another value, as when it is excluded or a validator changes it")
+    change = f"{subject} has the class {type(sent).__name__}, but would arrive as {type(got).__name__}"
+    if is_record(type(sent)) and is_record(type(got)):
+        return Misfit(f"{change}; declare a union whose classes each have a tag, such as a Literal field")
+    return Misfit(f"{change}; declare its type, or convert it yourself")
