@@ -25,6 +25,7 @@ from bench import (
     queues,
     shards,
     timed,
+    typed,
     unique,
     workers,
 )
@@ -93,6 +94,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
     "outcomes": lambda options: "\n".join(outcomes.measure(options.rounds, options.seconds)),
     "unique": lambda options: asyncio.run(unique.measure(options.scale)),
+    "typed": lambda options: typed.measure(options.rounds),
     "flows": lambda options: asyncio.run(flows.measure(options.scale)),
     "outbox": lambda options: "\n".join(outbox.measure(options.rounds, options.seconds, options.scale)),
     "moves": lambda options: "\n".join(moves.measure(options.trees, options.only)),
@@ -139,7 +141,7 @@ def main() -> None:
     options = parser.parse_args()
     rounds, seconds = TURNS.get(options.benchmark, (3, 2))
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
-    has_turns = options.benchmark not in ("stalls", "cost", "flows")
+    has_turns = options.benchmark not in ("stalls", "cost", "flows", "typed")
     if options.reason and not options.record:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:
