@@ -12,12 +12,22 @@ import pytest
 
 from tests.clients.tools import HERE, modules_with, run, tool
 from tests.clients.typescript import install
+from tests.cluster.support.single import single_node
 from tests.deploy.tools import ROOT, RUN_SECONDS
 from tests.unit.jobs.memory_node import memory_node
 
 PROGRAMS = HERE / "typed_queues"
-CASES = re.findall(r"^  async (\w+)\(\)", (PROGRAMS / "behaviour.mjs").read_text(), re.MULTILINE)
 pytestmark = pytest.mark.slow
+
+
+def cases_of(program):
+    return re.findall(r"^  async (\w+)\(\)", (PROGRAMS / program).read_text(), re.MULTILINE)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with single_node(tmp_path_factory.mktemp("node")) as started:
+        yield started
 
 
 @pytest.fixture(scope="module")
@@ -58,8 +68,19 @@ def test_tsc_reports_each_mistake_and_nothing_else(project):
     check(project, command, r"(\w+\.ts)\((\d+),\d+\): error", "mistakes.ts")
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", cases_of("behaviour.mjs"))
 def test_in_typescript(project, case):
     token = "the-admin-token-of-this-test"
     with memory_node(admin_token=token) as url:
         run(project, "node", "behaviour.mjs", url, token, case)
+
+
+@pytest.mark.parametrize("case", cases_of("round_trips.mjs"))
+def test_round_trips_in_typescript(project, node, case):
+    run(project, "node", "round_trips.mjs", node.url, case)
+
+
+@pytest.mark.parametrize("library", ["zod", "zod/v3"])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_generated_value_arrives_equal_in_typescript_or_its_publish_throws(project, node, library, seed):
+    run(project, "node", "generated.mjs", node.url, library, str(seed))

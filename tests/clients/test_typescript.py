@@ -497,8 +497,7 @@ def test_large_integers_and_the_exact_text_of_a_message_arrive(script, client, t
         client.publish(topic, Raw(text.encode()), headers={"message": "a header"})
     text = """
     const jobs = [];
-    const exact = connect(url, { largeIntegers: "bigint" });
-    assert.equal(await exact.worker(topic, "c", (job) => jobs.push(job)).drain(), 3);
+    assert.equal(await client.worker(topic, "c", (job) => jobs.push(job)).drain(), 3);
     assert.deepEqual(jobs.map(({ raw }) => raw), texts);
     assert.deepEqual(jobs.map(({ message }) => message), [
       { id: 1234567890123456789n, price: 19.9, message: { message: ['",}:', -9007199254740993n] } },
@@ -513,23 +512,25 @@ def test_large_integers_and_the_exact_text_of_a_message_arrive(script, client, t
     assert stored(client, topic)[-1] == json.loads(texts[0])
 
 
-def test_large_numbers_stay_numbers_by_default_and_lost_digits_warn_once(script, client, topic):
-    text = """
-    console.warn = logger.warn;
+def test_large_numbers_and_large_integers_keep_their_types_and_values(script):
+    script("""
     const sent = [1e20, 1e21, 2 ** 53, -(2 ** 63), { ns: Date.now() * 1e6 }, "1234567890123456789"];
-    await client.publishBatch(topic, sent.map((message) => ({ message })));
+    // A number prints as the second of these, and equals the third.
+    sent.push(1234567890123456789n, 1234567890123456800n, 1234567890123456768n);
+    const published = await client.publishBatch(topic, sent.map((message) => ({ message, ...KEEP })));
     const seen = [];
-    const worker = client.worker(topic, "c", ({ message }) => seen.push(JSON.stringify(message)), { logger });
-    await worker.drain();
-    assert.deepEqual([seen.splice(0), logged], [sent.map((each) => JSON.stringify(each)), []]);
-    for (const _ of [1, 2]) {
-      await client.publish(topic, 1234567890123456789n);
-      await worker.drain();
-    }
-    assert.deepEqual(seen, ["1234567890123456800", "1234567890123456800"]);
-    assert.deepEqual(logged.map((line) => line.includes('largeIntegers: "bigint"')), [true]);
-    """
-    script(text)
+    await client.worker(topic, "c", ({ message }) => (seen.push(message), message)).drain();
+    const results = await Promise.all(published.map(async ({ id }) => (await client.wait(topic, id)).result));
+    assert.deepEqual([seen, results], [sent, sent]);
+    """)
+
+
+def test_a_program_ends_only_after_the_publishes_that_it_has_not_awaited(script, project, node, client, topic):
+    script("for (let number = 0; number < 100; number++) void client.publish(topic, number);")
+    assert sorted(stored(client, topic)) == [*range(100)]
+    refused = program('void client.publish(topic, 1, { priority: "typo" });', url=node.url, topic=topic)
+    done = subprocess.run(refused, cwd=project, capture_output=True, text=True, check=False, timeout=DEADLINE_SECONDS)
+    assert (done.returncode, "unknown_priority" in done.stderr) == (1, True)
 
 
 def test_a_batch_throws_for_a_refused_message_and_an_atomic_one_stores_nothing(script, client, topic):
@@ -1184,7 +1185,7 @@ def test_a_wait_returns_each_result_and_says_why_a_job_has_failed(script, client
     const published = await client.publishBatch(topic, messages.map((message) => ({ message, ...KEEP })));
     const [value, nothing, fails, rejected, cancelled] = published.map(({ id }) => id);
     await put(`/messages/${cancelled}`, undefined, "DELETE");
-    const waiting = connect(url, { largeIntegers: "bigint" }).wait(topic, value, { timeoutMs: Infinity });
+    const waiting = client.wait(topic, value, { timeoutMs: Infinity });
     function innermost() {
       throw new RangeError("x".repeat(5000));
     }

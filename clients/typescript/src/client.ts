@@ -16,7 +16,7 @@ import {
   waitFor,
   withAllPages,
 } from "./jobs.js";
-import { deliveriesOf, roundsAnInteger, toJson, withExactIntegers } from "./json.js";
+import { deliveriesOf, toJson, withExactIntegers } from "./json.js";
 import { DEFAULT_CONSUMER, findConsumer, hasCode, UNNAMED } from "./only-consumer.js";
 import { settleInParts } from "./settling.js";
 import { type Call, type ClientOptions, newPullId, Transport } from "./transport.js";
@@ -66,6 +66,7 @@ import type {
   Pulled,
   Settings,
   Source,
+  StoredResult,
   Subscription,
   WorkerOptions,
 } from "./worker/types.js";
@@ -103,15 +104,13 @@ export class Client {
   readonly #transport: Transport;
   readonly #longPolls = new Bound(LONG_POLLS_MAX);
   readonly #keepsIntegers: boolean;
-  #warnsOfRounding: boolean;
 
   /** `urls` names some or all nodes, or a load balancer. It may be one comma-separated string. */
   constructor(urls: string | readonly string[], options: WithUnits<ClientOptions> = {}) {
-    const { largeIntegers = "number" } = options;
+    const { largeIntegers = "bigint" } = options;
     if (!["bigint", "number"].includes(largeIntegers))
       throw new TypeError('largeIntegers must be "bigint" or "number"');
     this.#keepsIntegers = largeIntegers === "bigint";
-    this.#warnsOfRounding = options.largeIntegers === undefined;
     this.#transport = new Transport(urls, inMilliseconds(options) as ClientOptions);
   }
 
@@ -247,6 +246,7 @@ export class Client {
       topic,
       consumer,
       isOfQueue: OF_QUEUE in options,
+      storedResult: (options as { [OF_QUEUE]?: StoredResult })[OF_QUEUE],
       findConsumer: (call) => findConsumer(this.#transport, topic, call),
       queueOf: (found) => this.#queue(source, found, headers),
     };
@@ -266,9 +266,7 @@ export class Client {
   async uniqueJob<R = unknown>(topic: string, key: string, options: WithUnits<JobOptions> = {}): Promise<JobInfo<R>> {
     const { consumer, partitionKey, ...call } = options;
     const path = uniquePath(topic, key, { consumer, partitionKey });
-    return await lookUp<R>(() => this.#read(topic, { ...call, path }), undefined, call).catch(
-      tooOld("find unique jobs"),
-    );
+    return await lookUp<R>(() => this.#read({ ...call, path }), undefined, call).catch(tooOld("find unique jobs"));
   }
 
   /** Cancels the jobs of this `uniqueKey` that were never delivered. */
@@ -316,7 +314,7 @@ export class Client {
     { consumer, partitionKey, ...call }: WithUnits<JobOptions> = {},
   ): Promise<FlowProgress<R>> {
     const path = `${stepsPath(topic, id)}/progress${query({ consumer, partitionKey })}`;
-    return await this.#read<FlowProgress<R>>(topic, { ...call, path }).catch(tooOld("count steps", "0.6.0"));
+    return await this.#read<FlowProgress<R>>({ ...call, path }).catch(tooOld("count steps", "0.6.0"));
   }
 
   /** Retries all dead steps of a kept job's flow, and a dead final job. One that has succeeded does not run again. */
@@ -329,7 +327,7 @@ export class Client {
     let after: string | undefined;
     do {
       const path = `${stepsPath(topic, id)}/retry${query({ partitionKey, after })}`;
-      const part = await this.#read<Changed & { next: string | null }>(topic, {
+      const part = await this.#read<Changed & { next: string | null }>({
         ...call,
         path,
         method: "POST",
@@ -352,9 +350,7 @@ export class Client {
     { partitionKey, ...call }: WithUnits<Omit<JobOptions, "consumer">> = {},
   ): Promise<FlowProgress> {
     const path = `${stepsPath(topic, id)}/cancel${query({ partitionKey })}`;
-    return await this.#read<FlowProgress>(topic, { ...call, path, method: "POST" }).catch(
-      tooOld("cancel flows", "0.6.0"),
-    );
+    return await this.#read<FlowProgress>({ ...call, path, method: "POST" }).catch(tooOld("cancel flows", "0.6.0"));
   }
 
   /** Like `wait`, for a job and all the steps that it forwards. The `results` are those of the last steps. */
@@ -391,7 +387,7 @@ export class Client {
   async *jobs(topic: string, ...given: OfConsumer<[WithUnits<JobFilter>]>): AsyncIterable<ListedJob> {
     const [consumer, filter] = withConsumer(given);
     const path = `${await this.#pathOf(topic, consumer, filter)}/jobs`;
-    yield* this.#list<ListedJob>(topic, path, "jobs", filter, completeOlder);
+    yield* this.#list<ListedJob>(path, "jobs", filter, completeOlder);
   }
 
   /** Makes retrying and delayed jobs due now, and redrives dead ones to this consumer alone. */
@@ -448,7 +444,7 @@ export class Client {
 
   /** Yields the topic's dead letters, oldest first. `timeoutMs` applies to each page. */
   deadLetters(topic: string, filter: WithUnits<DeadLetterFilter> = {}): AsyncIterable<DeadLetter> {
-    return this.#list(topic, `${topicPath(topic)}/dead-letters`, "deadLetters", filter);
+    return this.#list(`${topicPath(topic)}/dead-letters`, "deadLetters", filter);
   }
 
   /** Moves dead letters back to their topic. Only the consumer that failed gets each, unless `to` is `"all"`. */
@@ -484,7 +480,7 @@ export class Client {
 
   /** Returns one topic with its settings. */
   async topic(topic: string, options: WithUnits<CallOptions> = {}): Promise<Topic> {
-    return await this.#read(topic, { ...options, path: topicPath(topic) + query(FRESH) });
+    return await this.#read({ ...options, path: topicPath(topic) + query(FRESH) });
   }
 
   /** Deletes the topic with its messages and consumers. */
@@ -508,7 +504,7 @@ export class Client {
     const json = toJson(settingsInMilliseconds(settings));
     const orNone = (error: unknown) => (hasCode(error, "topic_not_found") ? undefined : Promise.reject(error));
     const consumer = named ?? (await findConsumer(this.#transport, topic, options).catch(orNone)) ?? DEFAULT_CONSUMER;
-    return await this.#read(topic, { ...options, method: "PUT", path: consumerPath(topic, consumer), json });
+    return await this.#read({ ...options, method: "PUT", path: consumerPath(topic, consumer), json });
   }
 
   /** Returns one consumer with its settings and lag. */
@@ -516,7 +512,7 @@ export class Client {
   consumer(topic: string, consumer: string, options?: WithUnits<CallOptions>): Promise<Consumer>;
   async consumer(topic: string, ...given: OfConsumer<[WithUnits<CallOptions>?]>): Promise<Consumer> {
     const [consumer, options = {}] = withConsumer(given);
-    return await this.#read(topic, { ...options, path: (await this.#pathOf(topic, consumer, options)) + query(FRESH) });
+    return await this.#read({ ...options, path: (await this.#pathOf(topic, consumer, options)) + query(FRESH) });
   }
 
   /** Deletes the consumer and its position. */
@@ -533,34 +529,34 @@ export class Client {
   ): Promise<Schedule> {
     const { timeoutMs, signal, ...fields } = messageFields(options) as ScheduleOptions;
     const json = toJson({ ...fields, message });
-    return await this.#read(topic, { method: "PUT", path: schedulePath(topic, name), json, timeoutMs, signal });
+    return await this.#read({ method: "PUT", path: schedulePath(topic, name), json, timeoutMs, signal });
   }
 
   /** Returns one schedule with its last and next run. */
   async schedule(topic: string, name: string, options: WithUnits<CallOptions> = {}): Promise<Schedule> {
-    return await this.#read(topic, { ...options, path: schedulePath(topic, name) + query(FRESH) });
+    return await this.#read({ ...options, path: schedulePath(topic, name) + query(FRESH) });
   }
 
   /** Yields the topic's schedules by name. `timeoutMs` applies to each page. */
   schedules(topic: string, options: WithUnits<CallOptions> = {}): AsyncIterable<Schedule> {
-    return this.#list(topic, `${topicPath(topic)}/schedules`, "schedules", options);
+    return this.#list(`${topicPath(topic)}/schedules`, "schedules", options);
   }
 
   /** Stops the schedule's runs until it is resumed. */
   async pauseSchedule(topic: string, name: string, options: WithUnits<CallOptions> = {}): Promise<Schedule> {
-    return await this.#read(topic, { ...options, method: "POST", path: `${schedulePath(topic, name)}/pause` });
+    return await this.#read({ ...options, method: "POST", path: `${schedulePath(topic, name)}/pause` });
   }
 
   /** Resumes the schedule. The runs that fell into the pause are left out. */
   async resumeSchedule(topic: string, name: string, options: WithUnits<CallOptions> = {}): Promise<Schedule> {
-    return await this.#read(topic, { ...options, method: "POST", path: `${schedulePath(topic, name)}/resume` });
+    return await this.#read({ ...options, method: "POST", path: `${schedulePath(topic, name)}/resume` });
   }
 
   /** Publishes the schedule's message now, exactly once. `lastRun` has its id, and the next run stays as it is. */
   async runSchedule(topic: string, name: string, options: WithUnits<RunScheduleOptions> = {}): Promise<Schedule> {
     const { idempotencyKey = crypto.randomUUID() } = options;
     const path = `${schedulePath(topic, name)}/run`;
-    return await this.#read(topic, { ...options, method: "POST", path, idempotencyKey });
+    return await this.#read({ ...options, method: "POST", path, idempotencyKey });
   }
 
   /** Deletes the schedule. The messages that it has published stay. */
@@ -610,7 +606,7 @@ export class Client {
   }
 
   async #put<T extends { warnings?: string[] }>(topic: string, call: Call): Promise<T> {
-    const found = await this.#read<T>(topic, { ...call, method: "PUT" });
+    const found = await this.#read<T>({ ...call, method: "PUT" });
     for (const warning of found.warnings ?? []) console.warn(`Topic ${topic}: ${warning}`);
     return found;
   }
@@ -627,19 +623,17 @@ export class Client {
 
   #jobReader(topic: string, id: string, filter: Filter<JobOptions>): ReadJob {
     const path = `${topicPath(topic)}/messages/${jobId(id)}`;
-    return (waitMs, call) =>
-      this.#read(topic, { ...call, waitMs, path: path + query({ ...filter, waitMs, ...FRESH }) });
+    return (waitMs, call) => this.#read({ ...call, waitMs, path: path + query({ ...filter, waitMs, ...FRESH }) });
   }
 
   #stepsReader(topic: string, id: string, filter: Filter<StepsOptions>): ReadJob {
     const path = stepsPath(topic, id);
     return (waitMs, call) =>
-      this.#read(topic, { ...call, waitMs, path: path + query({ ...filter, waitMs }) }).catch(tooOld("follow steps"));
+      this.#read({ ...call, waitMs, path: path + query({ ...filter, waitMs }) }).catch(tooOld("follow steps"));
   }
 
   /** Yields the items in this field of each page. A page can be empty although more follow. */
   async *#list<T>(
-    topic: string,
     path: string,
     field: string,
     options: WithUnits<CallOptions> & { partitionKey?: string },
@@ -651,7 +645,7 @@ export class Client {
     let after: string | undefined;
     do {
       const call = { path: path + query({ ...filter, after, ...FRESH }), timeoutMs, signal };
-      const page = await this.#read<Record<string, unknown>>(topic, call);
+      const page = await this.#read<Record<string, unknown>>(call);
       if (complete) (page[field] as T[]).forEach(complete);
       yield* page[field] as T[];
       after = (page.next as string | null) ?? undefined;
@@ -724,26 +718,18 @@ export class Client {
     };
     const reply = await this.#transport.ask(call);
     const { body, text, headers } = reply;
-    const deliveries = deliveriesOf<T>(this.#bodyOf(topic, reply), text);
+    const deliveries = deliveriesOf<T>(this.#bodyOf(reply), text);
     const failed = (body as Schemas["DeliveriesAnswer"] | undefined)?.failed ?? [];
     return { deliveries, failed, size: text.length, isRateLimited: headers.get("FalconQ-Reason") === "rate_limited" };
   }
 
-  /** Makes a call whose response has messages or results of this topic. */
-  async #read<T>(topic: string, call: Call): Promise<T> {
-    return this.#bodyOf(topic, await this.#transport.ask(call)) as T;
+  /** Makes a call whose response has messages or results. */
+  async #read<T>(call: Call): Promise<T> {
+    return this.#bodyOf(await this.#transport.ask(call)) as T;
   }
 
   /** Returns the body of the reply, with its large integers as the option `largeIntegers` says. */
-  #bodyOf(topic: string, { body, text }: Reply): unknown {
-    if (this.#warnsOfRounding && roundsAnInteger(text)) {
-      this.#warnsOfRounding = false;
-      const remedy =
-        'Give the client the option largeIntegers: "bigint" to keep its digits, or "number" to accept this.';
-      console.warn(
-        `A message or result of ${topic} has an integer that is too large for a number, and was rounded. ${remedy}`,
-      );
-    }
+  #bodyOf({ body, text }: Reply): unknown {
     return this.#keepsIntegers ? withExactIntegers(body, text) : body;
   }
 }

@@ -3,10 +3,11 @@
 import type { Client } from "./client.js";
 import type { WithUnits } from "./durations.js";
 import type { Queue } from "./queue.js";
-import { type StandardSchema, validValue } from "./schema.js";
+import { roundTrip } from "./round-trip.js";
+import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./schema.js";
 import { OF_QUEUE } from "./worker/naming.js";
-import { Misfit } from "./worker/outcomes.js";
-import type { Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
+import { isDeliberate } from "./worker/outcomes.js";
+import type { Handler, Job, RunOptions, StoredResult, WorkerOptions } from "./worker/types.js";
 import type { Worker } from "./worker/worker.js";
 
 /** The options of the worker for one queue. */
@@ -15,10 +16,16 @@ export interface HandlerOptions extends WorkerOptions {
   consumer?: string;
 }
 
+interface Entry {
+  handler: Handler;
+  storedResult: StoredResult;
+  options: WithUnits<HandlerOptions>;
+}
+
 /** The handlers that run in one process. It needs no client until they run. */
 export class Handlers {
   readonly #options: WithUnits<HandlerOptions>;
-  readonly #entries = new Map<string, { handler: Handler; options: WithUnits<HandlerOptions> }>();
+  readonly #entries = new Map<string, Entry>();
 
   /** The options apply to each queue separately, even `concurrency`. */
   constructor(options: WithUnits<HandlerOptions> = {}) {
@@ -38,7 +45,8 @@ export class Handlers {
       throw new Error(`queue ${queue.name} has a handler already, and a job has only one`);
     }
     const checking = queue.messageSchema ? validating(queue.messageSchema, handler as Handler) : (handler as Handler);
-    this.#entries.set(queue.name, { handler: checking, options: { ...this.#options, ...options } });
+    const storedResult = async (value: unknown) => (await awaiting(roundTrip(value, queue.resultSchema))).stored;
+    this.#entries.set(queue.name, { handler: checking, storedResult, options: { ...this.#options, ...options } });
     return handler;
   }
 
@@ -47,8 +55,8 @@ export class Handlers {
     if (this.#entries.size === 0) {
       throw new Error("there are no handlers; import the modules that register them with handlers.on(...)");
     }
-    return Array.from(this.#entries, ([name, { handler, options }]) => {
-      const { consumer, ...others } = { ...options, [OF_QUEUE]: true };
+    return Array.from(this.#entries, ([name, { handler, storedResult, options }]) => {
+      const { consumer, ...others } = { ...options, [OF_QUEUE]: storedResult };
       return consumer === undefined
         ? client.worker(name, handler, others)
         : client.worker(name, consumer, handler, others);
@@ -78,11 +86,17 @@ export class Handlers {
   }
 }
 
-/** A message that does not fit can never succeed, so it becomes a dead letter at once. */
+/** A message that does not fit fails only its try, because a newer worker may know its shape. */
 function validating(schema: StandardSchema, handler: Handler): Handler {
-  const errorOf = (reason: string) => new Misfit(`the message does not fit its schema: ${reason}`);
   return async (job) => {
-    job.message = validValue(await schema["~standard"].validate(job.message), errorOf);
+    try {
+      job.message = await awaiting(readStored(schema, job.message));
+    } catch (error) {
+      if (isDeliberate(error)) throw error;
+      const { message, summary } = asMisfit(error);
+      const what = "the message does not fit its schema";
+      throw new Misfit(`${what}: ${message}`, `Misfit: ${what}: ${summary}`);
+    }
     return await handler(job);
   };
 }

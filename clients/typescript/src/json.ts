@@ -3,16 +3,19 @@
  *
  * `JSON.parse` rounds large integers, and before Node.js 22 it can't show their digits. So they pass through it, and
  * through `JSON.stringify`, as strings that begin with a random mark.
+ *
+ * Beyond ±(2^53 − 1), plain digits are a `bigint`, and a `number` is written with an exponent. Each so keeps its type.
  */
 
 import type { components } from "./api.js";
 import type { Delivery } from "./types.js";
+import { kindOf } from "./values.js";
 
 const STRING = /"[^"\\]*(?:\\.[^"\\]*)*"/.source;
 const STRING_OR_NUMBER = new RegExp(`${STRING}|-?\\d[\\d.eE+-]*`, "g");
 const STRING_OR_STRUCTURE = new RegExp(`${STRING}|[{}[\\],:]`, "g");
 /** 2^53 has 16 digits. */
-const MAY_HAVE_LARGE_INTEGER = /[:,[\s]-?\d{16}/;
+const MAY_HAVE_LARGE_INTEGER = /(?:^|[:,[\s])-?\d{16}/;
 /** The fields of a delivery are inside the response, its list, and the delivery's own braces. */
 const DELIVERY_DEPTH = 3;
 /** The objects of other kinds, such as a Map or a Promise, keep their content where JSON does not look. */
@@ -28,11 +31,17 @@ export function toJson(body: unknown, what?: string): string {
       const where = what ? `${JSON.stringify(key)} of ${what}` : JSON.stringify(key);
       throw new TypeError(`${where} is ${kind}, which JSON can't carry; convert it first`);
     }
-    if (typeof value !== "bigint") return value;
+    const isLargeNumber = typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
+    if (typeof value !== "bigint" && !isLargeNumber) return value;
     mark ??= crypto.randomUUID();
-    return `${mark}:${value}`;
+    return `${mark}:${isLargeNumber ? value.toExponential() : value}`;
   });
-  return mark ? text.replace(new RegExp(`"${mark}:(-?\\d+)"`, "g"), "$1") : (text ?? "null");
+  return mark ? text.replace(new RegExp(`"${mark}:([^"]+)"`, "g"), "$1") : (text ?? "null");
+}
+
+/** Works like `JSON.parse`, but reads each large integer as a `bigint`. */
+export function fromJson(text: string): unknown {
+  return withExactIntegers(JSON.parse(text), text);
 }
 
 /** Returns the value of the text, with each large integer as a `bigint`. `parsed` is what `JSON.parse` has made of it. */
@@ -61,12 +70,6 @@ export function deliveriesOf<T>(body: unknown, text: string): Delivery<T>[] {
   });
 }
 
-/** Returns whether `JSON.parse` changes an integer of this text. It changes none that JavaScript has written. */
-export function roundsAnInteger(text: string): boolean {
-  const isRounded = (token: string) => isLargeInteger(token) && String(Number(token)) !== token;
-  return MAY_HAVE_LARGE_INTEGER.test(text) && (text.match(STRING_OR_NUMBER) ?? []).some(isRounded);
-}
-
 function isLargeInteger(token: string): boolean {
   return /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
 }
@@ -83,11 +86,6 @@ function lossyKind(original: unknown, value: unknown): string | undefined {
   // A class may name its own kind, and still keep its content in fields.
   const isPlain = PLAIN_KINDS.includes(kind) || (kind !== "Error" && Object.keys(value).length > 0);
   return isPlain ? undefined : `an instance of ${kind}`;
-}
-
-/** Unlike `instanceof`, this works for the values of another realm, such as that of a Jest test. */
-function kindOf(value: unknown): string {
-  return Object.prototype.toString.call(value).slice("[object ".length, -1);
 }
 
 function parseExactly(text: string): unknown {

@@ -4,9 +4,9 @@ import type { Client } from "./client.js";
 import { type Duration, inMilliseconds, type WithUnits } from "./durations.js";
 import { segment } from "./encoding.js";
 import { NoResult } from "./jobs.js";
-import { toJson, withExactIntegers } from "./json.js";
 import { type OutboxOptions, type OutboxRow, outboxRow } from "./outbox.js";
-import { isSchema, type StandardSchema, type Validation, validValue } from "./schema.js";
+import { roundTrip } from "./round-trip.js";
+import { atOnce, awaiting, type Checking, isSchema, Misfit, readStored, type StandardSchema } from "./schema.js";
 import type { BatchOptions, FlowProgress, JobInfo, JobOptions, NewMessage, Published } from "./types.js";
 import type { ForwardOptions, Job } from "./worker/types.js";
 
@@ -14,7 +14,7 @@ const DEFAULTS = ["priority", "headers", "delayMs", "ttlMs", "keepOutcomeMs", "i
 const KEYS = ["partitionKey", "uniqueKey"] as const;
 const OPTIONS: readonly string[] = [...DEFAULTS, ...KEYS];
 
-/** The defaults of a queue's messages, and the functions that derive their keys. Durations take units too. */
+/** The defaults of a queue's messages, and the functions that derive their keys from what the handler gets. Durations take units too. */
 export interface QueueOptions<Message> extends Pick<OutboxOptions, (typeof DEFAULTS)[number]> {
   /** Returns whose message this is, such as a customer's id. */
   partitionKey?: (message: Message) => string | number | bigint | null | undefined;
@@ -45,25 +45,25 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
   readonly messageSchema: StandardSchema<MessageInput, Message> | undefined;
   /** The schema of what its handler returns, if it has one. */
   readonly resultSchema: StandardSchema<ResultInput, Result> | undefined;
-  readonly #options: QueueOptions<MessageInput>;
+  readonly #options: QueueOptions<Message>;
 
   /**
-   * With types alone, as in `new Queue<Build>("apps")`, nothing is checked at run time. With a result type, the queue
-   * needs `keepOutcomeMs`, which may be 0 to leave the time to the topic.
+   * With types alone, as in `new Queue<Build>("apps")`, messages and results must be values that JSON keeps as they
+   * are. With a result type, the queue needs `keepOutcomeMs`, which may be 0 to leave the time to the topic.
    */
-  constructor(name: string, ...options: OptionsWithoutResultSchema<MessageInput, Result>);
-  /** With a schema, a message that does not fit throws at its publisher, and becomes a dead letter at a worker. */
+  constructor(name: string, ...options: OptionsWithoutResultSchema<Message, Result>);
+  /** With a schema, its output is the message. One that does not fit throws at its publisher, and fails its try at a worker. */
   constructor(
     name: string,
     messageSchema: StandardSchema<MessageInput, Message>,
-    ...options: OptionsWithoutResultSchema<MessageInput, Result>
+    ...options: OptionsWithoutResultSchema<Message, Result>
   );
   /** With a result schema, outcomes are kept for a day, unless the call, the queue or the topic names a time. */
   constructor(
     name: string,
     messageSchema: StandardSchema<MessageInput, Message>,
     resultSchema: StandardSchema<ResultInput, Result>,
-    options?: QueueOptions<MessageInput>,
+    options?: QueueOptions<Message>,
   );
   constructor(name: string, ...given: unknown[]) {
     const nextSchema = () => (isSchema(given[0]) ? given.shift() : undefined);
@@ -93,7 +93,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
       ...options
     }: QueueMessageOptions & WithUnits<Omit<BatchOptions, "atomic">> = {},
   ): Promise<Published> {
-    const { message: copy, ...fields } = await this.#checked(message, options);
+    const { message: copy, ...fields } = await awaiting(this.#checked(message, options));
     const call = { idempotencyKey, signal, timeoutMs };
     return await checkedClient(client).publish(this.name, copy, { ...this.#keepingResult(fields), ...call });
   }
@@ -104,7 +104,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     messages: readonly MessageInput[],
     { idempotencyKey, atomic, timeoutMs, signal, ...options }: QueueMessageOptions & WithUnits<BatchOptions> = {},
   ): Promise<Published[]> {
-    const checked = await Promise.all(listed(messages).map((each) => this.#checked(each, options)));
+    const checked = await Promise.all(listed(messages).map(async (each) => awaiting(this.#checked(each, options))));
     const ready = checked.map((each) => this.#keepingResult(each));
     return await checkedClient(client).publishBatch(this.name, ready, { idempotencyKey, atomic, signal, timeoutMs });
   }
@@ -115,7 +115,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     messages: readonly MessageInput[],
     { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
   ): void {
-    const steps = listed(messages).map((each) => this.#checkedAtOnce(each, options));
+    const steps = listed(messages).map((each) => atOnce(this.#checked(each, options)));
     job.forward(this.name, steps, { keepKey, keepPriority });
   }
 
@@ -126,7 +126,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
   ): void {
     // A final job is due when its steps have ended, so the queue's times don't apply to it.
-    const final = { ...this.#checkedAtOnce(message, options), delayMs: options.delayMs, ttlMs: options.ttlMs };
+    const final = { ...atOnce(this.#checked(message, options)), delayMs: options.delayMs, ttlMs: options.ttlMs };
     job.setFinalJob(this.name, final as NewMessage, { keepKey, keepPriority });
   }
 
@@ -156,39 +156,24 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
 
   /** Returns the outbox's row for this message, as the function `outboxRow` does. */
   outboxRow(message: MessageInput, options: QueueMessageOptions = {}): OutboxRow {
-    const { message: copy, ...fields } = this.#checkedAtOnce(message, options);
+    const { message: copy, ...fields } = atOnce(this.#checked(message, options));
     return outboxRow(this.name, copy, this.#keepingResult(fields));
   }
 
-  async #checked(message: MessageInput, options: QueueMessageOptions): Promise<NewMessage> {
-    const copy = asReceived(message);
-    const validation = this.#validate(message);
-    // Unless the schema makes it wait, the keys are derived before the caller can change the message.
-    this.#refuseIfInvalid(validation instanceof Promise ? await validation : validation);
-    return { ...this.#fields(message, options), message: copy };
-  }
-
-  /** A schema that validates asynchronously can't be awaited here, so only the worker checks such a message. */
-  #checkedAtOnce(message: MessageInput, options: QueueMessageOptions): NewMessage {
-    const validation = this.#validate(message);
-    if (validation instanceof Promise) validation.catch(() => {});
-    else this.#refuseIfInvalid(validation);
-    return { ...this.#fields(message, options), message };
-  }
-
-  /** The schema sees the message as a worker will, where a `Date` has become a string. */
-  #validate(message: MessageInput): Validation<Message> | Promise<Validation<Message>> | undefined {
+  /** Returns what to send so that the handler gets this message, and throws a `TypeError` if it would get another. */
+  *#checked(message: MessageInput, options: QueueMessageOptions): Checking<NewMessage> {
     if (message === undefined) throw new TypeError("the message is undefined, which JSON can't carry");
-    return this.messageSchema?.["~standard"].validate(asReceived(message));
-  }
-
-  #refuseIfInvalid(validation: Validation<Message> | undefined): void {
-    const text = `the message does not fit the schema of queue ${this.name}`;
-    if (validation) validValue(validation, (reason) => new TypeError(`${text}: ${reason}`));
+    try {
+      const { stored, arrived } = yield* roundTrip(message, this.messageSchema);
+      return { ...this.#fields(arrived as Message, options), message: stored };
+    } catch (error) {
+      if (!(error instanceof Misfit)) throw error;
+      throw new TypeError(`the message does not fit queue ${this.name}: ${error.message}`);
+    }
   }
 
   /** Returns the call's options, and else the queue's keys and defaults. */
-  #fields(message: MessageInput, options: QueueMessageOptions): Omit<NewMessage, "message"> {
+  #fields(message: Message, options: QueueMessageOptions): Omit<NewMessage, "message"> {
     const given = Object.fromEntries(Object.entries(options).filter(([, value]) => value != null));
     const fields: Record<string, unknown> = { ...this.#options, ...given, workQueue: true };
     for (const key of KEYS) fields[key] = given[key] ?? this.#options[key]?.(message) ?? undefined;
@@ -218,11 +203,6 @@ function listed<T>(messages: readonly T[]): T[] {
   return Array.from(messages);
 }
 
-function asReceived(message: unknown): unknown {
-  const text = toJson({ message });
-  return (withExactIntegers(JSON.parse(text), text) as NewMessage).message;
-}
-
 /** A program may have several copies of this package, so `instanceof` would refuse a client of another one. */
 function checkedClient(client: Client): Client {
   if (typeof client?.publishBatch !== "function") throw new TypeError("the first argument must be a Client");
@@ -236,7 +216,9 @@ async function parseResult(
   job: JobInfo | null,
 ): Promise<void> {
   if (!schema) return;
-  const errorOf = (reason: string) => new NoResult(`the result does not fit its schema: ${reason}`, job);
-  const value = validValue(await schema["~standard"].validate(holder.result), errorOf);
-  Object.defineProperty(holder, "result", { value });
+  try {
+    Object.defineProperty(holder, "result", { value: await awaiting(readStored(schema, holder.result)) });
+  } catch (error) {
+    throw error instanceof Misfit ? new NoResult(`the result does not fit its schema: ${error.message}`, job) : error;
+  }
 }

@@ -58,7 +58,7 @@ export interface ClientOptions {
    * headers of one call.
    */
   shareRequests?: boolean;
-  /** What a message's integers beyond ±(2^53 − 1) become. By default they are numbers, and rounding warns once. */
+  /** What a message's integers beyond ±(2^53 − 1) become. The default is `bigint`, because a `number` rounds them. */
   largeIntegers?: "bigint" | "number";
   /** Replaces the global `fetch`, for example to add headers or to use another certificate authority. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;

@@ -241,5 +241,5 @@ export type Problem = Schemas["Problem"];
 export interface Logger {
   info?(text: string): void;
   warn(text: string): void;
-  error(text: string, cause: unknown): void;
+  error(text: string, cause?: unknown): void;
 }

@@ -71,23 +71,15 @@ const cases = {
     assert.equal(await handlers.drain(client), 1);
   },
 
-  async a_message_that_does_not_fit_is_refused_or_logged() {
+  async a_message_that_does_not_fit_is_refused() {
     await assert.rejects(BUILDS.publish(client, { number: "x" }), /TypeError: .*queue apps: number: /);
     await assert.rejects(BUILDS.publishBatch(client, [{ number: 1 }, {}]), TypeError);
     assert.throws(() => BUILDS.outboxRow({}), TypeError);
-    await assert.rejects(new Queue("apps", z.date()).publish(client, new Date()), TypeError);
+    await assert.rejects(new Queue("apps", z.string()).publish(client, new Date()), TypeError);
     await assert.rejects(new Queue("apps", z.string().refine(async () => false)).publish(client, ""), TypeError);
     await assert.rejects(client.topic("apps"), { code: "topic_not_found" });
     for (const wrong of [[{ partitionKey: "a" }], [{ colour: 1 }], [Date], [{ delayMs: "soon" }], [undefined, Build]])
       assert.throws(() => new Queue("apps", ...wrong), TypeError);
-
-    handlers.on(BUILDS, () => assert.fail());
-    await handlers.drain(client);
-    const { id } = await client.publish("apps", { number: "x" });
-    assert.equal(await handlers.drain(client), 0);
-    const { status, reason } = await client.job("apps", id);
-    assert.equal(status, "dead");
-    assert.deepEqual(lines, [`error: Message ${id} of apps/default becomes a dead letter: ${reason}`]);
   },
 
   async a_call_replaces_the_defaults() {

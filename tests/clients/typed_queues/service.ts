@@ -14,6 +14,7 @@ export const THUMBNAILS = new Queue<{ photo: string }, string>("thumbnails", { k
 export const IMPORTS = new Queue("imports", Import, { keepOutcomeMs: "1d" });
 export const ROWS = new Queue<string>("rows");
 export const SUMMARIES = new Queue("summaries", Import, z.array(z.number()));
+export const VISITS = new Queue("visits", Import, { uniqueKey: (each) => each.day?.getTime() });
 export const handlers = new Handlers({ timeLimitMs: "30s" });
 
 export const reindex = handlers.on(REINDEX, async (job) => console.log(job.message.documentId), { concurrency: 1 });
@@ -30,6 +31,7 @@ export async function publish(client: Client): Promise<[string, number[] | undef
   const { id } = await THUMBNAILS.publish(client, { photo: "cat" }, { priority: "high", timeoutMs: "5s" });
   await WELCOME.publishBatch(client, [{ userId: 1 }], { atomic: true });
   console.log(WELCOME.outboxRow({ userId: 1 }, { delayMs: "1h" }).body);
+  console.log((await IMPORTS.flowProgress(client, id)).ended);
   await handlers.run(client, { signals: ["SIGTERM"] });
   return [
     (await THUMBNAILS.wait(client, id)).result,

@@ -10,7 +10,9 @@
 
 import { clearTimeout, performance, setTimeout } from "../clock.js";
 import { describe } from "../errors.js";
+import { asMisfit, Misfit } from "../schema.js";
 import type { Delivery, Settlement } from "../types.js";
+import { kindOf } from "../values.js";
 import { DELAY_MS_MAX } from "../waiting.js";
 import { callAs } from "./callers.js";
 import { NO_ROOM_MS, type RefusedJobs } from "./draining.js";
@@ -23,11 +25,11 @@ import {
   isAbort,
   isDeliberate,
   isRetry,
-  Misfit,
   outcomeOfError,
   outcomeOfResult,
   Postpone,
   refusalForRoom,
+  withoutResult,
 } from "./outcomes.js";
 import { Pacer } from "./pacing.js";
 import type { LeaseAhead } from "./pull-size.js";
@@ -249,12 +251,15 @@ export class Dispatcher<T> {
       const value = await (awaits ? awaits.follow(call) : call());
       caller.hasEnded = true;
       if (value instanceof Error || isDeliberate(value)) throw value;
+      if (["Generator", "AsyncGenerator"].includes(kindOf(value))) {
+        throw new TypeError("the handler returned a generator, whose code has not run; a handler must not yield");
+      }
       // A handler that was told to end may have returned before its work was done.
       if (lease.isAborted) leases.release(lease);
       else if (
         lease.forwarded
           ? await this.#forward(running, lease.forwarded, value)
-          : leases.finish(lease, keepsOutcome ? this.#complete(lease, delivery, value) : { ack: [lease.id] })
+          : leases.finish(lease, keepsOutcome ? await this.#complete(lease, delivery, value) : { ack: [lease.id] })
       ) {
         this.succeededCount++;
         return true;
@@ -336,16 +341,20 @@ export class Dispatcher<T> {
   #logFailure(delivery: Delivery<T>, error: unknown): void {
     const { name, options, suspects } = this.#around;
     const text = `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`;
+    if (error instanceof Misfit) options.logger.error(`${text} ${error.summary}`);
     // The text has the error too, because loggers such as pino drop a second argument.
-    if (!isDeliberate(error)) options.logger.error(`${text} ${asLine(describe(error))}`, error);
-    else if (error instanceof Misfit)
-      options.logger.error(`Message ${delivery.id} of ${name} becomes a dead letter: ${asLine(error.message)}`, error);
+    else if (!isDeliberate(error)) options.logger.error(`${text} ${asLine(describe(error))}`, error);
     else if (isRetry(error) && suspects.isLast(delivery)) options.logger.warn(text);
   }
 
-  #complete({ id }: Lease, delivery: Delivery<T>, value: unknown): Settlement {
+  async #complete({ id }: Lease, delivery: Delivery<T>, value: unknown): Promise<Settlement> {
     const { name, options } = this.#around;
-    const settlement = outcomeOfResult(id, value);
+    let settlement: Settlement;
+    try {
+      settlement = outcomeOfResult(id, options.storedResult ? await options.storedResult(value) : value);
+    } catch (error) {
+      settlement = withoutResult(id, `the result does not fit its queue: ${asMisfit(error).summary}`);
+    }
     const why = settlement.complete?.[0]?.resultError;
     if (why) options.logger.warn(`Message ${delivery.id} of ${name} is acknowledged without its result: ${why}`);
     return settlement;

@@ -5,6 +5,8 @@
  * a pull is empty. It runs the job again only after another has succeeded, which may have freed room.
  */
 
+import { REDELIVERY_MS_MAX } from "./outcomes.js";
+
 export const NO_ROOM_MS = 1000;
 
 /** The jobs that have found no room during one drain. `succeededCount` is the number of its successes so far. */
@@ -14,7 +16,7 @@ export class RefusedJobs {
   /** Records a postponement of this job, and returns its delay. */
   nextDelayMs(id: string, succeededCount: number): number {
     const last = this.#jobs.get(id);
-    const delayMs = last ? 2 * last.delayMs : NO_ROOM_MS;
+    const delayMs = last ? Math.min(2 * last.delayMs, REDELIVERY_MS_MAX) : NO_ROOM_MS;
     this.#jobs.set(id, { delayMs, succeededCount });
     return delayMs;
   }

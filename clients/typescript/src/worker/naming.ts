@@ -20,7 +20,7 @@ const LOOKS_FOR_CONSUMER = 6;
 /** The first lookup is short, so that a wrong address is logged soon. */
 const TIMEOUT_MS = { first: 2000, later: 10_000 };
 
-/** The options of a `Queue`'s worker have this key. A program may have several copies of this package, which share it. */
+/** The options of a `Queue`'s worker have its `StoredResult` under this key, which all copies of this package share. */
 export const OF_QUEUE: unique symbol = Symbol.for("falconq-cluster.ofQueue");
 
 /**

@@ -2,7 +2,7 @@
 
 import { type Duration, milliseconds, readRetryAfter } from "../durations.js";
 import { BatchError, describe, FalconQError } from "../errors.js";
-import { byteLength, toJson, withExactIntegers } from "../json.js";
+import { byteLength, fromJson, toJson } from "../json.js";
 import type { Settlement } from "../types.js";
 import { process } from "./runtime.js";
 import { tracebackOf } from "./stacks.js";
@@ -10,8 +10,8 @@ import { tracebackOf } from "./stacks.js";
 const REASON_CHARS_MAX = 1024;
 /** No value of the setting `result_bytes_max` allows a larger result, so it is not worth sending. */
 const RESULT_BYTES_MAX = 1024 * 1024;
-/** A week is the longest delay that a redelivery can have. */
-const DELAY_MS_MAX = 604_800_000;
+/** A year is the longest delay that a message can have. */
+export const REDELIVERY_MS_MAX = 31_536_000_000;
 const NO_ROOM_CODES = ["topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"];
 const WRAPPERS_MAX = 32;
 /** A program may have several copies of this package, whose classes differ. All of them share this mark. */
@@ -26,7 +26,10 @@ const HEADER_MS_MIN = 1000;
 let hasWarnedOfUnit = false;
 let hasWarnedOfText = false;
 
-/** A `Duration`, or the text of a `Retry-After` header. A missing or unreadable header means ten seconds. */
+/**
+ * A `Duration`, or the text of a `Retry-After` header. A missing or unreadable header means ten seconds.
+ * A delay of more than a year throws a `RangeError`.
+ */
 export type Delay = Duration | null;
 
 function waitMs(delay: Delay): number {
@@ -61,9 +64,6 @@ export class RejectMessage extends Error {
 
   override name = "RejectMessage";
 }
-
-/** The rejection of a message that does not fit its queue's schema. No handler has chosen it, so it is logged. */
-export class Misfit extends RejectMessage {}
 
 /** A handler throws this to fail, and to choose when its message is redelivered. A `cause` is stored as the error. */
 export class RetryLater extends Error {
@@ -145,7 +145,7 @@ export function outcomeOfResult(id: string, value: unknown): Settlement {
     const bytes = byteLength(text) - '{"result":}'.length;
     if (bytes > RESULT_BYTES_MAX) return withoutResult(id, `the result is too large: it has ${bytes} bytes`);
     // This is a copy, because the program may change the value before it is sent.
-    return { complete: [{ id, result: null, ...(withExactIntegers(JSON.parse(text), text) as object) }] };
+    return { complete: [{ id, result: null, ...(fromJson(text) as object) }] };
   } catch (error) {
     return withoutResult(id, `the result can't be encoded as JSON: ${describe(error)}`);
   }
@@ -216,7 +216,7 @@ export function withoutTracebacks({ nack, reject, ...others }: Settlement): Sett
   return { ...others, nack: nack?.map(bare), reject: reject?.map(bare) };
 }
 
-function withoutResult(id: string, why: string): Settlement {
+export function withoutResult(id: string, why: string): Settlement {
   return { complete: [{ id, resultError: validReason(why) }] };
 }
 
@@ -246,10 +246,13 @@ function validReason(text: string): string | undefined {
 }
 
 function validDelay(delayMs: number): number {
-  if (typeof delayMs === "number" && !Number.isNaN(delayMs)) {
-    return Math.round(Math.min(Math.max(delayMs, 0), DELAY_MS_MAX));
+  if (typeof delayMs !== "number" || Number.isNaN(delayMs)) {
+    throw new TypeError(`a delay must be a number of milliseconds or a text such as "30s", not ${delayMs}`);
   }
-  throw new TypeError(`a delay must be a number of milliseconds or a text such as "30s", not ${delayMs}`);
+  if (delayMs > REDELIVERY_MS_MAX) {
+    throw new RangeError(`a delay can be at most a year (${REDELIVERY_MS_MAX} ms), not ${delayMs} ms`);
+  }
+  return Math.round(Math.max(delayMs, 0));
 }
 
 /** Returns an error's text for the log, on one line and no longer than a reason. */

@@ -7,7 +7,7 @@
 
 import { performance } from "../clock.js";
 import { describe, FalconQError, isTransient } from "../errors.js";
-import { byteLength, toJson, withExactIntegers } from "../json.js";
+import { byteLength, fromJson, toJson } from "../json.js";
 import type { Logger } from "../types.js";
 import { sleep } from "../waiting.js";
 import type { Lease } from "./lease.js";
@@ -85,7 +85,7 @@ export class Progress {
     if (sent.length === 0) return;
     const progress = sent.map(({ lease, text }) => {
       const entry = `{"id":"${lease.id}","progress":${text}}`;
-      return withExactIntegers(JSON.parse(entry), entry) as { id: string; progress: unknown };
+      return fromJson(entry) as { id: string; progress: unknown };
     });
     try {
       const { failed, cancelled } = await this.#queue.settle({ progress }, { signal: this.#signal });

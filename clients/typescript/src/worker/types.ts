@@ -72,6 +72,7 @@ export interface ForwardOptions {
 /**
  * The message is acknowledged when the handler returns, or when the promise that it returns is fulfilled. The value is
  * the job's result, if it was published with `keepOutcomeMs`. An error that it returns counts as thrown.
+ * A generator fails its job, because calling it runs none of its code.
  */
 export type Handler<T = unknown> = (job: Job<T>) => unknown;
 
@@ -111,7 +112,11 @@ export interface Options extends Required<Omit<WorkerOptions, "name">> {
   logger: Required<Logger>;
   /** Whether `leaseMs` follows the settings. Each run then changes it in a copy of its own. */
   followsLease: boolean;
+  storedResult: StoredResult | undefined;
 }
+
+/** Returns what a `Queue` stores for the value that its handler has returned, or rejects with the reason. */
+export type StoredResult = (value: unknown) => Promise<unknown>;
 
 /** The settings of a topic or a consumer, as far as a worker reads them. */
 export interface Settings {
@@ -144,6 +149,8 @@ export interface Source<T = unknown> {
   consumer: string | undefined;
   /** Whether the topic is that of a `Queue`, so that each pull asks the node to create it if it is missing. */
   isOfQueue: boolean;
+  /** Only the worker of a `Queue` has this. */
+  storedResult: StoredResult | undefined;
   /** Returns nothing if the topic has no consumer yet. */
   findConsumer(options: CallOptions): Promise<string | undefined>;
   queueOf(consumer: string): Subscription<T>;

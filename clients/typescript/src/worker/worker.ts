@@ -15,7 +15,7 @@ const NAME_CHARS_MAX = 64;
 const STANDARD_ERROR: Logger = {
   info: (text) => console.error(text),
   warn: (text) => console.warn(text),
-  error: (text, cause) => console.error(text, cause),
+  error: (text, ...cause) => console.error(text, ...cause),
 };
 
 export class Worker<T = unknown> {
@@ -53,6 +53,7 @@ export class Worker<T = unknown> {
       timeLimitMs: timeLimitMs === undefined ? Number.POSITIVE_INFINITY : inRange("timeLimitMs", timeLimitMs, 1),
       warnAfterMs: inRange("warnAfterMs", warnAfterMs, 1),
       leaseAhead,
+      storedResult: source.storedResult,
       logger: neverThrowing(logger),
     };
   }
