@@ -32,8 +32,6 @@ def main() -> None:
     address = f"falconq://:{given['token']}@{hosts}/{virtual_host}"
     app = Celery("pipeline", broker=address, backend=address)
     app.conf.update(
-        task_acks_late=True,
-        task_reject_on_worker_lost=True,
         worker_prefetch_multiplier=1,
         task_track_started=True,
         task_default_queue=queue,

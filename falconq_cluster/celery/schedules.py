@@ -23,6 +23,7 @@ from celery.beat import BeatLazyFunc, ScheduleEntry
 from celery.schedules import crontab, maybe_schedule
 from kombu.exceptions import ChannelError, EncodeError
 
+from falconq_cluster.celery.acknowledgement import is_acknowledged_late
 from falconq_cluster.celery.names import name_of
 from falconq_cluster.celery.runs import DURATION_HEADERS, SCHEDULE_OPTION
 from falconq_cluster.celery.timings import timing_of
@@ -183,7 +184,7 @@ def _plan(app: Any, name: str, signature: Any, arguments: Mapping[str, Any]) -> 
     signature = signature.clone()
     task, options = app.tasks.get(signature.task), signature.options
     calls_class = options.pop(_CALLS_CLASS, None)
-    if arguments.get("skip_if_unsettled") and not (app.conf.task_acks_late if task is None else task.acks_late):
+    if arguments.get("skip_if_unsettled") and not is_acknowledged_late(app, task):
         log.warning(
             "Runs of the schedule %s can overlap despite skip_if_unsettled, because %s is acknowledged when it "
             "starts. Set acks_late on the task.",

@@ -14,6 +14,7 @@ from celery.worker import state
 from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
+from falconq_cluster.celery.acknowledgement import acknowledge_late
 from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
 from falconq_cluster.celery.differences import (
     keep_running_tasks,
@@ -38,6 +39,7 @@ log = logging.getLogger(__name__)
 def prepare(worker: Any) -> None:
     """Adapts a worker that uses this transport, before its boot steps are created."""
     require_patched_names()
+    acknowledge_late(worker.app)
     worker.app.steps["worker"].add(ReleasePrefetched)
     worker.app.steps["consumer"].add(AdaptConsumer)
     signals.worker_shutdown.connect(lambda **_: close_detached_keepers(), weak=False)

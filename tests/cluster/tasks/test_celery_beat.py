@@ -232,10 +232,10 @@ def test_put_schedule_warns_of_misleading_configurations(deploy, caplog):
         put_schedule("s", app.tasks["report"].s(), **{"cron": "@yearly", **options})
         return " ".join(each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING)
 
-    assert warnings(deploy(task_options={"acks_late": True}), skip_if_unsettled=True) == ""
+    assert warnings(deploy(), skip_if_unsettled=True) == ""
     assert warnings(deploy(host="staging")) == ""
     assert warnings(deploy(timezone="Etc/UTC")) == warnings(deploy(timezone="Asia/Tokyo"), time_zone="UTC") == ""
     assert "Asia/Tokyo" in warnings(deploy(timezone="Asia/Tokyo"))
-    assert "acks_late" in warnings(deploy(), skip_if_unsettled=True)
+    assert "acks_late" in warnings(deploy(task_options={"acks_late": False}), skip_if_unsettled=True)
     assert "either day field" in warnings(deploy(), cron="0 9 1-7 * mon")
     assert "falconq schedule delete celery s`" in warnings(deploy(task_routes={"report": {"queue": "slow"}}))

@@ -9,6 +9,7 @@ from celery import Celery
 from kombu import pools
 
 from falconq_cluster.client import Client
+from falconq_cluster.client.errors import BadRequest
 from tests.cluster.support.single import single_node
 from tests.cluster.support.task_apps.work import recorded, worker
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
@@ -110,3 +111,23 @@ async def test_a_revoked_task_does_not_run_after_a_rolling_restart(application):
             application.send("note", "other")
             await application.until("the other task has run", application.ran)
     assert application.ran() == ["other"]
+
+
+async def test_the_task_of_a_killed_worker_runs_again_unless_it_asks_for_early_acknowledgement(application):
+    application.send("wait", "kept")
+    application.send("wait_once", "early")
+    with application.worker("-P threads -c 2", LEASE_S="2") as process:
+        await application.until("both tasks run", lambda: len(application.ran()) == 2)
+        await application.until("one is acknowledged", lambda: application.leased_count() < 2)
+        process.kill()
+        process.wait()
+    for name in ("kept", "early"):
+        (application.folder / name).touch()
+    with application.worker("-P threads -c 2"):
+        await application.until("all is settled", lambda: not application.client.topic(application.topic).stored_count)
+    assert sorted(application.ran()) == ["early", "kept", "kept"]
+
+
+def test_a_task_that_is_due_in_more_than_a_year_is_refused(application):
+    with pytest.raises(BadRequest, match="delayMs"):
+        application.send("note", "late", countdown=366 * 86_400)

@@ -10,10 +10,9 @@ from celery.exceptions import Reject
 from tests.cluster.support.task_apps.work import record, wait_for_file, work
 
 app = Celery(broker=os.environ["NODES"].replace("http", "falconq"), backend=os.environ.get("BACKEND"))
-app.conf.update(
-    task_acks_late=os.environ.get("ACKS", "late") == "late",
-    broker_transport_options={"visibility_timeout": float(os.environ.get("LEASE_S", "10"))},
-)
+app.conf.broker_transport_options = {"visibility_timeout": float(os.environ.get("LEASE_S", "10"))}
+if os.environ.get("ACKS") == "early":
+    app.conf.task_acks_late = False
 
 
 @app.task(name="work", autoretry_for=(RuntimeError,), default_retry_delay=1)
@@ -57,7 +56,7 @@ def rejects():
     raise Reject("no such branch")
 
 
-@app.task(name="is_killed", reject_on_worker_lost=True)
+@app.task(name="is_killed")
 def is_killed():
     signal.raise_signal(signal.SIGKILL)
 
@@ -71,6 +70,11 @@ def fails_for_good():
 def wait(name):
     record(name)
     wait_for_file(name)
+
+
+@app.task(name="wait_once", acks_late=False)
+def wait_once(name):
+    wait(name)
 
 
 @app.task(name="block")
