@@ -307,9 +307,13 @@ def commits():
         with raises(ProblemError, "a year"):
             samples.echo.using(run_after=FUTURE + timedelta(days=400)).enqueue()
     hopeful = Backend("default", {"OPTIONS": {"enqueue_on_commit": True, "body_bytes_max": 2**22}})
-    with TestCase().assertLogs("falconq.client", "ERROR") as logs, transaction.atomic():
-        refused, following = hopeful.enqueue(samples.echo, ["x" * 2**21], {}), samples.echo.enqueue()
-    assert refused.id in logs.output[0]
+    called = []
+    with TestCase().assertRaises(ProblemError) as raised, transaction.atomic():  # noqa: PT027 (no pytest here)
+        refused = [hopeful.enqueue(samples.echo, ["x" * 2**21], {}) for _ in range(2)]
+        following = samples.echo.enqueue()
+        transaction.on_commit(lambda: called.append("the application's callback"))
+    assert called
+    assert all(each.id in note for each, note in zip(refused, raised.exception.__notes__, strict=True))
     assert finished(following).status == "SUCCESSFUL"
 
     with override_settings(TASKS={"default": {"BACKEND": "falconq_cluster.tasks.django.Backend"}}):

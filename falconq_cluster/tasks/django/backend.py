@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-import logging
 import math
 import time
 from collections.abc import Mapping, Sequence
@@ -33,8 +32,6 @@ from falconq_cluster.tasks.django.commits import after_commits, open_transaction
 from falconq_cluster.tasks.django.outbox import rows
 from falconq_cluster.tasks.django.results import Call, Result
 from falconq_cluster.tasks.queues import QUEUE_MAY_BE_GONE, QUEUE_SETTINGS, Levels, ensure_queue
-
-log = logging.getLogger("falconq.client")
 
 CONSUMER = "django"
 BANDS = (0, 1, 2, 5, 10, 20, 50, 100)
@@ -201,17 +198,12 @@ class Backend(BaseTaskBackend):
         return result
 
     def _publish_committed(self, result: Result, call: Call) -> None:
-        """Publishes the task after the commit, and logs any error instead of raising it.
-
-        An exception would skip the commit's other callbacks, and fail a request that has taken effect.
-        """
         try:
             self._publish(result.task.queue_name, call)
-            self._announce(result)
-        except Exception:
-            log.exception(
-                "The task %s with the id %s may not have been enqueued after its commit.", call.task, result.id
-            )
+        except Exception as error:
+            error.add_note(f"The transaction is committed, but its task {call.task} ({result.id}) may not be enqueued.")
+            raise
+        self._announce(result)
 
     def _publish(self, queue_name: str, call: Call) -> Published:
         key = new_key()

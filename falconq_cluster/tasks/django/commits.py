@@ -31,12 +31,21 @@ class _Hook:
     """The databases that have not committed yet. All hooks of the task share this set."""
     result: Any
     publish: Callable[[], None]
+    errors: list[Exception] | None = None
+    """During a commit, an error goes here, since raising it would skip the other callbacks. Otherwise it is raised."""
 
     def __call__(self) -> None:
-        if self.alias in self.waiting:
-            self.waiting.remove(self.alias)
-            if not self.waiting:
-                self.publish()
+        if self.alias not in self.waiting:
+            return
+        self.waiting.remove(self.alias)
+        if self.waiting:
+            return
+        try:
+            self.publish()
+        except Exception as error:
+            if self.errors is None:
+                raise
+            self.errors.append(error)
 
 
 def after_commits(aliases: list[str], result: Any, publish: Callable[[], None]) -> None:
@@ -60,10 +69,21 @@ def _hooks_of(connection: Any) -> list[_Hook]:
 
 
 def _run_hooks(connection: Any) -> None:
-    """Runs a commit's callbacks. Django skips the rest after one that raises, which would lose committed tasks."""
+    """Runs a commit's callbacks, and then raises the error of the first publish that has failed.
+
+    Django skips the rest after a callback that raises, which would lose committed tasks.
+    """
     hooks = _hooks_of(connection)
+    errors: list[Exception] = []
+    for hook in hooks:
+        hook.errors = errors
     try:
         type(connection).run_and_clear_commit_hooks(connection)
     finally:
         for hook in hooks:
             hook()
+        if errors:
+            first, *others = errors
+            for other in others:
+                first.add_note(" ".join([*getattr(other, "__notes__", ()), repr(other)]))
+            raise first
