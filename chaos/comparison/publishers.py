@@ -24,7 +24,7 @@ from typing import Any
 
 import aiohttp
 
-from falconq_cluster.client import AsyncClient, Job, ProblemError
+from falconq_cluster.client import AsyncClient, BatchError, Job, ProblemError
 
 TOPIC, QUEUE = "load", "jobs"
 QUEUE_SETTINGS = {"workQueue": True, "leaseMs": 5000}
@@ -37,10 +37,12 @@ THINK_SECONDS_MAX = 0.1
 async def through_library(client: AsyncClient, batch: list[int]) -> list[str]:
     """Returns the error of each message, or an empty string for one that was stored."""
     try:
-        results = await client.publish_batch(TOPIC, batch)
+        await client.publish_batch(TOPIC, batch)
+    except BatchError as error:
+        return [result.code.code if isinstance(result, ProblemError) else "" for result in error.results]
     except ProblemError as error:
         return [error.code.code] * len(batch)
-    return [result.code.code if isinstance(result, ProblemError) else "" for result in results]
+    return [""] * len(batch)
 
 
 async def through_http(session: aiohttp.ClientSession, url: str, batch: list[int]) -> list[str]:

@@ -76,7 +76,7 @@ class KombuClient(TaskClient):
 
     def close(self) -> None:
         for each in self._choices:
-            Client.close(each)
+            each.disconnect()  # Waiting for publishes would block a worker's event loop during an outage.
 
 
 @dataclass(slots=True)

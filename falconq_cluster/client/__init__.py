@@ -19,7 +19,7 @@ from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Progress, Reject
 from falconq_cluster.client.client import Client
-from falconq_cluster.client.errors import ProblemError, ProxyError, UnknownOutcome, Unreachable
+from falconq_cluster.client.errors import BatchError, ProblemError, ProxyError, UnknownOutcome, Unreachable
 from falconq_cluster.client.handlers import Handlers
 from falconq_cluster.client.job_info import (
     ConnectedWorker,
@@ -52,6 +52,7 @@ __all__ = (
     "AsyncProducer",
     "AsyncSpreadProducer",
     "AsyncWorker",
+    "BatchError",
     "Cancelled",
     "Changed",
     "Client",

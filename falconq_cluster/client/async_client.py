@@ -184,14 +184,16 @@ class AsyncClient(BaseClient[AsyncTransport]):
             log_failures([failure])
 
     async def close(self) -> None:
-        """Flushes the client's producers of this event loop, and closes all connections.
+        """Flushes this event loop's producers, waits for the publishes that it has begun, and closes all connections.
 
         Raises: ProblemError if a producer's message failed, as its `flush` would.
         """
         running = asyncio.get_running_loop()
-        flushes = [producer.flush() for producer, loop in self._unfinished.copy().items() if loop is running]
         try:
+            await asyncio.sleep(0)  # Tasks that were just created begin their publishes now.
+            flushes = [producer.flush() for producer, loop in self._unfinished.copy().items() if loop is running]
             ends = await asyncio.gather(*flushes, return_exceptions=True)
+            await self._transport.wait_for_publishes()
         finally:
             await self._transport.close()
         if failures := [end for end in ends if end is not None]:

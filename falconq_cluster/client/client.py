@@ -2,7 +2,7 @@
 
 Rules:
 - It has the same methods as `AsyncClient`. Both build their requests in `calls/`.
-- It starts no thread. Threads may share it, and it keeps working after a fork.
+- It sends each call in its caller's thread. Threads may share it, and it keeps working after a fork.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ class Client(BaseClient[Transport]):
             log_failures([failure])
 
     def close(self) -> None:
-        """Flushes the client's producers, and closes all connections that are not in use.
+        """Flushes the client's producers, waits for the publishes of other threads, and closes all idle connections.
 
         Raises: ProblemError if a producer's message failed, as its `flush` would.
         """
@@ -153,6 +153,7 @@ class Client(BaseClient[Transport]):
                     sender.finish(raises=True)
                 except ProblemError as failure:
                     failures.append(failure)
+            self._transport.wait_for_publishes()
         finally:
             self._transport.close()
         if failures:

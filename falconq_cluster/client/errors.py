@@ -2,21 +2,25 @@
 
 Rules:
 - Every error is a `FalconQError`. Its `code` says whether a retry may help, and its `message` says what to do.
-- `UnknownOutcome` is the only error after which the request may have taken effect.
+- `UnknownOutcome` and `BatchError` are the only errors after which the request may have taken effect.
 - A code that this version does not know becomes a plain `ProblemError`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, ClassVar
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from falconq_cluster.client.reserve import current_sender
 from falconq_cluster.errors import ERROR_CODES, ErrorCode, FalconQError
 
+if TYPE_CHECKING:
+    from falconq_cluster.client.answers import Published
+
 UNREACHABLE = ErrorCode("unreachable", 0, "No node responds", is_retryable=True)
 PROXY_ERROR = ErrorCode("proxy_error", 0, "The response does not come from a node")
-CODES = ERROR_CODES | {each.code: each for each in (UNREACHABLE, PROXY_ERROR)}
+BATCH_FAILED = ErrorCode("batch_failed", 0, "Some messages of a batch failed")
+CODES = ERROR_CODES | {each.code: each for each in (UNREACHABLE, PROXY_ERROR, BATCH_FAILED)}
 """The codes of nodes, and those that only the client uses."""
 
 
@@ -51,6 +55,22 @@ class ProxyError(ProblemError):
     """
 
     kind = PROXY_ERROR.code
+
+
+class BatchError(ProblemError):
+    """Some messages of a batch have failed, and the others are stored. Its cause is the first of the errors.
+
+    Sending the same batch again with `details["idempotencyKey"]` stores only the missing messages.
+    """
+
+    kind = BATCH_FAILED.code
+    results: Sequence[Published | ProblemError] = ()
+    """The result of each message, in the order of the batch."""
+
+    @property
+    def errors(self) -> list[ProblemError]:
+        """The errors among the results."""
+        return [each for each in self.results if isinstance(each, ProblemError)]
 
 
 class BadRequest(ProblemError):

@@ -15,7 +15,6 @@ from falconq_cluster.client.calls.building import listed, path
 from falconq_cluster.client.calls.messages import NewMessage, encode_message
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.job_info import FlowProgress, JobInfo
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
@@ -147,7 +146,7 @@ class Queue(Generic[Body, Result]):
         atomic: bool = False,
         idempotency_key: Key | None = None,
         **options: Unpack[MessageOptions],
-    ) -> list[Published | ProblemError]: ...
+    ) -> list[Published]: ...
     @overload
     def publish_batch(
         self,
@@ -157,7 +156,7 @@ class Queue(Generic[Body, Result]):
         atomic: bool = False,
         idempotency_key: Key | None = None,
         **options: Unpack[MessageOptions],
-    ) -> Coroutine[Any, Any, list[Published | ProblemError]]: ...
+    ) -> Coroutine[Any, Any, list[Published]]: ...
     def publish_batch(
         self,
         client: Client | AsyncClient,
@@ -166,10 +165,10 @@ class Queue(Generic[Body, Result]):
         atomic: bool = False,
         idempotency_key: Key | None = None,
         **options: Unpack[MessageOptions],
-    ) -> list[Published | ProblemError] | Coroutine[Any, Any, list[Published | ProblemError]]:
-        """Works like `Client.publish_batch`, so a refused message's result is its error. Each gets the options."""
+    ) -> list[Published] | Coroutine[Any, Any, list[Published]]:
+        """Works like `Client.publish_batch`, and gives each message the options. Raises: BatchError."""
 
-        def call() -> Call[list[Published | ProblemError]]:
+        def call() -> Call[list[Published]]:
             ready = [self._new(each, options) for each in listed(messages, "messages", of_messages=True)]
             return of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key)
 

@@ -38,6 +38,8 @@ reserve_headers: ContextVar[Mapping[str, str]] = ContextVar("falconq_reserve_hea
 """The headers that publishes carry in this context. Nobody changes the default."""
 published_topic: ContextVar[str] = ContextVar("falconq_published_topic", default="")
 """The topic of this context's latest publish, to which its errors belong."""
+sending_thread: ContextVar[int] = ContextVar("falconq_sending_thread", default=0)
+"""In a producer's timer, this is the id of the thread whose messages it sends."""
 
 
 def headers_for(source: tuple[str, str] | None) -> dict[str, str]:
@@ -69,7 +71,7 @@ def current_sender() -> Sender | None:
     except RuntimeError:  # This thread runs no event loop.
         task = None
     function = "" if task is None else getattr(task.get_coro(), "__qualname__", "")
-    return published_topic.get(), threading.get_ident(), function
+    return published_topic.get(), sending_thread.get() or threading.get_ident(), function
 
 
 def headers_of_publish(topic: str) -> Mapping[str, str]:

@@ -93,9 +93,6 @@ class SpreadProducer(_Producers[Producer]):
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
         new = new_message(message, **beside)
         self._choose(new).publish(new)
-        # A topic whose keys have fallen silent must not keep its last messages.
-        for producer in self._producers.values():
-            producer.send_if_due()
 
     def flush(self) -> None:
         """Sends all collected messages. Raises: ProblemError if one failed and there is no `on_delivery`."""

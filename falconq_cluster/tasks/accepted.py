@@ -232,6 +232,10 @@ class TaskClient(Client):
             return super().ask(call)
         return Client.ask(self.within(min(timeout_s, self._timeout_s)), replace(call, may_pause=False))
 
+    def disconnect(self) -> None:
+        """Closes the idle connections, without waiting for the publishes of other threads."""
+        self._transport.close()
+
 
 class AsyncTaskClient(AsyncClient):
     """Works like `TaskClient`."""

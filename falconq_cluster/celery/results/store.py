@@ -25,7 +25,7 @@ from itertools import count
 from typing import Any, TypeVar
 
 from falconq_cluster.celery.outages import accepted_task, patiently
-from falconq_cluster.client import Client, NewMessage, ProblemError, Published
+from falconq_cluster.client import BatchError, Client, NewMessage, Published
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.jobs import unique_messages
 from falconq_cluster.client.errors import (
@@ -195,9 +195,10 @@ class Store:
             nulls = [
                 NewMessage(None, level, ttl_ms=_ttl_ms_of(1), unique_key=key, if_waiting="replace") for key in keys
             ]
-            for result in self._client.within(WRITE_S).publish_batch(self.topic, nulls):
-                if isinstance(result, ProblemError):
-                    raise result
+            try:
+                self._client.within(WRITE_S).publish_batch(self.topic, nulls)
+            except BatchError as error:
+                raise error.errors[0] from None  # Its kind decides whether the batch is sent again.
 
         for start in range(0, len(names), KEYS_MAX):
             keys = list(map(_key_of, names[start : start + KEYS_MAX]))

@@ -325,6 +325,7 @@ def _send_with_key(client: Client, topic: str, news: Iterable[NewMessage | None]
 
     Each message therefore has the same idempotency key in every run.
     """
+    from falconq_cluster.client.errors import BatchError
     from falconq_cluster.client.producers.accumulator import Collected
 
     collected, numbers = Collected(), count()
@@ -333,6 +334,8 @@ def _send_with_key(client: Client, topic: str, news: Iterable[NewMessage | None]
         batch = [new for new, _ in collected.take()]
         try:
             results: list[Any] = client.publish_batch(topic, batch, idempotency_key=f"{key}/{next(numbers)}")
+        except BatchError as error:
+            results = list(error.results)
         except FalconQError as error:
             results = [error] * len(batch)
         for new, result in zip(batch, results, strict=True):

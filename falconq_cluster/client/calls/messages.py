@@ -6,14 +6,12 @@ Rules:
 
 from __future__ import annotations
 
-import itertools
 import struct
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import partial
 from http import HTTPStatus
-from typing import Any, Literal, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict, TypeVar, cast
 
 import msgspec
 from msgspec.structs import asdict, force_setattr, replace
@@ -32,8 +30,7 @@ from falconq_cluster.client.calls.building import (
     reads_messages,
 )
 from falconq_cluster.client.connections.exchange import Call, Reply
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
-from falconq_cluster.client.log import log
+from falconq_cluster.client.errors import BatchError, ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.reserve import headers_of_publish
 from falconq_cluster.client.typed.encoding import BINARY, checked, encode_json
 from falconq_cluster.client.values import Duration, Key, Moment, delay_in_ms, key_text, milliseconds, rfc3339
@@ -191,11 +188,12 @@ def publish(
 
 def publish_batch(
     topic: str, messages: Sequence[Any], *, atomic: bool = False, idempotency_key: Key | None = None
-) -> Call[list[Published | ProblemError]]:
+) -> Call[list[Published]]:
     """Publishes values or `NewMessage`s, each exactly once, and returns their results in the same order.
 
-    A refused message's result is its error, which is also logged. A batch has up to 10,000 messages. An `atomic`
-    batch has up to 1,000, and stores all of them or none.
+    A batch has up to 10,000 messages. An `atomic` batch has up to 1,000, and stores all of them or none.
+
+    Raises: BatchError, with the results of all messages, if some have failed.
     """
     return _Batch(topic).call(
         path("v1", "topics", topic, "messages:batch", atomic=atomic or None),
@@ -211,7 +209,7 @@ def publish_bytes(
     priority: str | int | None = None,
     atomic: bool = False,
     idempotency_key: Key | None = None,
-) -> Call[list[Published | ProblemError]]:
+) -> Call[list[Published]]:
     """Like `publish_batch`, but the bytes are sent and stored without base64. `Message.data` returns them."""
     # The length of an array or a memoryview counts items, which need not be bytes.
     payloads = [each if isinstance(each, bytes) else bytes(memoryview(each)) for each in listed(payloads, "payloads")]
@@ -392,7 +390,7 @@ _decode_published: Callable[[Any], Published] = partial(msgspec.convert, type=Pu
 def _publish_call(
     topic: str, target: str, read: Callable[[Reply], T], content: bytes, headers: Mapping[str, str], **more: Any
 ) -> Call[T]:
-    return Call("POST", target, read, content, {**headers, **headers_of_publish(topic)}, **more)
+    return Call("POST", target, read, content, {**headers, **headers_of_publish(topic)}, stores_messages=True, **more)
 
 
 def _published(reply: Reply) -> Published:
@@ -415,24 +413,33 @@ class _Batch:
 
     def __init__(self, topic: str) -> None:
         self._topic = topic
+        self._key = ""
         self._results: list[Published | ProblemError] = []
 
-    def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published | ProblemError]]:
-        return _publish_call(self._topic, target, self._read, content, headers, salvage=self._salvage)
+    def call(self, target: str, content: bytes, headers: Mapping[str, str]) -> Call[list[Published]]:
+        self._key = headers["Idempotency-Key"]
+        return _publish_call(self._topic, target, self._read, content, headers, check=self._check)
 
-    def _read(self, reply: Reply) -> list[Published | ProblemError]:
+    def _read(self, reply: Reply) -> list[Published]:
         latest = _results(reply)
         self._results = list(map(_after_retry, self._results, latest)) or latest
         for known, result in zip(self._results, latest, strict=True):
             if isinstance(known, ProblemError) and isinstance(result, ProblemError) and _is_trouble(result):
                 raise result
-        return _logged(self._topic, self._results)
+        return cast("list[Published]", self._results)  # `_check` raises if there is an error among them.
 
-    def _salvage(self, error: ProblemError) -> list[Published | ProblemError] | None:
+    def _check(self, error: ProblemError | None) -> None:
+        """Raises: BatchError if a response has reported failed messages, and no retry has stored them."""
         results = self._results
         if isinstance(error, UnknownOutcome):  # A try without a response may have stored them.
             results = [error if isinstance(each, ProblemError) and each.code.is_retryable else each for each in results]
-        return _logged(self._topic, results) or None
+        failed = {index: each for index, each in enumerate(results) if isinstance(each, ProblemError)}
+        if failed:
+            index, first = next(iter(failed.items()))
+            text = f"{len(failed)} of {len(results)} messages failed; the first is at index {index}: {first.message}"
+            summary = BatchError(text, details={"idempotencyKey": self._key})
+            summary.results = results
+            raise summary from first
 
 
 def _is_trouble(error: ProblemError) -> bool:
@@ -444,20 +451,6 @@ def _after_retry(earlier: Published | ProblemError, later: Published | ProblemEr
     """Returns a message's result after two tries. The first may have stored it, even if the second is refused."""
     is_open = isinstance(earlier, UnknownOutcome) and isinstance(later, ProblemError)
     return earlier if is_open or isinstance(earlier, Published) else later
-
-
-def _logged(topic: str, results: list[Published | ProblemError]) -> list[Published | ProblemError]:
-    """A caller that overlooks the returned errors loses messages, so each kind is logged once a minute."""
-    refused = [each for each in results if isinstance(each, ProblemError)]
-    if refused and next(_counter(topic, refused[0].code, time.monotonic() // 60)) == 0:
-        text = "Topic %r has refused %d of %d messages of a batch, whose results have the errors. The first is: %s"
-        log.warning(text, topic, len(refused), len(results), refused[0])
-    return results
-
-
-@lru_cache(maxsize=1024)
-def _counter(*_name: object) -> Iterator[int]:
-    return itertools.count()
 
 
 def _failures(reply: Reply) -> dict[int, ProblemError]:

@@ -195,6 +195,8 @@ class _Pool:
         self.sharing = sharing
         self.idle: defaultdict[Node, list[AsyncConnection]] = defaultdict(list)
         self.checks: set[asyncio.Task[None]] = set()
+        self.publishes: set[asyncio.Event] = set()
+        """Each publish that is on its way has an event, which is set at its end."""
         self.is_closed = False
         self.lifetime = self._lifetime()
         """Closing this generator closes the pool. `asyncio.run` closes all generators before it closes its loop."""
@@ -245,10 +247,23 @@ class AsyncTransport:
     async def ask_bounded(self, call: Call[T], timeout_s: float, *, may_share: bool) -> T:
         """Works like `ask`, within `max_connections`. With `may_share`, a publish may share a request with others."""
         pool = self._open_pool() or await self._new_pool()
-        if may_share and is_publish(call):
-            return await pool.sharing.publish(call, timeout_s)
-        actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=pool.bound)
-        return await drive_async(actions, self._send)
+        if call.stores_messages:
+            pool.publishes.add(ended := asyncio.Event())
+        try:
+            if may_share and is_publish(call):
+                return await pool.sharing.publish(call, timeout_s)
+            actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=pool.bound)
+            return await drive_async(actions, self._send)
+        finally:
+            if call.stores_messages:
+                pool.publishes.remove(ended)
+                ended.set()
+
+    async def wait_for_publishes(self) -> None:
+        """Waits for the publishes that the running loop has begun, each of which ends within its timeout."""
+        if (pool := self._open_pool()) is not None:
+            for ended in pool.publishes.copy():
+                await ended.wait()
 
     @asynccontextmanager
     async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[AsyncConnection]:

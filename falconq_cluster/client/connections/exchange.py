@@ -101,8 +101,10 @@ class Call(Generic[T]):
     """The asynchronous transport calls this whenever a part of the response arrives."""
     divide: Callable[[ProblemError], Division[T]] | None = None
     """Takes the error with which this call was refused, and returns the smaller calls to send in its place."""
-    salvage: Callable[[ProblemError], T | None] | None = None
-    """Takes the error with which this call has ended, and returns what its earlier responses had achieved, or None."""
+    check: Callable[[ProblemError | None], None] | None = None
+    """Is called when the call has ended, with its error if it has one. What this raises is never retried."""
+    stores_messages: bool = False
+    """Whether it publishes, so that closing its client waits for it."""
     has_leases: bool = False
     """Whether it takes, extends or ends leases, and so must not wait behind other calls."""
     is_shared: bool = False

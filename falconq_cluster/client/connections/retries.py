@@ -65,11 +65,13 @@ def exchange(
     try:
         result = yield from tries.run(call, seeks_leader=seeks_leader)
     except ProblemError as refusal:
-        if call.salvage is not None and (achieved := call.salvage(refusal)) is not None:
-            return achieved
+        if call.check is not None:
+            call.check(refusal)
         if call.divide is None or not (division := call.divide(refusal)).calls:
             raise
     else:
+        if call.check is not None:
+            call.check(None)
         if type(result) is not Call:
             return result
         following = cast("Call[T]", result)

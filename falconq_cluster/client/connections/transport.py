@@ -162,11 +162,31 @@ class Transport:
         self._idle: defaultdict[Node, deque[Connection]] = defaultdict(deque)
         self._bounds: defaultdict[int, Bound] = defaultdict(partial(Bound, max_connections, threading.Event))
         """Each process id has its own, because the threads that hold slots at a fork do not run in the child."""
+        self._publishes: dict[threading.Lock, tuple[int, int]] = {}
+        """Each publish holds a lock while it is on its way. The value is the id of its process and of its thread."""
 
     def ask(self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
         bound = None if _has_greenlets_with_real_locks() else self._bounds[os.getpid()]
-        return drive(exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=bound), self._send)
+        actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=bound)
+        if not call.stores_messages:
+            return drive(actions, self._send)
+        with (lock := threading.Lock()):
+            try:
+                self._publishes[lock] = os.getpid(), threading.get_ident()
+                return drive(actions, self._send)
+            finally:
+                self._publishes.pop(lock, None)
+
+    def wait_for_publishes(self) -> None:
+        """Waits for the publishes that other threads have begun, each of which ends within its timeout.
+
+        A signal handler may call this during a publish of its own thread, which could not end meanwhile.
+        """
+        for lock, (process_id, thread_id) in self._publishes.copy().items():
+            if process_id == os.getpid() and thread_id != threading.get_ident():
+                with lock:
+                    pass
 
     @contextmanager
     def open(self, call: Call[None], timeout_s: float) -> Iterator[Connection]:

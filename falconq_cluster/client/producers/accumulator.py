@@ -171,6 +171,10 @@ class Reports:
                 self._first = self._first or error
 
     @property
+    def has_callback(self) -> bool:
+        return self._on_delivery is not None
+
+    @property
     def is_finished(self) -> bool:
         """Whether every message was stored, or its error has reached the program."""
         return not self.unreported_count and not self._failed_count
@@ -182,17 +186,6 @@ class Reports:
         self._process_id, self._first = os.getpid(), None
         self.unreported_count = self._failed_count = 0
         return True
-
-    def warn_if_unfinished(self) -> None:
-        """Logs the messages that may be lost with a producer that the program can no longer use."""
-        count = self.unreported_count + self._failed_count
-        if count and self._process_id == os.getpid():
-            log.warning(
-                "A producer of topic %s was dropped with %s not known to be stored. "
-                "Use it in a `with` block, or flush it or close its client first.",
-                self._topic,
-                "1 message that is" if count == 1 else f"{count} messages that are",
-            )
 
     def check(self) -> None:
         """Raises the first error since the last check."""

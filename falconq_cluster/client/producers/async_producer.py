@@ -3,13 +3,14 @@
 Rules:
 - `publish` waits while the messages that have no result yet fill `memory_bytes_max`.
 - One task sends the batches. It runs only while there are messages to send.
-- Closing the client flushes the producer. A producer that ends with messages in any other way logs a warning.
+- Closing the client flushes the producer. So does the end of `asyncio.run`, which cancels the task and waits for it:
+  the task then sends the remaining messages at once, and ends only at a second cancellation.
+- What the program has not learned by its end is reported then (`exiting.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import TracebackType
@@ -19,6 +20,7 @@ from falconq_cluster.client.calls.messages import Beside, NewMessage, new_messag
 from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver
+from falconq_cluster.client.producers.exiting import this_exit
 
 Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 
@@ -48,7 +50,7 @@ class AsyncProducer:
         self._exactly_once = exactly_once
         self._reports = Reports(topic, on_delivery)
         self._unfinished = {} if unfinished is None else unfinished
-        self._warn_once = weakref.finalize(self, self._reports.warn_if_unfinished)
+        self._was_cancelled = False
         self._collected = Collected()
         self._sent_bytes = 0
         self._published_count = 0
@@ -70,7 +72,7 @@ class AsyncProducer:
             await self.flush()
         else:
             await self._finish()
-            self._unfinished.pop(self, None)
+            self._forget()
 
     async def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
@@ -87,6 +89,7 @@ class AsyncProducer:
             self._sending = asyncio.create_task(self._send())
             self._sending.add_done_callback(self._sending_ended)
             self._unfinished[self] = self._sending.get_loop()
+            this_exit().unfinished[self._flush_at_exit] = self._topic
 
     async def flush(self) -> None:
         """Waits for all collected messages. Raises: ProblemError if one failed and there is no `on_delivery`."""
@@ -95,7 +98,7 @@ class AsyncProducer:
             self._reports.check()
         finally:
             if self._reports.is_finished or self._defect is not None:
-                self._unfinished.pop(self, None)
+                self._forget()
 
     async def _finish(self) -> None:
         wanted_count = self._published_count
@@ -114,14 +117,14 @@ class AsyncProducer:
         """Sends until nothing is left."""
         try:
             while self._collected:
-                if not self._collected.fills_a_batch:
+                if not (self._collected.fills_a_batch or self._was_cancelled):
                     await self._linger()
                 self._is_urgent.clear()
                 collected_bytes = self._collected.byte_count
                 batch = self._collected.take()
                 self._sent_bytes = collected_bytes - self._collected.byte_count
                 await drive_async(
-                    deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once), self._ask
+                    deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once), self._ask_to_the_end
                 )
                 self._sent_bytes = 0
                 self._done_count += len(batch)
@@ -129,7 +132,7 @@ class AsyncProducer:
         except Exception as error:  # noqa: BLE001 (the top of a task: the next publish or flush raises it)
             self._defect = error
         finally:
-            self._sending = None
+            self._sending, self._was_cancelled = None, False
             self._has_moved.set()
 
     def _sending_ended(self, task: asyncio.Task[None]) -> None:
@@ -137,11 +140,43 @@ class AsyncProducer:
         if task.cancelled():
             self._defect = RuntimeError("the producer's task was cancelled; unreported messages may not be stored")
             self._has_moved.set()
-            self._warn_once()
-        if task.cancelled() or self._reports.is_finished:
             self._unfinished.pop(self, None)
+        elif self._reports.is_finished:
+            self._forget()
+
+    def _forget(self) -> None:
+        """Spares the client and the program's end another flush."""
+        self._unfinished.pop(self, None)
+        this_exit().unfinished.pop(self._flush_at_exit, None)
+
+    def _flush_at_exit(self) -> None:
+        """Raises: the error of a failed message, or RuntimeError if the event loop can't send the remaining ones."""
+        loop = None if self._sending is None else self._sending.get_loop()
+        if loop is not None and loop.is_running():  # It runs in a daemon thread.
+            asyncio.run_coroutine_threadsafe(self.flush(), loop).result()
+        self._reports.check()
+        if count := self._reports.unreported_count:
+            raise RuntimeError(f"its event loop has stopped, and {count} of its messages may not be stored")
+
+    async def _ask_to_the_end(self, call: Call[Failures]) -> Failures:
+        """Repeats a call that the first cancellation has interrupted, with the same idempotency key."""
+        try:
+            return await self._ask(call)
+        except asyncio.CancelledError:
+            if self._was_cancelled:
+                raise
+            self._outlast_cancellation()
+        return await self._ask(call)
 
     async def _linger(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._linger_s):
-                await self._is_urgent.wait()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._linger_s):
+                    await self._is_urgent.wait()
+        except asyncio.CancelledError:
+            self._outlast_cancellation()
+
+    def _outlast_cancellation(self) -> None:
+        assert self._sending is not None
+        self._sending.uncancel()
+        self._was_cancelled = True

@@ -24,7 +24,7 @@ from falconq_cluster.client.calls.queues import (
     after_refusal,
     checked_scope,
 )
-from falconq_cluster.client.errors import ProblemError
+from falconq_cluster.client.errors import BatchError, ProblemError
 from falconq_cluster.client.log import log
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import DELAY_MS_MAX, Duration, retry_after_s, seconds
@@ -182,6 +182,8 @@ def refusal_for_room(error: BaseException, wrappers: tuple[int, ...] = ()) -> Pr
 def _wrapped_by(error: BaseException) -> Sequence[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         return error.exceptions
+    if isinstance(error, BatchError):
+        return error.errors
     if error.__cause__ is not None:
         return [error.__cause__]
     if error.__suppress_context__ or (context := error.__context__) is None or context.__traceback__ is None:

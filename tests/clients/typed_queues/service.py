@@ -9,7 +9,7 @@ import msgspec
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
-from falconq_cluster.client import AsyncClient, Client, Handlers, Job, ProblemError, Published, Queue
+from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Published, Queue
 from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
 
 
@@ -84,7 +84,7 @@ def report(job: Job[Export | Digest]) -> None:
 def blocking(client: Client, session: Session) -> None:
     published = THUMBNAILS.publish(client, {"photo": "cat"}, priority="high")
     assert_type(THUMBNAILS.wait(client, published.id).result, str)
-    assert_type(REPORTS.publish_batch(client, [Export(), Digest()]), list[Published | ProblemError])
+    assert_type(REPORTS.publish_batch(client, [Export(), Digest()]), list[Published])
     assert_type(IMPORTS.flow_progress(client, "1.0", final_queue=SUMMARIES).result, list[int])
     flow = IMPORTS.flow_progress(client, "1.0")
     assert_type(flow.ended, bool)

@@ -4,14 +4,15 @@ import asyncio
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client, Spread
-from falconq_cluster.client.errors import UnknownPriority
+from falconq_cluster.client import AsyncClient, BatchError, Client, Published, Spread
+from falconq_cluster.client.errors import TopicFull, UnknownPriority
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
 
 HOUR_MS = 3_600_000
 
@@ -158,11 +159,24 @@ async def test_closing_an_async_client_sends_what_its_producers_have_collected(u
     assert stored(client, topic) == stored(client, spread.topics[0]) == [0, 1, 2, 3, 4]
 
 
-def test_a_dropped_producer_warns_and_its_client_still_sends_the_message(url, client, topic, caplog):
-    with Client(url) as closed:
-        closed.producer(topic, linger_ms=HOUR_MS).publish("kept")
-        assert f"topic {topic} was dropped with 1 message" in caplog.text
-    assert stored(client, topic) == ["kept"]
+def test_a_producer_sends_a_due_batch_by_itself_and_reports_it_in_the_callers_thread(client, topic):
+    threads = []
+    producer = client.producer(topic, on_delivery=lambda *_: threads.append(threading.current_thread()))
+    for count in (10, 20):
+        for number in range(count - 10, count):
+            producer.publish(number)
+        wait_for("the messages are stored", lambda: stored(client, topic) == list(range(count)))  # noqa: B023
+    producer.flush()
+    assert threads == [threading.current_thread()] * 20
+
+
+def test_an_error_of_a_batch_that_was_sent_by_itself_is_raised_by_the_next_flush(client, topic):
+    producer = client.producer(topic, linger_ms=50)
+    producer.publish("refused", priority="typo")
+    producer.publish("accepted")
+    wait_for("the batch is sent", lambda: stored(client, topic))
+    with pytest.raises(UnknownPriority):
+        producer.flush()
 
 
 def test_closing_flushes_every_producer_and_then_raises_an_unreported_error(url, client, topic):
@@ -221,22 +235,101 @@ def test_a_delivery_callback_that_only_returns_a_coroutine_hides_no_error(client
         producer.flush()
 
 
-NEVER_CLOSED = """
-import asyncio, sys
+PROGRAM = """
+import asyncio, atexit, multiprocessing, sys
+atexit.register(print, "other exit handlers ran")
+atexit.register(lambda: late())
 from falconq_cluster.client import AsyncClient, Client
+url, topic, way, priority = sys.argv[1:]
 
-async def main():
-    await AsyncClient(sys.argv[1]).producer("async", linger_ms=3_600_000).publish(1)
+def blocking():
+    producer = Client(url).producer(topic, linger_ms="1h")
+    producer.publish(1)
+    producer.publish(2, priority=priority)
 
-asyncio.run(main())
-producer = Client(sys.argv[1]).producer("blocking", linger_ms=3_600_000)
-producer.publish(1)
-producer.publish(2)
+async def asynchronous(linger_ms="1h", turns=0):
+    producer = AsyncClient(url).producer(topic, linger_ms=linger_ms)
+    await producer.publish(1)
+    await producer.publish(2, priority=priority)
+    for _ in range(turns):
+        await asyncio.sleep(0)
+
+def child():
+    process = multiprocessing.get_context("fork").Process(target=blocking)
+    process.start()
+    process.join()
+
+late = blocking if way == "exit handler" else list
+{
+    "blocking": blocking,
+    "lingering": lambda: asyncio.run(asynchronous()),
+    "sending": lambda: asyncio.run(asynchronous(linger_ms=0, turns=5)),
+    "stopped loop": lambda: asyncio.new_event_loop().run_until_complete(asynchronous()),
+    "child": child,
+    "exit handler": list,
+}[way]()
 """
+WAYS = ["blocking", "lingering", "sending"]
 
 
-def test_a_program_that_exits_without_closing_reports_its_unsent_messages(url):
-    command = [sys.executable, "-c", NEVER_CLOSED, url]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3])
-    assert "topic async was dropped with 1 message" in done.stderr
-    assert "topic blocking was dropped with 2 messages" in done.stderr
+def run_program(*arguments):
+    command = [sys.executable, "-c", PROGRAM, *arguments]
+    root = Path(__file__).parents[3]
+    return subprocess.run(command, capture_output=True, text=True, check=False, cwd=root, timeout=DEADLINE_SECONDS)
+
+
+@pytest.mark.parametrize("way", [*WAYS, "child", "exit handler"])
+def test_a_program_that_exits_without_closing_sends_its_messages(url, client, topic, way):
+    done = run_program(url, topic, way, "low")
+    assert (done.returncode, done.stderr) == (0, "")
+    assert sorted(stored(client, topic)) == [1, 2]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_program_fails_if_a_message_is_refused_at_its_exit(url, client, topic, way):
+    done = run_program(url, topic, way, "typo")
+    assert (done.returncode, done.stdout) == (120, "other exit handlers ran\n")
+    assert "1 message was not delivered" in done.stderr
+    assert stored(client, topic) == [1]
+
+
+def test_a_program_fails_if_its_stopped_event_loop_still_has_messages(url, topic):
+    done = run_program(url, topic, "stopped loop", "low")
+    assert done.returncode == 120
+    assert "2 of its messages may not be stored" in done.stderr
+
+
+# Publishes.
+
+
+def test_a_batch_that_a_full_queue_stores_in_part_raises_and_can_be_completed(client, topic):
+    client.put_topic(topic, {"workQueue": True, "retention": {"messages": 10}})
+    with pytest.raises(BatchError) as raised:
+        client.publish_batch(topic, list(range(20)))
+    error = raised.value
+    assert [type(each) for each in error.results] == [Published] * 10 + [TopicFull] * 10
+    assert error.__cause__ is error.errors[0]
+    client.put_topic(topic, {"retention": {"messages": 100}})
+    assert len(client.publish_batch(topic, list(range(20)), idempotency_key=error.details["idempotencyKey"])) == 20
+    assert stored(client, topic) == list(range(20))
+
+
+async def test_closing_an_async_client_waits_for_the_publishes_of_other_tasks(url, client, topic):
+    async with AsyncClient(url) as closed:
+        tasks = [asyncio.create_task(closed.publish(topic, number)) for number in range(100)]
+    assert all(task.done() for task in tasks)
+    assert sorted(stored(client, topic)) == list(range(100))
+
+
+def test_closing_a_client_waits_for_the_publish_of_another_thread(url, client, topic):
+    has_begun = threading.Event()
+
+    def slow_token():
+        has_begun.set()
+        time.sleep(0.3)
+        return "token"
+
+    with Client(url, token=slow_token) as closed:
+        threading.Thread(target=closed.publish, args=(topic, 1), daemon=True).start()
+        assert has_begun.wait(DEADLINE_SECONDS)
+    assert stored(client, topic) == [1]

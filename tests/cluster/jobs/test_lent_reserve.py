@@ -1,12 +1,13 @@
 """A full queue drains although its handlers publish through a thread or a task that they have not started."""
 
 import asyncio
+import threading
 from multiprocessing.pool import ThreadPool
 
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client
-from falconq_cluster.client.errors import ProblemError, TopicFull
+from falconq_cluster.client import AsyncClient, BatchError, Client
+from falconq_cluster.client.errors import TopicFull
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -24,9 +25,15 @@ def url(tmp_path_factory):
 
 
 def publish_batch(client, topic, message):
-    [result] = client.publish_batch(topic, [message])
-    if isinstance(result, ProblemError):
-        raise result
+    client.publish_batch(topic, [message])
+
+
+def produce_by_timer(client, topic, message):
+    with client.producer(topic, delivery_s=BRIEF_S) as producer:
+        producer.publish(message)
+        wait_for(
+            "the timer has sent it", lambda: "falconq-producer" not in {each.name for each in threading.enumerate()}
+        )
 
 
 def produce(client, topic, message):
@@ -43,12 +50,12 @@ def produce_with_callback(client, topic, message):
         raise errors[0]
 
 
-@pytest.mark.parametrize("publish", [Client.publish, publish_batch, produce, produce_with_callback])
+@pytest.mark.parametrize("publish", [Client.publish, publish_batch, produce, produce_by_timer, produce_with_callback])
 def test_the_reserve_is_lent_only_to_that_thread_and_topic_and_only_while_jobs_run(url, publish):
     def is_refused_in(pool, topic):
         try:
             pool.apply(publish, (brief, topic, "new work"))
-        except TopicFull:
+        except (TopicFull, BatchError):
             return True
         return False
 

@@ -70,7 +70,12 @@ def batch_reply(*results):
 def test_a_batch_is_repeated_while_a_node_fails_some_messages_and_keeps_the_results_so_far(answers, expected):
     script = Script()
     replies = [batch_reply(*each) if type(each) is tuple else each for each in answers]
-    results = script.play(messages.publish_batch("t", [1, 2]), replies)
+    if expected[-1] == "6.0":
+        results = script.play(messages.publish_batch("t", [1, 2]), replies)
+    else:
+        with pytest.raises(errors.BatchError, match="1 of 2 messages failed; the first is at index 1") as raised:
+            script.play(messages.publish_batch("t", [1, 2]), replies)
+        results = raised.value.results
     assert [each.code.code if isinstance(each, errors.ProblemError) else each.id for each in results] == expected
     assert len({send.call.headers["Idempotency-Key"] for send in script.sent}) == 1
 
@@ -151,7 +156,7 @@ def test_an_answer_of_something_between_is_a_broken_connection_and_a_strange_one
 
 
 def test_each_code_of_a_node_has_a_class() -> None:
-    wanted = ERROR_CODES.keys() | {"unreachable", "proxy_error"}
+    wanted = ERROR_CODES.keys() | {"unreachable", "proxy_error", "batch_failed"}
     assert errors.CLASSES.keys() == wanted, "give each code a class in falconq_cluster/client/errors.py"
 
 

@@ -9,7 +9,7 @@ import pytest
 import urllib3
 
 from falconq_cluster.client import NewMessage, Postpone, Postponement
-from falconq_cluster.client.errors import BadRequest, PreconditionFailed, TopicFull
+from falconq_cluster.client.errors import BadRequest, BatchError, PreconditionFailed, TopicFull
 from tests.cluster.support.waiting import wait_for
 
 HOUR = "1h"
@@ -170,8 +170,11 @@ def test_a_paused_key_holds_back_no_other_key_in_any_earlier_stage(client, way):
             client.publish("c", 0, partition_key=job.partition_key)
         elif way == "publishes a batch":
             messages = [NewMessage(each, partition_key=job.partition_key) for each in ("extra", 0)]
-            if isinstance(client.publish_batch("c", messages)[-1], TopicFull):
-                raise Postpone("100ms")
+            try:
+                client.publish_batch("c", messages)
+            except BatchError as error:
+                if isinstance(error.results[-1], TopicFull):
+                    raise Postpone("100ms") from None
         else:
             job.forward("c", [NewMessage(0, partition_key=job.partition_key.upper())])
 
@@ -264,13 +267,6 @@ def test_a_key_is_paused_only_where_keys_take_turns(client):
 def test_retry_after_is_taken_as_it_comes(header, delay_s):
     assert Postpone(header).delay_s == delay_s
     assert 3500 < Postpone(formatdate(time.time() + 3600, usegmt=True)).delay_s <= 3600
-
-
-def test_a_batch_that_is_refused_in_part_is_logged_once(client, caplog):
-    for _ in range(3):
-        client.publish_batch("t", [1, NewMessage(2, priority="no-such-level")])
-    [record] = caplog.records
-    assert "1 of 2 messages" in record.getMessage()
 
 
 def test_a_key_that_its_postponed_jobs_hold_back_is_listed(client):

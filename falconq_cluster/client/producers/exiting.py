@@ -1,0 +1,71 @@
+"""Flushes the producers that still have messages or errors when the program ends.
+
+Rules:
+- A producer is in `unfinished` for as long as it has messages to send or errors to raise.
+- If a flush fails, its error is logged and the program's exit code is 120. Python ignores what an exit handler raises,
+  and `os._exit` would skip the program's other handlers and lose what its open files have buffered. So this module
+  lets the last flush of `sys.stderr` fail, for which Python documents that exit code.
+- A child of `multiprocessing` runs no exit handlers, but its finalizers flush too. Its exit code stays as it is.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+from falconq_cluster.client.log import log
+
+
+class Exit:
+    """What one process must do at its end."""
+
+    def __init__(self) -> None:
+        self.unfinished: dict[Callable[[], None], str] = {}
+        """The function that flushes each producer, with the producer's topic."""
+        self.is_over = False
+        """Whether the producers have been flushed, so that nothing would send a later message."""
+
+    def flush(self) -> None:
+        self.is_over = True
+        for flush, topic in self.unfinished.copy().items():
+            try:
+                flush()
+            except Exception as error:  # noqa: BLE001 (the other producers must still be flushed)
+                log.error("A producer of topic %s failed, and the program has ended: %s", topic, error)
+                sys.stderr = _FailingAtExit(sys.stderr)
+
+
+class _FailingAtExit:
+    """A stream whose flush fails once all exit handlers have run."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream, self._is_finalizing = stream, sys.is_finalizing
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def flush(self) -> None:
+        self._stream.flush()
+        if self._is_finalizing():
+            raise OSError("a producer's messages were not stored")
+
+
+def this_exit() -> Exit:
+    """Returns the `Exit` of this process. That of a forked process has none of its parent's producers."""
+    return _exit_of(os.getpid())
+
+
+@cache
+def _exit_of(_process_id: int) -> Exit:
+    made = Exit()
+    processes = sys.modules.get("multiprocessing")
+    if processes is not None and processes.parent_process() is not None:
+        processes.util.Finalize(None, made.flush, exitpriority=0)
+    return made
+
+
+atexit.register(lambda: this_exit().flush())
