@@ -227,6 +227,23 @@ def test_dramatiq_joins_delayed_tasks_and_flushes_them_with_the_dead_letters(url
     assert reasons(client, queue) == []
 
 
+def test_a_dramatiq_task_that_would_wait_for_more_than_a_year_becomes_a_dead_letter(url, client, queue):
+    too_long_ms = 366 * 86_400_000
+    with actors(url) as broker:
+
+        @dramatiq.actor(broker=broker, queue_name=queue)
+        def waits():
+            raise dramatiq.Retry(delay=too_long_ms)
+
+        waits.send()
+        waits.send_with_options(eta=time.time() * 1000 + too_long_ms)
+        with dramatiq_worker(broker):
+            broker.join(queue, timeout=DEADLINE_MS)
+    refused, early = sorted(reasons(client, queue))
+    assert "delayMs" in refused
+    assert "more than a year" in early
+
+
 async def test_a_dramatiq_worker_runs_prefetched_tasks_in_the_order_of_their_delivery(url, client, queue, monkeypatch):
     monkeypatch.setattr(dramatiq.worker, "QUEUE_PREFETCH", 10)
     may_end, ran = threading.Event(), []
