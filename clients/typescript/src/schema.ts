@@ -1,7 +1,7 @@
 /** Checks values with a Standard Schema (standardschema.dev), which Zod, Valibot, ArkType and others implement. */
 
 import { describe } from "./errors.js";
-import { type Fields, ownField } from "./values.js";
+import { type Fields, isObject, ownField } from "./values.js";
 
 /** A reason names at most this many issues. */
 const ISSUES_MAX = 10;
@@ -31,12 +31,21 @@ export function isSchema(value: unknown): value is StandardSchema {
 /** A value does not fit its queue. Both texts are single lines of a bounded length, whatever a publisher has sent. */
 export class Misfit extends Error {
   override name = "Misfit";
-  /** The text for a log. Unlike the message, which some libraries fill with their input, it quotes no value. */
-  readonly summary: string;
+  readonly #summary: string;
 
   constructor(reason: string, summary = reason) {
     super(printable(reason));
-    this.summary = printable(summary);
+    this.#summary = printable(summary);
+  }
+
+  /** The text for a log. Unlike the message, which some libraries fill with their input, it quotes no value. */
+  get summary(): string {
+    return this.#summary;
+  }
+
+  /** A handler can throw any value, and `instanceof` itself throws for a revoked proxy. */
+  static is(error: unknown): error is Misfit {
+    return isObject(error) && #summary in error;
   }
 }
 

@@ -341,7 +341,7 @@ export class Dispatcher<T> {
   #logFailure(delivery: Delivery<T>, error: unknown): void {
     const { name, options, suspects } = this.#around;
     const text = `The handler of ${name} failed for message ${delivery.id} in ${suspects.describe(delivery)}.`;
-    if (error instanceof Misfit) options.logger.error(`${text} ${error.summary}`);
+    if (Misfit.is(error)) options.logger.error(`${text} ${error.summary}`);
     // The text has the error too, because loggers such as pino drop a second argument.
     else if (!isDeliberate(error)) options.logger.error(`${text} ${asLine(describe(error))}`, error);
     else if (isRetry(error) && suspects.isLast(delivery)) options.logger.warn(text);
