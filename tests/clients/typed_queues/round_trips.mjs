@@ -238,6 +238,16 @@ const cases = {
     }
   },
 
+  async a_job_waits_for_as_long_as_its_handler_says() {
+    for (const Outcome of [Postpone, RetryLater]) {
+      const queue = queueOf();
+      const { id } = await queue.publish(client, 0);
+      await drain(queue, () => Promise.reject(new Outcome("30d")));
+      const [{ nextTryAt }] = (await client.job(queue.name, id)).consumers;
+      assert.equal(Math.round((Date.parse(nextTryAt) - Date.now()) / DAY_MS), 30);
+    }
+  },
+
   async a_delay_beyond_a_year_is_refused() {
     for (const Outcome of [Postpone, RetryLater]) {
       assert.deepEqual([new Outcome("30d").delayMs, new Outcome("365d").delayMs], [30 * DAY_MS, 365 * DAY_MS]);
