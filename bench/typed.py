@@ -6,6 +6,7 @@ this process's CPU time. A ratio is the median of the ratios within each round.
 
 from __future__ import annotations
 
+import gc
 import tempfile
 import time
 from collections.abc import Callable
@@ -125,6 +126,8 @@ def _turns(client: Client) -> dict[str, Callable[[], tuple[float, float]]]:
 def measure(rounds: int) -> str:
     with tempfile.TemporaryDirectory() as directory, single_node(Path(directory)) as node, Client(node.url) as client:
         turns = _turns(client)
+        # A full collection of the benchmarks' own modules would cost as much as half a turn, and fall into only some.
+        gc.freeze()
         _warm_up, *results = [{title: turn() for title, turn in turns.items()} for _ in range(rounds + 1)]
     lines = [
         f"{rounds} turns of {MESSAGES_PER_TURN} messages of {len(msgspec.json.encode(ORDER)):,} bytes.\n",
