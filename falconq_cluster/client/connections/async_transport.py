@@ -195,8 +195,8 @@ class _Pool:
         self.sharing = sharing
         self.idle: defaultdict[Node, list[AsyncConnection]] = defaultdict(list)
         self.checks: set[asyncio.Task[None]] = set()
-        self.publishes: set[asyncio.Event] = set()
-        """Each publish that is on its way has an event, which is set at its end."""
+        self.publishes: set[asyncio.Future[None]] = set()
+        """Each publish that is on its way has a future, which is done at its end."""
         self.is_closed = False
         self.lifetime = self._lifetime()
         """Closing this generator closes the pool. `asyncio.run` closes all generators before it closes its loop."""
@@ -248,7 +248,7 @@ class AsyncTransport:
         """Works like `ask`, within `max_connections`. With `may_share`, a publish may share a request with others."""
         pool = self._open_pool() or await self._new_pool()
         if call.stores_messages:
-            pool.publishes.add(ended := asyncio.Event())
+            pool.publishes.add(ended := asyncio.get_running_loop().create_future())
         try:
             if may_share and is_publish(call):
                 return await pool.sharing.publish(call, timeout_s)
@@ -257,13 +257,12 @@ class AsyncTransport:
         finally:
             if call.stores_messages:
                 pool.publishes.remove(ended)
-                ended.set()
+                ended.set_result(None)
 
     async def wait_for_publishes(self) -> None:
         """Waits for the publishes that the running loop has begun, each of which ends within its timeout."""
-        if (pool := self._open_pool()) is not None:
-            for ended in pool.publishes.copy():
-                await ended.wait()
+        if (pool := self._open_pool()) is not None and pool.publishes:
+            await asyncio.wait(pool.publishes)
 
     @asynccontextmanager
     async def open(self, call: Call[None], timeout_s: float) -> AsyncIterator[AsyncConnection]:
