@@ -17,11 +17,12 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.typed.aliases import written_names
+from falconq_cluster.client.typed.aliases import renamer_of, written_names
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.encoding import encode_json
 from falconq_cluster.client.typed.records import class_of, field_values, is_pydantic, is_record, parts
 
+EMPTY_FACTORIES = (dict, list, tuple, set, frozenset, deque)
 _COLLECTIONS = (list, tuple, deque, AbstractSet)
 _JSON_SCALARS = (str, int, float, bool, type(None))
 _KEY_CHARS_MAX = 40
@@ -32,8 +33,10 @@ class Comparison:
     """Compares values of one type."""
 
     def __init__(self, kind: Any) -> None:
-        records = filter(is_record, map(class_of, parts(kind)))
-        self._trusts_equality = all(map(_compares_all_fields, records))
+        records = list(filter(is_record, map(class_of, parts(kind))))
+        # If an alias hides a field from its reader, a factory such as `date.today` may make an equal value by chance.
+        may_redraw = any(map(_factory_fields, records)) and renamer_of(kind) is not None
+        self._trusts_equality = all(map(_compares_all_fields, records)) and not may_redraw
 
     def check(self, sent: Any, got: Any, place: str = "") -> None:
         """Raises: Misfit, whose text names the place and quotes no value."""
@@ -59,6 +62,10 @@ class Comparison:
             given, arrived = field_values(sent), field_values(got)
             for name in given | arrived:
                 self.check(given.get(name, _MISSING), arrived.get(name, _MISSING), _inside(place, name))
+            for name in _factory_fields(type(got)):
+                if name not in got.model_fields_set:
+                    raise Misfit(f"{_inside(place, name)} would not be read, so its factory would make another value")
+            self._check_mapping(_extras(sent), _extras(got), place)  # An extra may have the name of a field.
         elif getattr(got, "__pydantic_root_model__", False) and not is_record(type(sent)):
             self.check(sent, got.root, place)
         elif isinstance(sent, Mapping):
@@ -111,15 +118,25 @@ def _compares_all_fields(kind: Any) -> bool:
     return True
 
 
+def _factory_fields(kind: Any) -> list[str]:
+    """Returns the fields of a Pydantic model that are written, and whose factory is not an empty collection's."""
+    fields = getattr(kind, "model_fields", {}).items()
+    return [name for name, each in fields if each.default_factory not in (None, *EMPTY_FACTORIES) and not each.exclude]
+
+
+def _extras(record: Any) -> Mapping[str, Any]:
+    return getattr(record, "__pydantic_extra__", None) or {}
+
+
 def _by_any_name(record: Any) -> dict[str, Any]:
     """Returns a record's values under each key that a dict may have for them."""
     kind, values = type(record), field_values(record)
-    written = msgspec.json.decode(encode_json(record))  # It also has the tag of a struct, and computed fields.
+    written = msgspec.json.decode(encode_json(record))  # It also has the tag of a struct, extras and computed fields.
     found = written if isinstance(written, dict) else {}
-    fields = kind.__pydantic_fields__ if is_pydantic(kind) else None
+    fields = kind.__pydantic_fields__ if is_pydantic(kind) else {}
     for name, value in values.items():
-        aliases = written_names(kind, name) if fields is None or name in fields else []
-        read = getattr((fields or {}).get(name), "validation_alias", None)
+        aliases = written_names(kind, name)
+        read = getattr(fields.get(name), "validation_alias", None)
         aliases += [each for each in getattr(read, "choices", [read]) if isinstance(each, str)]
         found.update(dict.fromkeys(aliases, value))
     return values | found

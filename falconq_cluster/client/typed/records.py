@@ -32,11 +32,11 @@ def field_names(kind: Any) -> list[str]:
 
 
 def field_values(record: Any) -> dict[str, Any]:
-    """Returns the fields that a record has a value for, including the extra ones of a Pydantic model."""
+    """Returns the fields that a record has a value for, without the extra ones of a Pydantic model."""
     kind: Any = type(record)
     if hasattr(kind, "__pydantic_fields_set__"):  # Reading the attribute of a deprecated field would give a warning.
         stored = vars(record)
-        return {name: stored[name] for name in kind.__pydantic_fields__ if name in stored} | (record.model_extra or {})
+        return {name: stored[name] for name in kind.__pydantic_fields__ if name in stored}
     return {name: getattr(record, name) for name in field_names(kind) if hasattr(record, name)}
 
 

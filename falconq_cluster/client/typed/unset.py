@@ -15,7 +15,7 @@ from functools import lru_cache
 from operator import is_
 from typing import Any, ForwardRef, NamedTuple, TypeVar
 
-from falconq_cluster.client.typed.comparing import is_equal
+from falconq_cluster.client.typed.comparing import EMPTY_FACTORIES, is_equal
 from falconq_cluster.client.typed.records import (
     class_of,
     field_names,
@@ -108,7 +108,7 @@ def _layout(kind: Any) -> _Layout | None:
 def _constant_default(field: Any) -> Any:
     if field.default_factory is None:
         return field.default
-    return field.default_factory() if field.default_factory in (dict, *_COLLECTIONS) else _NO_DEFAULT
+    return field.default_factory() if field.default_factory in EMPTY_FACTORIES else _NO_DEFAULT
 
 
 def _may_be_unset(part: Any) -> bool:

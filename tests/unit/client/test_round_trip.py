@@ -131,6 +131,7 @@ def model_with(hint, value, **field):
         model_with(pydantic.SecretStr | None, "secret", default=None, exclude=True),
         model_with(dict[str, Any], {"id": UUID(int=1)}),
         model_with(dict[str, Any], {"counts": {1: "secret"}}),
+        pydantic.create_model("Model", __config__={"extra": "allow"})(field=UUID(int=1)),
         model_with(Any, Animal(name="secret")),
         dataclasses.make_dataclass("Model", [("field", float)])(2**53 + 1),
         dataclasses.make_dataclass("Model", [("field", set[str])])(["secret", "secret"]),
