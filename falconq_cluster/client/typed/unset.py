@@ -3,6 +3,7 @@
 An unset field is written all the same if the reader could not restore its value:
 - Its default comes from a factory, as an id or a time does, unless that only makes an empty collection.
 - Its default was changed in place, as by `order.lines.append(line)`.
+- Its default holds a model with such a field.
 - It is a tag, which is a `Literal` of one value. Readers choose a class by it.
 """
 
@@ -75,7 +76,7 @@ def _marked_record(record: Any, layout: _Layout, with_defaults: frozenset[type])
         writes_defaults = bool(with_defaults) and class_of(type(record)) in with_defaults
         for name in layout.optional - record.__pydantic_fields_set__:
             value, default = record.__dict__.get(name), layout.defaults.get(name, _NO_DEFAULT)
-            is_default = value is default or is_equal(value, default)
+            is_default = name not in changed and (value is default or is_equal(value, default))
             if not is_default or (writes_defaults and value is not None):
                 written.append(name)
     if not (changed or written):

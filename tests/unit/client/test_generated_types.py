@@ -194,7 +194,7 @@ def as_message(queue, value):
     return msgspec.json.decode(row, type=dict[str, msgspec.Raw])["message"]
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 16, 32, 54])
+@pytest.mark.parametrize("seed", [0, 1, 2, 16, 32, 40, 54])
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 def test_a_handler_gets_an_equal_value_or_the_publish_raises(seed):
     shapes, outcomes = Shapes(seed), Counter()
