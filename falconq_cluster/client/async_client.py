@@ -34,7 +34,7 @@ from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.job_info import ListedJob
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
 from falconq_cluster.client.methods import described_as
-from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
+from falconq_cluster.client.producers.accumulator import OnDelivery, is_failure, log_failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
 from falconq_cluster.client.values import Duration, milliseconds, seconds
@@ -179,7 +179,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
         try:
             await self.close()
         except ProblemError as failure:
-            if error is None:
+            if not is_failure(error):
                 raise
             log_failures([failure])
 

@@ -32,7 +32,7 @@ from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.job_info import ListedJob
 from falconq_cluster.client.leased import LeasedMessage, leased
 from falconq_cluster.client.methods import described_as
-from falconq_cluster.client.producers.accumulator import OnDelivery, log_failures
+from falconq_cluster.client.producers.accumulator import OnDelivery, is_failure, log_failures
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.spread import Spread, SpreadProducer
 from falconq_cluster.client.values import Duration, milliseconds, seconds
@@ -137,7 +137,7 @@ class Client(BaseClient[Transport]):
         try:
             self.close()
         except ProblemError as failure:
-            if error is None:
+            if not is_failure(error):
                 raise
             log_failures([failure])
 

@@ -79,6 +79,8 @@ class SpreadProducer(_Producers[Producer]):
     """A `Producer` for a `Spread`. Messages without a partition key or unique key go to the topics in turn."""
 
     def __enter__(self) -> Self:
+        for producer in self._producers.values():
+            producer.__enter__()
         return self
 
     def __exit__(
@@ -105,6 +107,8 @@ class AsyncSpreadProducer(_Producers[AsyncProducer]):
     """An `AsyncProducer` for a `Spread`. Messages without a partition key or unique key go to the topics in turn."""
 
     async def __aenter__(self) -> Self:
+        for producer in self._producers.values():
+            await producer.__aenter__()
         return self
 
     async def __aexit__(

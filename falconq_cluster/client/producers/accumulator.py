@@ -138,18 +138,19 @@ def _requests(batch: Sequence[Waiting]) -> list[list[Waiting]]:
 
 
 class Reports:
-    """Passes results to `on_delivery`. Without that callback, errors are kept until `check` raises them."""
+    """Passes results to `on_delivery`. Without it, errors are logged, and kept until `check` raises them."""
 
     def __init__(self, topic: str, on_delivery: OnDelivery | None) -> None:
         if inspect.iscoroutinefunction(on_delivery):
             raise TypeError("on_delivery is called and not awaited, so it must not be an async function")
-        self._topic = topic
+        self.topic = topic
         self._on_delivery: Callable[[NewMessage, ProblemError | None], object] | None = on_delivery
         self._process_id = os.getpid()
         self.unreported_count = 0
         """The number of messages without a result yet. The producer raises it for each message that it accepts."""
         self._failed_count = 0
         self._first: ProblemError | None = None
+        self._unlogged: list[ProblemError] = []
 
     def __call__(self, messages: Iterable[Waiting], error: ProblemError | None) -> None:
         for new, _ in messages:
@@ -169,6 +170,19 @@ class Reports:
             if error is not None:
                 self._failed_count += 1
                 self._first = self._first or error
+                self._unlogged.append(error)
+
+    def log_batch(self) -> None:
+        """Logs the errors of the batch that has just ended, because the program may never call `flush`."""
+        errors, self._unlogged = self._unlogged, []
+        if errors:
+            counted = _counted(len(errors))
+            log.error("%s not delivered to topic %s; first error: %s", counted, self.topic, errors[0].message)
+
+    def log_waiting(self) -> None:
+        """Explains why the end of the program takes long."""
+        if count := self.unreported_count:
+            log.warning("The program is ending, but still waits for %d of its messages to topic %s.", count, self.topic)
 
     @property
     def has_callback(self) -> bool:
@@ -183,7 +197,7 @@ class Reports:
         """Returns whether the process was forked since the last call, and then forgets the parent's messages."""
         if self._process_id == os.getpid():
             return False
-        self._process_id, self._first = os.getpid(), None
+        self._process_id, self._first, self._unlogged = os.getpid(), None, []
         self.unreported_count = self._failed_count = 0
         return True
 
@@ -192,11 +206,24 @@ class Reports:
         error, count = self._first, self._failed_count
         self._first, self._failed_count = None, 0
         if error is not None:
-            counted = "1 message was" if count == 1 else f"{count} messages were"
-            text = f"{counted} not delivered; first error: {error.message}"
+            text = f"{_counted(count)} not delivered; first error: {error.message}"
             summary = type(error)(text, code=error.code, details=error.details)
             summary._sender = error._sender  # noqa: SLF001 (an asynchronous producer sends in a task of its own)
             raise summary
+
+
+def _counted(count: int) -> str:
+    return "1 message was" if count == 1 else f"{count} messages were"
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Returns whether a `with` block has failed, so that a producer's error must not replace its exception.
+
+    A block that is left by `sys.exit(0)`, or because its generator is closed, has not failed.
+    """
+    if isinstance(error, SystemExit):
+        return error.code not in (None, 0)
+    return error is not None and not isinstance(error, GeneratorExit)
 
 
 def log_failures(failures: Sequence[BaseException]) -> None:

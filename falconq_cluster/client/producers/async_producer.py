@@ -19,8 +19,8 @@ from typing import Any, Self, Unpack
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
 from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver
-from falconq_cluster.client.producers.exiting import this_exit
+from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver, is_failure
+from falconq_cluster.client.producers.exiting import QUIET_WAIT_S, this_exit, will_be_terminated
 
 Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 
@@ -51,6 +51,7 @@ class AsyncProducer:
         self._reports = Reports(topic, on_delivery)
         self._unfinished = {} if unfinished is None else unfinished
         self._was_cancelled = False
+        self._is_in_block = False
         self._collected = Collected()
         self._sent_bytes = 0
         self._published_count = 0
@@ -63,16 +64,18 @@ class AsyncProducer:
         """This is set when a batch has been reported."""
 
     async def __aenter__(self) -> Self:
+        self._is_in_block = True
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if error is None:
-            await self.flush()
-        else:
+        self._is_in_block = False
+        if is_failure(error):
             await self._finish()
             self._forget()
+        else:
+            await self.flush()
 
     async def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
@@ -89,7 +92,9 @@ class AsyncProducer:
             self._sending = asyncio.create_task(self._send())
             self._sending.add_done_callback(self._sending_ended)
             self._unfinished[self] = self._sending.get_loop()
-            this_exit().unfinished[self._flush_at_exit] = self._topic
+            this_exit().unfinished[self._flush_at_exit] = self._reports
+        if not self._is_in_block and will_be_terminated():
+            await self.flush()
 
     async def flush(self) -> None:
         """Waits for all collected messages. Raises: ProblemError if one failed and there is no `on_delivery`."""
@@ -126,12 +131,14 @@ class AsyncProducer:
                 await drive_async(
                     deliver(self._topic, batch, self._reports, exactly_once=self._exactly_once), self._ask_to_the_end
                 )
+                self._reports.log_batch()
                 self._sent_bytes = 0
                 self._done_count += len(batch)
                 self._has_moved.set()
         except Exception as error:  # noqa: BLE001 (the top of a task: the next publish or flush raises it)
             self._defect = error
         finally:
+            self._reports.log_batch()
             self._sending, self._was_cancelled = None, False
             self._has_moved.set()
 
@@ -180,3 +187,5 @@ class AsyncProducer:
         assert self._sending is not None
         self._sending.uncancel()
         self._was_cancelled = True
+        notice = self._sending.get_loop().call_later(QUIET_WAIT_S, self._reports.log_waiting)
+        self._sending.add_done_callback(lambda _: notice.cancel())

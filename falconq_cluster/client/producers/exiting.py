@@ -6,6 +6,8 @@ Rules:
   and `os._exit` would skip the program's other handlers and lose what its open files have buffered. So this module
   lets the last flush of `sys.stderr` fail, for which Python documents that exit code.
 - A child of `multiprocessing` runs no exit handlers, but its finalizers flush too. Its exit code stays as it is.
+- A daemonic child, such as a worker of a `Pool`, is terminated and runs neither. Its producers therefore flush after
+  each message, except inside their `with` block.
 """
 
 from __future__ import annotations
@@ -13,30 +15,41 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
 from falconq_cluster.client.log import log
+from falconq_cluster.client.producers.accumulator import Reports
+
+QUIET_WAIT_S = 1.0
+"""How long the end of the program waits for a producer before it says so."""
 
 
 class Exit:
     """What one process must do at its end."""
 
     def __init__(self) -> None:
-        self.unfinished: dict[Callable[[], None], str] = {}
-        """The function that flushes each producer, with the producer's topic."""
+        self.unfinished: dict[Callable[[], None], Reports] = {}
+        """The function that flushes each producer, with the producer's reports."""
         self.is_over = False
         """Whether the producers have been flushed, so that nothing would send a later message."""
 
     def flush(self) -> None:
         self.is_over = True
-        for flush, topic in self.unfinished.copy().items():
+        for flush, reports in self.unfinished.copy().items():
+            notice = threading.Timer(QUIET_WAIT_S, reports.log_waiting)
+            with suppress(RuntimeError):  # Some versions of Python start no thread while they exit.
+                notice.start()
             try:
                 flush()
             except Exception as error:  # noqa: BLE001 (the other producers must still be flushed)
-                log.error("A producer of topic %s failed, and the program has ended: %s", topic, error)
+                log.error("A producer of topic %s failed, and the program has ended: %s", reports.topic, error)
                 sys.stderr = _FailingAtExit(sys.stderr)
+            finally:
+                notice.cancel()
 
 
 class _FailingAtExit:
@@ -52,6 +65,12 @@ class _FailingAtExit:
         self._stream.flush()
         if self._is_finalizing():
             raise OSError("a producer's messages were not stored")
+
+
+def will_be_terminated() -> bool:
+    """Returns whether this process is a daemonic child of `multiprocessing`, which its parent ends with a signal."""
+    current_process = getattr(sys.modules.get("multiprocessing"), "current_process", None)
+    return current_process is not None and bool(current_process().daemon)
 
 
 def this_exit() -> Exit:

@@ -30,8 +30,9 @@ from falconq_cluster.client.producers.accumulator import (
     Reports,
     Waiting,
     deliver,
+    is_failure,
 )
-from falconq_cluster.client.producers.exiting import this_exit
+from falconq_cluster.client.producers.exiting import this_exit, will_be_terminated
 from falconq_cluster.client.reserve import sending_thread
 
 Ask = Callable[[Call[Failures]], Failures]
@@ -59,12 +60,14 @@ class Producer:
         self._sender = Sender(ask, topic, reports, unfinished, linger_s=linger_ms / 1000, exactly_once=exactly_once)
 
     def __enter__(self) -> Self:
+        self._sender.set_in_block(is_in_block=True)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._sender.finish(raises=error is None)
+        self._sender.set_in_block(is_in_block=False)
+        self._sender.finish(raises=not is_failure(error))
 
     def publish(self, message: Any, **beside: Unpack[Beside]) -> None:
         """Collects a message, with the same options as `Client.publish`. Its result is reported later."""
@@ -111,8 +114,14 @@ class Sender:
         self._defect: Exception | None = None
         """An error of the timer that is no message's result, such as a token that can't be read."""
         self._exit = this_exit()
+        self._is_in_block = False
         self._lock = threading.RLock()
         """The timer sends, and another thread may close the client. A callback may publish, and so enter it again."""
+
+    def set_in_block(self, *, is_in_block: bool) -> None:
+        """Notes whether the end of a `with` block will flush in this process."""
+        self._drop_inherited()
+        self._is_in_block = is_in_block
 
     def add(self, new: NewMessage) -> None:
         """Collects the message, and sends what is due."""
@@ -126,8 +135,8 @@ class Sender:
                 self._context.run(sending_thread.set, threading.get_ident())
             if self._timer is None:
                 self._unfinished[self] = None
-                self._exit.unfinished[self._flush] = self._topic
-            if self._exit.is_over:
+                self._exit.unfinished[self._flush] = self._reports
+            if self._exit.is_over or (not self._is_in_block and will_be_terminated()):
                 self._flush()
             elif self._timer is None or self._is_due():
                 self.send_if_due()
@@ -168,7 +177,10 @@ class Sender:
 
     def _send(self, report: Report) -> None:
         while self._collected:
-            drive(deliver(self._topic, self._collected.take(), report, exactly_once=self._exactly_once), self._ask)
+            try:
+                drive(deliver(self._topic, self._collected.take(), report, exactly_once=self._exactly_once), self._ask)
+            finally:
+                self._reports.log_batch()
 
     def _start_timer(self) -> None:
         stopped = threading.Event()
@@ -205,6 +217,7 @@ class Sender:
     def _report_for_timer(self) -> None:
         while self._timer_results:
             self._reports(*self._timer_results.popleft())
+        self._reports.log_batch()
         defect, self._defect = self._defect, None
         if defect is not None:
             raise defect

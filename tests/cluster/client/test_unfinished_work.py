@@ -1,6 +1,7 @@
 """On a real node, the client never acknowledges unfinished work, and never silently drops an accepted message."""
 
 import asyncio
+import socket
 import subprocess
 import sys
 import threading
@@ -272,8 +273,8 @@ late = blocking if way == "exit handler" else list
 WAYS = ["blocking", "lingering", "sending"]
 
 
-def run_program(*arguments):
-    command = [sys.executable, "-c", PROGRAM, *arguments]
+def run_program(*arguments, program=PROGRAM):
+    command = [sys.executable, "-c", program, *arguments]
     root = Path(__file__).parents[3]
     return subprocess.run(command, capture_output=True, text=True, check=False, cwd=root, timeout=DEADLINE_SECONDS)
 
@@ -297,6 +298,140 @@ def test_a_program_fails_if_its_stopped_event_loop_still_has_messages(url, topic
     done = run_program(url, topic, "stopped loop", "low")
     assert done.returncode == 120
     assert "2 of its messages may not be stored" in done.stderr
+
+
+BLOCKS = """
+import asyncio, sys
+from falconq_cluster.client import AsyncClient, Client
+url, topic, kind, block, leaving = sys.argv[1:]
+
+def blocking():
+    client = Client(url)
+    producer = client.producer(topic, linger_ms="1h")
+    with locals()[block]:
+        producer.publish(1, priority="typo")
+        raise eval(leaving)
+
+async def asynchronous():
+    client = AsyncClient(url)
+    producer = client.producer(topic, linger_ms="1h")
+    try:
+        async with locals()[block]:
+            await producer.publish(1, priority="typo")
+            raise eval(leaving)
+    finally:
+        await client.close()
+
+try:
+    blocking() if kind == "blocking" else asyncio.run(asynchronous())
+except KeyError:
+    pass
+"""
+
+
+@pytest.mark.parametrize("kind", ["blocking", "asynchronous"])
+@pytest.mark.parametrize("block", ["producer", "client"])
+@pytest.mark.parametrize(("leaving", "code"), [("SystemExit(0)", 1), ("SystemExit(3)", 3), ("KeyError()", 0)])
+def test_a_failed_message_is_logged_and_raised_unless_its_block_has_failed(url, topic, kind, block, leaving, code):
+    done = run_program(url, topic, kind, block, leaving, program=BLOCKS)
+    assert done.returncode == code
+    assert f"1 message was not delivered to topic {topic}" in done.stderr
+
+
+def test_closing_a_generator_raises_the_error_of_its_producer(client, topic):
+    def publishing():
+        with client.producer(topic) as producer:
+            producer.publish("refused", priority="typo")
+            yield
+
+    generator = publishing()
+    next(generator)
+    with pytest.raises(UnknownPriority):
+        generator.close()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_failed_batch_is_logged_once_without_a_further_call(url, client, topic, caplog, is_async):
+    async def is_logged():
+        return bool(caplog.records)
+
+    async with AsyncClient(url) as other:
+        producer = (other if is_async else client).producer(topic, linger_ms=300)
+        for priority in ("typo", "low", "typo"):
+            collecting = producer.publish(1, priority=priority)
+            if is_async:
+                await collecting
+        await until("the failure is logged", is_logged)
+        with pytest.raises(UnknownPriority):
+            await producer.flush() if is_async else producer.flush()
+    [record] = caplog.records
+    assert record.levelname == "ERROR"
+    assert f"2 messages were not delivered to topic {topic}" in record.getMessage()
+
+
+POOL = """
+import asyncio, multiprocessing, sys
+from falconq_cluster.client import AsyncClient, Client, Spread
+url, topic, way, priority = sys.argv[1:]
+
+def blocking(number):
+    Client(url).producer(topic, linger_ms="1h").publish(number, priority=priority)
+
+def inherited(number):
+    parents.publish(number, priority=priority)
+
+def asynchronous(number):
+    producer = AsyncClient(url).producer(topic, linger_ms="1h")
+    asyncio.new_event_loop().run_until_complete(producer.publish(number, priority=priority))
+
+def blocks(number):
+    results = []
+    options = {"linger_ms": "1h", "on_delivery": lambda *result: results.append(result)}
+
+    async def in_async_block():
+        async with AsyncClient(url) as client, client.spread_producer(Spread(topic, 1), **options) as producer:
+            await producer.publish(number)
+            assert len(results) == 1
+
+    with Client(url).spread_producer(Spread(topic, 1), **options) as producer:
+        producer.publish(number)
+        assert not results
+    asyncio.run(in_async_block())
+
+with Client(url).producer(topic, linger_ms="1h") as parents, multiprocessing.get_context("fork").Pool(2) as pool:
+    pool.map(globals()[way], range(4))
+"""
+
+
+@pytest.mark.parametrize("way", ["blocking", "inherited", "asynchronous"])
+def test_a_worker_of_a_pool_stores_its_messages_before_it_is_terminated(url, client, topic, way):
+    assert run_program(url, topic, way, "low", program=POOL).returncode == 0
+    assert sorted(stored(client, topic)) == [0, 1, 2, 3]
+    assert run_program(url, topic, way, "typo", program=POOL).returncode == 1
+
+
+def test_a_worker_of_a_pool_collects_messages_inside_a_block(url, topic):
+    done = run_program(url, topic, "blocks", "low", program=POOL)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+SLOW_EXIT = """
+import asyncio, sys
+from falconq_cluster.client import AsyncClient, Client
+url, kind = sys.argv[1:]
+client = (Client if kind == "blocking" else AsyncClient)(url, timeout_s=3)
+collecting = client.producer("t", delivery_s=3).publish(1)
+if collecting:
+    asyncio.run(collecting)
+"""
+
+
+@pytest.mark.parametrize("kind", ["blocking", "asynchronous"])
+def test_a_program_says_that_its_exit_waits_for_the_cluster(kind):
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        done = run_program(f"http://127.0.0.1:{mute.getsockname()[1]}", kind, program=SLOW_EXIT)
+    assert done.returncode == 120
+    assert "waits for 1 of its messages to topic t" in done.stderr
 
 
 # Publishes.
