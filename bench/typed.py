@@ -69,6 +69,17 @@ class SparseOrder(BaseModel):
     note: str | None = None
 
 
+class DefaultLine(ModelLine):
+    currency: str = "EUR"
+
+
+class DefaultOrder(BaseModel):
+    number: int
+    customer: str
+    lines: list[DefaultLine]
+    note: str | None = None
+
+
 class StructLine(msgspec.Struct):
     sku: str
     title: str
@@ -92,7 +103,8 @@ ORDER = {"number": 17, "customer": "ada@example.com", "lines": LINES, "note": No
 TYPED = {
     "a dataclass": msgspec.convert(ORDER, DataOrder),
     "a Pydantic model": ModelOrder.model_validate(ORDER),
-    "the same with an unset field in each line": SparseOrder.model_validate(ORDER),
+    "the same with an unset None in each line": SparseOrder.model_validate(ORDER),
+    "the same with another default in each line": DefaultOrder.model_validate(ORDER),
     "a msgspec.Struct": msgspec.convert(ORDER, StructOrder),
 }
 

@@ -6,8 +6,6 @@ bytes that have passed are the ones that are sent.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,7 +13,7 @@ import msgspec
 from falconq_cluster.client.typed.comparing import Comparison
 from falconq_cluster.client.typed.decoders import Misfit, decoder_of
 from falconq_cluster.client.typed.encoding import BINARY, as_json, refuse_losses
-from falconq_cluster.client.typed.records import class_of, is_pydantic, is_record, members, name_of, parts
+from falconq_cluster.client.typed.records import class_of, is_pydantic, is_record, members, name_of
 from falconq_cluster.client.typed.unset import json_without_unset
 
 
@@ -28,9 +26,6 @@ class RoundTrip:
         classes = tuple(map(class_of, members(kind)))
         self._is_untyped = Any in classes or object in classes
         self._records = classes if all(map(is_record, classes)) else None
-        self._encode = _encoder(frozenset())
-        alternatives = _models_in_unions(kind)
-        self._encode_with_defaults = _encoder(alternatives) if alternatives else None
 
     def message(self, value: Any) -> Any:
         """Returns what is published in the value's place. Raises: Misfit, and the errors of `encode_message`."""
@@ -49,15 +44,7 @@ class RoundTrip:
             raise ValueError(f"the result does not fit the type {name_of(self._kind)}: {error}") from None
 
     def _encoded(self, value: Any) -> bytes:
-        try:
-            return self._verified(value, self._encode(value))
-        except Exception:
-            if self._encode_with_defaults is None:
-                raise
-        # Only its defaults may tell a model from the other classes of its union.
-        return self._verified(value, self._encode_with_defaults(value))
-
-    def _verified(self, value: Any, raw: bytes) -> bytes:
+        raw = json_without_unset(value) if is_pydantic(type(value)) else _encode_other(value)
         try:
             self._comparison.check(value, self._decode(raw))
         except Misfit:
@@ -68,18 +55,8 @@ class RoundTrip:
         return raw
 
 
-def _encoder(with_defaults: frozenset[type]) -> Callable[[Any], bytes]:
-    """Returns an encoder that writes each model as `json_without_unset` does."""
-    write_model = partial(json_without_unset, with_defaults=with_defaults)
-
-    def convert(value: Any) -> Any:
-        return msgspec.Raw(write_model(value)) if is_pydantic(type(value)) else as_json(value)
-
-    write_other = msgspec.json.Encoder(enc_hook=convert).encode
-    return lambda value: write_model(value) if is_pydantic(type(value)) else write_other(value)
+def _converted(value: Any) -> Any:
+    return msgspec.Raw(json_without_unset(value)) if is_pydantic(type(value)) else as_json(value)
 
 
-def _models_in_unions(kind: Any) -> frozenset[type]:
-    """Returns the Pydantic models in this type that a reader must tell from another type than None."""
-    unions = [[each for each in members(part) if each is not type(None)] for part in parts(kind)]
-    return frozenset(class_of(each) for union in unions if len(union) > 1 for each in union if is_pydantic(each))
+_encode_other = msgspec.json.Encoder(enc_hook=_converted).encode

@@ -87,9 +87,10 @@ def test_a_field_that_the_result_type_lacks_is_not_stored(client):
     assert (job.has_result, "UserInDB" in job.result_error, "hashed" in repr(job)) == (False, True, False)
 
 
-def test_a_partial_update_keeps_its_unset_fields_and_its_generated_id(client):
+def test_a_partial_update_leaves_out_its_unset_none_and_keeps_its_other_defaults(client):
     change = app.Change(user=1, name=None)
-    assert handled(client, app.CHANGES, change).result == {"user": 1, "name": None, "id": str(change.id)}
+    defaults = {"id": str(change.id), "is_active": True, "tags": []}
+    assert handled(client, app.CHANGES, change).result == {"user": 1, "name": None, **defaults}
 
 
 def test_a_step_that_would_arrive_changed_fails_the_job_that_forwards_it(client):

@@ -84,6 +84,7 @@ class Shapes:
             self.of(bytes, b"", b"text", b"\xff"),
             self.of(dict[str, Any], {"a": 2**70}, {"a": uuid.UUID(int=1)}, {"a": {1: 2}}, {"a": math.nan}),
             self.of(str | Decimal, "1", Decimal(1)),
+            self.of(Decimal | str, "007", "a", Decimal(7)),
             self.of(pydantic.PositiveInt, 0, 1),
             self.of(pydantic.SecretStr, pydantic.SecretStr("secret")),
             self.of(Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)], 0, 3),
@@ -188,6 +189,13 @@ def facts(value):
     return type(value)(map(facts, value)) if isinstance(value, list | tuple) else value
 
 
+def own_defaults(value):
+    """Returns the values of a model that its reader has taken from its own defaults, and not from the message."""
+    if not isinstance(value, BaseModel):
+        return []
+    return [each for name, each in value if name not in value.model_fields_set and each is not None]
+
+
 def as_message(queue, value):
     _, row = queue.outbox_row(value)
     json.loads(row, parse_constant=pytest.fail)
@@ -214,7 +222,8 @@ def test_a_handler_gets_an_equal_value_or_the_publish_raises(seed):
                 outcomes["refused"] += 1
             else:
                 outcomes["equal"] += 1
-                assert facts(make_job(message, message_type=kind).message) == before
+                got = make_job(message, message_type=kind).message
+                assert (facts(got), own_defaults(got) if is_safe else []) == (before, [])
                 assert facts(as_result(value, kind)) == before
             assert facts(value) == before
     assert min(outcomes["equal"], outcomes["refused"]) >= 10

@@ -133,6 +133,7 @@ def model_with(hint, value, **field):
         model_with(dict[str, Any], {"counts": {1: "secret"}}),
         pydantic.create_model("Model", __config__={"extra": "allow"})(field=UUID(int=1)),
         model_with(Any, Animal(name="secret")),
+        model_with(Decimal | str, "007"),
         dataclasses.make_dataclass("Model", [("field", float)])(2**53 + 1),
         dataclasses.make_dataclass("Model", [("field", set[str])])(["secret", "secret"]),
         dataclasses.make_dataclass("Model", [("field", Animal)])({"name": "a", "password": "secret"}),
@@ -251,15 +252,59 @@ class Cart(BaseModel, frozen=True):
     owner: str | None = None
 
 
-def test_unset_fields_stay_unset_unless_the_reader_could_not_restore_them():
-    line, changed = Line(note=None), Line()
-    changed.tags.append("gift")
-    cart = Cart(lines={"a": (line, changed)})
+def test_an_unset_field_stays_unset_only_if_it_is_none():
+    line, other = Line(note=None), Line()
+    cart = Cart(lines={"a": (line, other)})
     for got in (arrived(Cart, cart), arrived(Box[Cart], Box(cart)).content, as_result([cart], list[Cart])[0]):
         assert (got, got.model_fields_set) == (cart, {"lines"})
-        written = [each.model_fields_set - {"id", "day", "kind"} for each in got.lines["a"]]
-        assert (written, got.lines["a"][0].model_fields_set) == ([{"note"}, {"tags"}], {"id", "day", "kind", "note"})
-    assert (line.model_fields_set, changed.model_fields_set) == ({"note"}, set())
+        assert [Line.model_fields.keys() - each.model_fields_set for each in got.lines["a"]] == [set(), {"note"}]
+    assert (line.model_fields_set, other.model_fields_set) == ({"note"}, set())
+
+
+@pytest.mark.parametrize("field", [Field(True), Field([]), Field(default_factory=lambda: None)])
+def test_a_worker_with_another_default_gets_that_of_the_publisher(field):
+    sent = pydantic.create_model("Charge", dry_run=(Any, field))()
+    of_worker = pydantic.create_model("Charge", dry_run=(Any, False))
+    raw = make_job(sent, queue=Queue("t", type(sent))).raw
+    assert of_worker.model_validate_json(raw).dry_run == sent.dry_run
+
+
+@pytest.mark.parametrize(
+    ("other", "text"),
+    [(Decimal, "007"), (date, "2030-01-01"), (datetime, "2030-01-01T00:00:00"), (UUID, str(UUID(int=1)))],
+)
+def test_a_text_that_its_type_allows_is_refused_if_it_would_arrive_as_another_member_of_the_union(other, text):
+    hint = other | str
+    plain = dataclasses.make_dataclass("Plain", [("field", hint)])
+    with_default = pydantic.create_model("Model", field=(hint, text))
+    for value in (
+        model_with(hint, text),
+        model_with(list[other] | list[str], [text]),
+        model_with(plain, plain(text)),
+        model_with(Box[hint], Box(text)),
+        with_default(),
+    ):
+        with pytest.raises(TypeError, match=f"field.* has the class str, but would arrive as {other.__name__}"):
+            arrived(type(value), value)
+    with pytest.raises(ValueError, match="field has the class str"):
+        as_result({"field": text}, with_default)
+    assert arrived(with_default, with_default(field="other")).field == "other"
+
+
+def test_a_field_that_pydantic_has_not_validated_may_have_a_plainer_form():
+    kind = pydantic.create_model("Model", amount=(Decimal, 0), colour=(Colour | None, "red"), id=(int | str, "1"))
+    with pytest.warns(UserWarning, match="serializer warnings"):
+        assert arrived(kind, kind()) == kind(amount=0, colour=Colour.RED)
+
+
+def test_a_model_that_holds_the_values_of_enums_may_have_a_member_as_its_default():
+    kind = pydantic.create_model("Model", __config__={"use_enum_values": True}, colour=(Colour, Colour.RED))
+    assert arrived(kind, kind()) == kind(colour=Colour.RED)
+
+
+def test_a_url_may_be_given_as_a_text_that_is_not_normalised():
+    page = model_with(pydantic.HttpUrl, "https://a.example")
+    assert as_result({"field": "https://a.example"}, type(page)).field.host == "a.example"
 
 
 def test_a_default_is_written_if_it_tells_the_classes_of_a_union_apart():
