@@ -14,6 +14,7 @@ from typing import Any, ForwardRef, NamedTuple, TypeVar
 from falconq_cluster.client.typed.records import field_names, field_types, field_values, is_pydantic, is_record, parts
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
+_assign = object.__setattr__
 
 
 class _Layout(NamedTuple):
@@ -21,9 +22,9 @@ class _Layout(NamedTuple):
 
     nested: tuple[str, ...]
     """The fields that may hold models with unset fields."""
-    optional: frozenset[str]
-    """The fields that may be unset."""
     none_by_default: frozenset[str]
+    always_written: frozenset[str]
+    """The fields with any other default."""
 
 
 def json_without_unset(model: Any) -> bytes:
@@ -46,28 +47,39 @@ def _marked(value: Any) -> Any:
 
 
 def _marked_record(record: Any, layout: _Layout) -> Any:
-    changed = {}
     if layout.nested:
         values = field_values(record)
-        for name in layout.nested:
-            old = values.get(name)
-            if (new := _marked(old)) is not old:
-                changed[name] = new
-    written = None
-    if layout.optional:
-        unset, values = layout.optional - record.__pydantic_fields_set__, record.__dict__
-        written = [name for name in unset if name not in layout.none_by_default or values.get(name) is not None]
-    if not (changed or written):
+        changed = {name: new for name in layout.nested if (new := _marked(old := values.get(name))) is not old}
+        record = _replaced(record, changed) if changed else record
+    if not (layout.always_written or layout.none_by_default):
         return record
-    marked = copy.copy(record)
+    given = record.__pydantic_fields_set__
+    written = given | layout.always_written
+    for name in layout.none_by_default:
+        if record.__dict__.get(name) is not None:
+            written.add(name)
+    return record if len(written) == len(given) else _with_fields_set(record, written)
+
+
+def _replaced(record: Any, changed: dict[str, Any]) -> Any:
+    result = copy.copy(record)
     for name, new in changed.items():
-        if name in getattr(marked, "__dict__", ()):  # The record may be frozen, or check what is assigned.
-            vars(marked)[name] = new
+        if name in getattr(result, "__dict__", ()):  # The record may be frozen, or check what is assigned.
+            vars(result)[name] = new
         else:
-            object.__setattr__(marked, name, new)
-    if written:
-        marked.__pydantic_fields_set__.update(written)
-    return marked
+            _assign(result, name, new)
+    return result
+
+
+def _with_fields_set(model: Any, names: set[str]) -> Any:
+    """Returns a model that shares this one's values. It takes far less time than `copy.copy`."""
+    result = object.__new__(type(model))
+    _assign(result, "__dict__", model.__dict__)
+    _assign(result, "__pydantic_fields_set__", names)
+    if not model.__pydantic_root_model__:
+        _assign(result, "__pydantic_extra__", model.__pydantic_extra__)
+        _assign(result, "__pydantic_private__", model.__pydantic_private__)
+    return result
 
 
 @lru_cache(maxsize=1024)
@@ -80,7 +92,7 @@ def _layout(kind: Any) -> _Layout | None:
     nested = tuple(name for name in field_names(kind) if name not in plain)
     optional = {name: each for name, each in getattr(kind, "model_fields", {}).items() if not each.is_required()}
     none_by_default = frozenset(name for name, field in optional.items() if field.default is None)
-    return _Layout(nested, frozenset(optional), none_by_default)
+    return _Layout(nested, none_by_default, frozenset(optional) - none_by_default)
 
 
 def _may_be_unset(part: Any) -> bool:

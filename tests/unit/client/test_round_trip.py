@@ -302,6 +302,26 @@ def test_a_model_that_holds_the_values_of_enums_may_have_a_member_as_its_default
     assert arrived(kind, kind()) == kind(colour=Colour.RED)
 
 
+class Signed(BaseModel, extra="allow"):
+    count: int = 1
+    _key: str = "key"
+
+    @computed_field
+    def signature(self) -> str:
+        return self._key * self.count
+
+
+class Numbers(pydantic.RootModel[list[int]]):
+    root: list[int] = [1]
+
+
+def test_defaults_are_written_beside_extras_and_computed_fields_and_as_a_root():
+    for value, raw in ((Signed(more=2), b'{"count":1,"more":2,"signature":"key"}'), (Numbers(), b"[1]")):
+        before = dict(vars(value)), set(value.model_fields_set)
+        assert make_job(value, queue=Queue("t", type(value))).raw == raw
+        assert (vars(value), value.model_fields_set) == before
+
+
 def test_a_url_may_be_given_as_a_text_that_is_not_normalised():
     page = model_with(pydantic.HttpUrl, "https://a.example")
     assert as_result({"field": "https://a.example"}, type(page)).field.host == "a.example"
