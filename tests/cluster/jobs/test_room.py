@@ -479,7 +479,7 @@ async def test_a_refusal_names_the_consumer_for_which_the_messages_stay(queue):
 
 
 async def test_a_full_log_says_what_frees_room_and_takes_messages_again_once_they_are_finished(queue):
-    log = queue("log")
+    log = queue("unread")
     await log.put(retention={"bytes": "1MiB"})
     accepted_count, _ = await log.fill(50 * ORDER)
     assert "is 1048576; it has no consumers, so start a worker" in await refusal_of(log, 50 * ORDER)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from falconq_cluster.errors import EXIT_CONFIGURATION
+from falconq_cluster.machine.commands.consumers import EXPIRE_AFTER_MS
+from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import store_dump
 from tests.cluster.support.releases import earlier_release
@@ -66,6 +68,14 @@ async def test_the_cluster_is_whole_on_every_node_after_a_stop_of_all(make_clust
 
         cluster.start()
         await cluster.wait_ready()
+
+        async def is_upgraded():
+            return [view["clusterVersion"] for view in await cluster.views() or []] == [LATEST_VERSION] * 3
+
+        await until("every node has the latest cluster version", is_upgraded)
+        for consumer in (each for topic in expected.values() for each in topic["consumers"]):
+            if consumer["expireAfterMs"] == EXPIRE_AFTER_MS:
+                consumer["expireAfterMs"] = 0  # The upgrade ends the default expiry.
         assert [await contents(node) for node in nodes] == [expected] * 3
         assert (await cluster.view(third))["clusterID"] == cluster_id
         for path, body, headers in KEYED:
