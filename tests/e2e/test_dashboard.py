@@ -280,7 +280,7 @@ async def test_a_topic_is_created_configured_purged_and_deleted(page: Page, shop
     await expect(page.locator(".title")).to_contain_text("lease 1 min 30 s")
     after = await shop.call("GET", f"topics/{scratch}")
     changes = {"leaseMs": 90_000, "retention": before["retention"] | {"messages": 500}, "version": after["version"]}
-    assert after == before | changes
+    assert after == before | changes | {"stored": before["stored"] | {"fill": 0}}
     await shop.call("PATCH", f"topics/{scratch}", {"maxDeliveries": 3})
     await page.get_by_label("leaseMs").fill("1000")
     await page.get_by_role("button", name="Save changes").click()

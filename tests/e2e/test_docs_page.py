@@ -6,7 +6,7 @@ import asyncio
 import shlex
 
 import pytest
-from playwright.async_api import Browser
+from playwright.async_api import Browser, expect
 
 from falconq_cluster.gateway.routes.openapi import each_operation
 from tests.e2e.browser import browsing, shared_loop
@@ -127,7 +127,7 @@ async def test_an_example_can_be_copied_also_where_browsers_have_no_clipboard(
         await page.goto(f"{rig.url}/v1/docs")
         await page.wait_for_selector("body[data-ready]")
         await page.locator("#createMessage .example button").click()
-        await page.wait_for_function("document.getElementById('said').textContent === 'Copied'")
+        await expect(page.locator("#said")).to_have_text("Copied")
         await page.fill("#filter", "")
         await page.press("#filter", "Control+V")
         assert (await page.input_value("#filter")).startswith("curl -X POST")

@@ -113,7 +113,8 @@ async def test_a_second_consumer_of_a_work_queue_is_shown_with_a_warning_and_pag
     async with visited(browser, tmp_path, False) as visit:
         page, client, names = visit.page, visit.client, visit.page.locator("tbody th")
         await client.put_topic("mails", {"workQueue": True})
-        await client.put_consumer("mails", "second")
+        for consumer in ("first", "second"):
+            await client.put_consumer("mails", consumer)
         ids = await kill(client, "mails", 2, "first")
         await opened(page, visit.url)
         topics = page.get_by_role("region", name="Topics")

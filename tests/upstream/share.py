@@ -42,6 +42,14 @@ def _allow_waiting() -> None:
     _set_task_join_will_block(False)
 
 
+@pytest.fixture(autouse=True)
+def _acknowledge_early(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two tests expect a running task to be acknowledged already, which a task has to ask for with this transport."""
+    if re.search(r"test_Inspect::test_(active|query_task)$", request.node.nodeid):
+        app = request.getfixturevalue("celery_session_worker").app
+        monkeypatch.setattr(app.tasks["t.integration.tasks.sleeping"], "acks_late", False)
+
+
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     if report.when != "call" and report.passed:
         return

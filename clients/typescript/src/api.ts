@@ -1787,7 +1787,7 @@ export interface components {
             deadLetterTopic: string;
             /** @description Delay before redelivery after a failed delivery, unless the nack sets one. */
             retry: components["schemas"]["RetryAnswer"];
-            /** @description Whether it is a work queue, which removes finished jobs at once. This is short for `retention.acked` with the `overflow` `reject`. `false` makes a work queue keep its finished jobs for 14 days. */
+            /** @description Whether it is a work queue, which removes finished jobs at once. This is short for `retention.acked` with the `overflow` `reject`. Turning it off makes a work queue keep its finished jobs for 14 days. */
             workQueue?: boolean;
             /** @description Retention limits. A missing limit means no limit. A work queue keeps `acked` if only sizes are named. */
             retention: components["schemas"]["RetentionAnswer"];
@@ -1806,7 +1806,7 @@ export interface components {
              * @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes.
              */
             dedupeWindowMs: number;
-            /** @description Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even if this is false. */
+            /** @description Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even if this is off. */
             autoCreateConsumers: boolean;
             /**
              * @description Where a consumer starts if a pull creates it.

@@ -285,7 +285,7 @@ _DECLARED = (
         WORK_QUEUE,
         values.FLAG,
         "Whether it is a work queue, which removes finished jobs at once. This is short for `retention.acked` with the "
-        "`overflow` `reject`. `false` makes a work queue keep its finished jobs for 14 days.",
+        "`overflow` `reject`. Turning it off makes a work queue keep its finished jobs for 14 days.",
         is_always_shown=False,  # Earlier releases refuse the value false.
         attribute="is_work_queue",
     ),
@@ -320,7 +320,7 @@ _DECLARED = (
         "autoCreateConsumers",
         values.FLAG,
         "Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even "
-        "if this is false.",
+        "if this is off.",
         attribute="auto_create_consumers",
     ),
     Setting(
