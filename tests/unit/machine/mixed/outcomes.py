@@ -304,7 +304,8 @@ class Outcomes:
             steps = stored and (stored.topic, stored.log_index, stored.number, stored.count)
             assert steps == end.steps, f"{what} with {steps}"
             # Texts go when their time is over, and progress is left out while outcomes fill their topic.
-            is_over = end.at_ms + job.keep_ms <= elapsed_ms or end.at_ms <= job.topic.deleted_ms
+            # Like a result, they keep the time that the job had at its end, even if that is lengthened later.
+            is_over = end.at_ms + min(end.keep_ms, job.keep_ms) <= elapsed_ms or end.at_ms <= job.topic.deleted_ms
             is_over, is_short = (
                 each and machine.cluster.version >= OWN_TIMES_VERSION for each in (is_over, end.may_lack_room)
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from unittest import mock
 
 import pytest
 
@@ -38,6 +39,13 @@ KEPT_SEEDS = (458379566, 458379624)
 """They reach a move task whose pull only drops messages, and a dropped index whose ring holds an empty key."""
 LATER_TAGS = {63, *range(151, 256)}
 """The operations with these tags came after the kept seeds, and would change what those draw."""
+
+
+@pytest.fixture(autouse=True)
+def generators_in_order():
+    """A generator that a test has removed would return as the last one, and change what later seeds draw."""
+    with mock.patch.dict(GENERATORS):
+        yield
 
 
 @pytest.fixture
