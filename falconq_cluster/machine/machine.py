@@ -121,7 +121,8 @@ from falconq_cluster.machine.operations.overflow import drop_overflow
 from falconq_cluster.machine.operations.pauses import pause_in_source
 from falconq_cluster.machine.operations.preamble import refused_early
 from falconq_cluster.machine.operations.pull import pull
-from falconq_cluster.machine.operations.retention import apply_retention, purge
+from falconq_cluster.machine.operations.purge import purge
+from falconq_cluster.machine.operations.retention import apply_retention
 from falconq_cluster.machine.operations.schedules import manage_schedule, rewind, run_due
 from falconq_cluster.machine.operations.sqs.moves import redrive_from_queue
 from falconq_cluster.machine.operations.sqs.queues import manage_queue

@@ -26,27 +26,16 @@ from itertools import islice
 from operator import attrgetter
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.topics import (
-    ApplyRetention,
-    ApplyRetentionWithGaps,
-    LevelGaps,
-    Purge,
-    Purged,
-    PurgeWithDelayed,
-    RetentionScan,
-)
+from falconq_cluster.machine.commands.topics import ApplyRetention, ApplyRetentionWithGaps, LevelGaps, RetentionScan
 from falconq_cluster.machine.delivery.consumers import drop_if_trimmed
 from falconq_cluster.machine.delivery.outcomes import note_batch_removed
 from falconq_cluster.machine.delivery.retries import lowest_retry, recall
 from falconq_cluster.machine.delivery.retry_rows import stored_retry
-from falconq_cluster.machine.events import Erased, TopicPurged
+from falconq_cluster.machine.events import Erased
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.job_rows import Removal
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import record_ends
-from falconq_cluster.machine.operations.consumers import refusal_of_deletion
-from falconq_cluster.machine.operations.delayed.waiting import purge_delayed
 from falconq_cluster.machine.operations.erasure import seeks_allowed
 from falconq_cluster.machine.operations.forgetting import (
     forget_outcomes,
@@ -56,7 +45,6 @@ from falconq_cluster.machine.operations.forgetting import (
 )
 from falconq_cluster.machine.operations.keeping import is_crowded, keeps_unfinished, makes_room, may_free_early
 from falconq_cluster.machine.operations.old_defaults import awaits_conversion, convert
-from falconq_cluster.machine.operations.preamble import expired
 from falconq_cluster.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
@@ -207,35 +195,6 @@ def needs_room(state: State, topic: TopicState) -> bool:
         or 0 < retention.bytes <= 2 * (topic.retained_bytes + topic.outcomes.size_bytes)
         or 0 < topic.quotas.stored_bytes <= 2 * topic.stored_bytes
     )
-
-
-def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
-    """Removes all messages of the topic at once, at the cost of one row for each partition."""
-    topic = tx.state.topics.get(operation.topic)
-    if tx.is_expired(operation.not_after_ms):
-        return expired(tx, operation.not_after_ms)
-    if topic is None:
-        return Refused("topic_not_found", f"there is no topic {operation.topic[:200]!r}")
-    count, size = topic.retained_count, topic.retained_bytes
-    if isinstance(operation, PurgeWithDelayed) and topic.delayed_count:
-        if refusal := refusal_of_deletion(tx):
-            return refusal
-        count, size = count + topic.delayed_count, size + topic.delayed_bytes
-        purge_delayed(tx, topic)
-    for partition in topic.partitions:
-        if any(level.retained_count for level in partition.levels):
-            for level in partition.levels:
-                level.purge(partition.next_offset)
-            tx.partition_changed(topic, partition)
-    topic.retained_count = topic.retained_bytes = 0
-    if topic.outcomes.message_count and tx.keeps_facts:
-        topic.purged_ms = tx.log_time_ms
-        tx.topic_changed(topic)
-    forget_tombstones(tx, topic, topic.tombstone_count)
-    tx.state.watch(topic)
-    if count:
-        tx.events.append(TopicPurged(topic.name, count, size))
-    return Purged(count)
 
 
 def forget_tombstones(tx: Transaction, topic: TopicState, count: int) -> None:

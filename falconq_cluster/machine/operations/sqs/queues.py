@@ -41,7 +41,7 @@ from falconq_cluster.machine.format.rows import QueueRow
 from falconq_cluster.machine.operations.consumers import manage_consumer, refusal_of_deletion, set_consumer
 from falconq_cluster.machine.operations.dedupe import forget_keys
 from falconq_cluster.machine.operations.preamble import refused_early
-from falconq_cluster.machine.operations.retention import purge
+from falconq_cluster.machine.operations.purge import purge
 from falconq_cluster.machine.operations.sqs.moves import cancel_move, start_move
 from falconq_cluster.machine.operations.sqs.receipts import settle_receipts
 from falconq_cluster.machine.operations.topics import RETENTION_MS_MAX, RETENTION_MS_MIN, delete_topic, set_topic
