@@ -122,6 +122,8 @@ class TokenRow(Row, frozen=True):
     expires_ms: LogTimeMs
     """Log time from which on it is refused; 0 for never."""
     quotas: Quotas = NO_QUOTAS
+    token_set: str = ""
+    """The name of the set of declared tokens to which it belongs, if any. Only shard 0 knows it."""
 
 
 class RevokedRow(Row, frozen=True):

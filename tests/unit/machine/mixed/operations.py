@@ -9,7 +9,7 @@ new way, the model fails until `Model._follow_result` knows of it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
 from msgspec.structs import asdict, replace
 
@@ -684,9 +684,9 @@ def run_due_schedules(w, kind):
 # Tokens, members and the node's own operations.
 
 
-@generates(access.CreateToken, access.CreateLimitedToken, access.SetToken, access.RevokeToken, weight=0.3)
+@generates(*get_args(access.TokenOperation), weight=0.3)
 def manage_token(w, kind):
-    if kind is access.RevokeToken:
+    if issubclass(kind, access.RevokeToken):
         return kind(0, w.pick(*TOKENS))
     name, nonce = w.pick(*TOKENS), w.nonce()
     fields = (
@@ -696,8 +696,10 @@ def manage_token(w, kind):
         tuple(w.some(["publish:orders", "admin", "consume:*"], 2)),
         0,
     )
-    if kind is access.SetToken:
-        return kind(*fields, quotas=Quotas(), may_replace=w.pick(True, False), may_reinstate=w.pick(True, False))
+    if issubclass(kind, access.SetToken):
+        options = {"may_replace": w.pick(True, False), "may_reinstate": w.pick(True, False)}
+        options |= {"token_set": "release"} if kind is access.DeclareToken else {}
+        return kind(*fields, quotas=Quotas(), **options)
     return kind(*fields, quotas=Quotas(requests=5)) if kind is access.CreateLimitedToken else kind(*fields)
 
 

@@ -1,9 +1,9 @@
 """A revoked secret becomes valid again only if somebody says so."""
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
-from falconq_cluster.machine.commands.access import CreateToken, RevokeToken, SetToken
+from falconq_cluster.machine.commands.access import CreateToken, DeclareToken, RevokeToken, SetToken, WithdrawToken
 from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.directory import CopiedToken, CopyDirectory, CopyState
 from falconq_cluster.machine.operations.access import CHANGE_MS_MAX
@@ -79,4 +79,16 @@ def test_restored_data_learns_of_a_revocation_from_another_shard(node, copied):
     assert refused(node.result(set_token())) == "secret_revoked"
     node.command(CopyDirectory(0, CopyState(2), (), {"billing": CopiedToken(LEAKED, ("consume",), 0, 0, NO_QUOTAS)}))
     assert node.result(set_token(roles=("publish",))) == Done()
+    assert problems_of(node) == []
+
+
+def test_a_declaration_brings_a_withdrawn_token_back_but_no_revoked_one(node):
+    declaration = DeclareToken(**asdict(set_token()), token_set="release")
+    node.command(declaration, set_token(roles=("admin",)))
+    node.reload()
+    assert node.machine.state.tokens["billing"].token_set == "release"
+    node.command(WithdrawToken(0, "billing"))
+    assert node.machine.state.tokens == {}
+    assert node.result(declaration) == Done()
+    assert refused(node.command(REVOKE, declaration).results[1]) == "secret_revoked"
     assert problems_of(node) == []
