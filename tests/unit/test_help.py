@@ -63,9 +63,7 @@ def test_the_first_help_is_grouped_and_h_is_short_for_help():
     shown = CliRunner().invoke(app, ["-h"])
     assert shown.exit_code == 0
     assert re.search(r"\nMessages:\n  publish .*\nTopics and consumers:\n  apply ", shown.stdout, re.DOTALL)
-    assert (
-        "Usage: falconq topic create TOPIC [NAME=VALUE...]" in CliRunner().invoke(app, ["topic", "create", "-h"]).stdout
-    )
+    assert "Usage: falconq topic set TOPIC [NAME=VALUE...]" in CliRunner().invoke(app, ["topic", "set", "-h"]).stdout
 
 
 def test_serve_lists_its_limits_only_on_request():

@@ -13,7 +13,6 @@ from falconq_cluster.cli.main import app
 from falconq_cluster.supervisor.command import parser
 from tests.unit.test_help import ROOT, commands
 
-OLDER = {"explain": "job show"}
 VALUES = [("2", "3"), ("2000", "3000"), ("all", "failed"), ("dead", "running"), ("keep", "replace"), (".", "..")]
 
 
@@ -33,7 +32,7 @@ def parsed(command, words):
 def test_a_repeated_option_keeps_every_value_or_warns(name, command, capsys):
     example = command.help.partition("Examples:")[2].strip().splitlines()[0]
     words = shlex.split(re.split(r" [<>] ", example.rpartition("| ")[2])[0])
-    words = words[1 + len(OLDER.get(name, name).split()) :]
+    words = words[1 + len(name.split()) :]
     options = [each for each in command.params if each.param_type_name == "option" and not each.is_flag]
     for option in (each for each in options if not each.hidden):
         flag = max(option.opts, key=len)

@@ -298,7 +298,7 @@ def test_the_commands_show_why_a_job_fails_and_retry_it(client, topic, falconq):
     job_id = falconq("publish", topic, "luck", "--key", "acme", "--keep-outcome", "1h").stdout.split()[1]
     drain(client, topic, fail)
     falconq("wait", topic, job_id, "--timeout", "0.1", code=1)
-    explained = falconq("explain", topic, job_id).stdout
+    explained = falconq("job", "show", topic, job_id).stdout
     assert all(each in explained for each in ("retrying", "ValueError: no luck", "in fail")), explained
     assert "delayed" not in explained
     last_error = falconq("consumer", "show", topic, "c").stdout.splitlines()[-1]
@@ -309,7 +309,7 @@ def test_the_commands_show_why_a_job_fails_and_retry_it(client, topic, falconq):
     failed = falconq("wait", topic, job_id, "--json", code=3)
     assert "result" not in json.loads(failed.stdout)
     assert "in fail" in failed.stderr
-    assert "\x1b" not in failed.output + falconq("explain", topic, job_id).output
+    assert "\x1b" not in failed.output + falconq("job", "show", topic, job_id).output
     falconq("job", "retry", topic, "c", code=2)
     assert falconq("job", "retry", topic, "c", "--status", "dead", "--yes").stdout == "retried 1 job\n"
     [pulled] = client.pull(topic, "c")
@@ -378,7 +378,7 @@ def test_a_job_whose_lease_expires_for_good_is_not_blamed_on_an_earlier_error(cl
     assert client.pull(topic, "c", lease_ms=100, wait_ms=1000)
     with pytest.raises(JobFailed, match="let the lease expire; an earlier error was: first"):
         client.wait(topic, job_id)
-    assert "earlier error" in falconq("explain", topic, job_id).stdout
+    assert "earlier error" in falconq("job", "show", topic, job_id).stdout
 
 
 def test_the_commands_say_why_a_consumer_needs_attention_and_what_a_redrive_leaves(client, topic, falconq):
@@ -424,7 +424,7 @@ def test_the_advice_for_the_dead_letters_of_a_deleted_consumer_repeats_only_thos
     client.delete_consumer(topic, "c")
     done = falconq("dlq", "redrive", topic)
     assert ("start=latest" in done.stderr, done.stdout) == (True, f"redriving 0 messages to topic {topic}\n")
-    falconq("consumer", "create", topic, "c", "start=latest")
+    falconq("consumer", "set", topic, "c", "start=latest")
     falconq("dlq", "redrive", topic)
     assert [each.message for each in client.pull(topic, "c", count=2, wait_ms=5000)] == [2]
 
@@ -439,7 +439,7 @@ def test_the_commands_need_only_the_role_of_their_action(tmp_path):
             assert done.exit_code == 0, done.output
             return done
 
-        assert "role consume" in run("publish", "explain", "t", publish(client, "t", 1, 2)[0]).stdout
+        assert "role consume" in run("publish", "job", "show", "t", publish(client, "t", 1, 2)[0]).stdout
         for each in client.pull("t", "c", count=2):
             each.reject()
         first, second = (each.id for each in client.dead_letters("t").dead_letters)
@@ -468,7 +468,7 @@ def test_a_node_of_the_previous_release_is_named_as_the_reason_for_no_wait(tmp_p
 
 def test_the_commands_show_who_runs_a_job(client, topic, falconq):
     job_id, shown = client.publish(topic, 1).id, []
-    commands = [("explain", topic, job_id), ("consumer", "workers", topic, "c")]
+    commands = [("job", "show", topic, job_id), ("consumer", "workers", topic, "c")]
     commands.append(("job", "list", topic, "c", "--status", "running"))
     drain(client, topic, lambda _: shown.extend(falconq(*words).stdout for words in commands), name="v17")
     assert [job_id in text and "v17" in text for text in shown] == [True] * len(commands)

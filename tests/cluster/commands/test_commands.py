@@ -194,7 +194,7 @@ def test_apply_refuses_a_wrong_file_before_it_changes_anything(falconq, client, 
 
 
 def test_topic_set_shows_what_it_has_replaced(falconq):
-    falconq("""topic create work 'retention={"ms": "1h", "acked": true}'""")
+    falconq("""topic set work 'retention={"ms": "1h", "acked": true}'""")
     changes = falconq("topic set work retention=10GB").stderr
     assert changes == '    retention: {"ms":3600000,"acked":true} -> {"bytes":10000000000,"acked":true}\n'
 
@@ -239,12 +239,12 @@ def test_a_message_is_explained_and_an_expired_lease_is_not_in_flight(falconq, c
     wait_for("the lease expires", lambda: not client.consumer("explained", "crashed").in_flight)
     shown = json.loads(falconq("consumer show explained crashed --json").stdout)
     assert (shown["inFlight"], shown["returned"]) == (0, 1)
-    lines = falconq(f"explain explained {message_id}").stdout.splitlines()
+    lines = falconq(f"job show explained {message_id}").stdout.splitlines()
     assert ["message", NUMBERS] in [line.split() for line in lines]
     assert ["idle", "waiting", "0", "0"] in [line.split() for line in lines]
     assert ["crashed", "retrying", "1"] in [line.split()[:3] for line in lines]
     assert "expired before its worker settled it" in lines[-1]
-    assert "message 1.0" in falconq("explain explained 1.0", code=65).stderr
+    assert "message 1.0" in falconq("job show explained 1.0", code=65).stderr
 
 
 def test_one_dead_letter_is_redriven_by_its_id_or_the_original_one(falconq, client):
@@ -258,7 +258,7 @@ def test_one_dead_letter_is_redriven_by_its_id_or_the_original_one(falconq, clie
 
 
 def test_settings_and_flags_take_units_and_lists(falconq, client):
-    created = falconq("topic create units leaseMs=30s retention=7d,2MiB levels=low,mid,high deadLetterTopic=1.10")
+    created = falconq("topic set units leaseMs=30s retention=7d,2MiB levels=low,mid,high deadLetterTopic=1.10")
     assert created.stdout == "created topic units\n"
     assert falconq("""topic set units 'retry={"minMs": "2s", "factor": 1.5}'""").stdout == "updated topic units\n"
     found = client.topic("units").settings
@@ -390,8 +390,8 @@ def test_a_consumer_that_nacks_everything_is_shown_with_its_status_rate_and_erro
 
 
 def test_a_table_in_a_pipe_has_complete_values(falconq):
-    falconq(f"topic create {'long' * 47}")
-    assert "long" * 47 in falconq("topic ls", COLUMNS="40").stdout.split()
+    falconq(f"topic set {'long' * 47}")
+    assert "long" * 47 in falconq("topic list", COLUMNS="40").stdout.split()
 
 
 def test_a_shell_completes_topics_and_consumers(falconq, client):
@@ -440,8 +440,7 @@ def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
     assert "topic sole has no consumer" in falconq("job list sole", code=65).stderr
     falconq("ack sole --reject why", stdin=falconq("pull sole c").stdout)
     assert first in falconq("job list sole --status dead").stdout
-    shown = falconq(f"job show sole {first}").stdout
-    assert shown == falconq(f"explain sole {first}").stdout
+    assert re.search(r"\nc +dead +1\b", falconq(f"job show sole {first}").stdout)
     assert re.search(r"\nc +dead +1\b", falconq(f"job show sole c {first}").stdout)
     falconq(f"ack sole {json.loads(falconq('pull sole c').stdout)['lease']['id']} --release")
     assert falconq(f"job cancel sole {second}").stderr == "using consumer c, the only one of topic sole\n"
