@@ -23,7 +23,7 @@ from msgspec.structs import astuple, replace
 from falconq_cluster.errors import CorruptionError
 from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
 from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.commands.directory import CopyState, Entry
+from falconq_cluster.machine.commands.directory import CopiedToken, CopyState, Entry
 from falconq_cluster.machine.commands.imports import StagedTopic
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, ScheduleOwner, Span, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
@@ -125,12 +125,16 @@ class TokenRow(Row, frozen=True):
     token_set: str = ""
     """The name of the set of declared tokens to which it belongs, if any. Only shard 0 knows it."""
 
+    @property
+    def copied(self) -> CopiedToken:
+        return CopiedToken(self.digest, self.roles, self.created_ms, self.expires_ms, self.quotas)
+
 
 class RevokedRow(Row, frozen=True):
     """Records a revoked secret, with the token that last had it."""
 
     name: str
-    token: TokenRow
+    token: CopiedToken
     revoked_ms: ElapsedMs
 
 

@@ -142,7 +142,7 @@ ROWS = [
         ),
     ),
     (
-        rows.RevokedRow("t", rows.TokenRow(b"d", ("admin",), 1, 2), 3),
+        rows.RevokedRow("t", rows.TokenRow(b"d", ("admin",), 1, 2).copied, 3),
         "0193a17495c4016491a561646d696e01029600000000000003",
     ),
     (rows.DelayedRow(0, 1, b"r", until_ms=7), "01950001c401720007"),
