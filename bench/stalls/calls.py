@@ -420,12 +420,6 @@ OF_SHARDS = (
     Call("listMoves", variables={"shard": "shard-0"}),
     # These repair what this cluster does not need, or would end the second shard.
     Call("abortMove", body={"families": ["none"]}, refusals=(400, 404, 409)),
-    Call(
-        "splitShard",
-        body={"from": "none", "families": ["none"]},
-        variables={"shard": "shard-2"},
-        refusals=(400, 404, 409),
-    ),
     Call("acceptShard", body={}, refusals=(409,)),
     Call("adoptShards", body={}, refusals=(409,)),
     Call("removeShard", variables={"shard": "none"}, refusals=(404,)),

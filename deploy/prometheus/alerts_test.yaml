@@ -824,7 +824,7 @@ tests:
           - {labels: '{alertname="FalconQShardMissing"}', value: 1}
           - {labels: '{alertname="FalconQDirectoryCopyOld"}', value: 1}
 
-  - name: A split is forgotten
+  - name: Families stay paused
     interval: 15s
     input_series:
       - series: up{job="falconq", instance="a"}

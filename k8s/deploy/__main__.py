@@ -212,7 +212,7 @@ def confirm() -> None:
 
 
 def join_shards(kubectl: Kubectl, rollout: Rollout, names: list[str], *, adds: bool) -> list[str]:
-    """Returns the StatefulSets of active shards. Another may be meant for a split, so it is added only if asked."""
+    """Returns the StatefulSets of active shards. Any other shard is added only if asked."""
     falconq = ("exec", f"{FIRST}-0", "--", "falconq", "shard")
     known = {each["name"]: each["state"] for each in json.loads(kubectl(*falconq, "list", "--json"))["shards"]}
     active = []
@@ -226,7 +226,7 @@ def join_shards(kubectl: Kubectl, rollout: Rollout, names: list[str], *, adds: b
                     raise DeployError(f"{shard} could not be added: {result.stderr.strip()}\n{error}") from error
             print(result.stdout, end="")
         elif known.get(shard) != "active":
-            print(f"{shard} does not serve yet. Add it, or split into it, as docs/operate/shards.md describes.")
+            print(f"{shard} does not serve yet. Add it as docs/operate/shards.md describes.")
             continue
         active.append(name)
     return active

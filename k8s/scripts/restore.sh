@@ -11,7 +11,6 @@ source "$(dirname "$0")/common.sh"
 file=${1:?name the backup}
 shard=${2:-shard-0}
 stamp=$(date -u +%Y%m%dT%H%M%SZ)
-next=accept
 
 # The check runs in a pod of its own, because the nodes may be down, and because their release must be able to read the file.
 check_backup() {
@@ -25,16 +24,9 @@ check_backup() {
   if [ -z "$written_by" ]; then
     say "the nodes' release can't tell which shard wrote $file, so make sure that it was $shard"
   elif [ "$written_by" != "$shard" ]; then
-    is_split "$checked" || fail "$file is a backup of $written_by, not of $shard. Nothing was changed." \
+    fail "$file is a backup of $written_by, not of $shard. Nothing was changed." \
       "To restore $written_by, run: $0 $file $written_by"
-    next=split
   fi
-}
-
-# A new shard starts from its source's backup, but only while the split into it lasts.
-is_split() {
-  grep -q "\"splits\": *\[[^]]*\"$shard\"" <<< "$1" &&
-    k exec "$name-0" -- falconq shard list | grep -E "^$shard +splitting " > /dev/null
 }
 
 # A restored shard of several has formed, but is not ready, until the operator confirms it.
@@ -74,8 +66,8 @@ wait_until "they have formed a cluster" has_formed
 if [ "$status" = ready ]; then
   k rollout status "statefulset/$set" "--timeout=${timeout}s"
   say "$shard holds the backup, and serves"
-  [[ $shards == *$'\n'* && $next != split ]] || exit 0
+  [[ $shards == *$'\n'* ]] || exit 0
 fi
-if [ "$shard" = shard-0 ]; then next=adopt; else next+=" $shard"; fi
+if [ "$shard" = shard-0 ]; then next=adopt; else next="accept $shard"; fi
 say "$shard holds the backup. When you have restored all shards that need it, run this, for shard-0 first:"
 echo "kubectl -n $namespace exec $name-0 -- falconq shard $next"

@@ -253,7 +253,7 @@ OWN = (
         tools=("node",),
     ),
     real("tasks", "Workers of Celery, Dramatiq and Taskiq", cluster("tasks"), slots=HALF),
-    real("shards", "Relays, moves, splits and upgrades of shards", cluster("shards"), slots=HALF),
+    real("shards", "Relays, moves and upgrades of shards", cluster("shards"), slots=HALF),
     Stage(
         name="sim",
         about="Short runs of the simulation",
@@ -460,7 +460,7 @@ LONG = (
     ),
     long(
         "shard-faults",
-        "Three rounds of kills, partitions, moves and splits of shards",
+        "Three rounds of kills, partitions and moves of shards",
         f"ROUNDS=3 {PYTEST} -s tests/cluster/shards/test_faults.py tests/cluster/shards/test_moves.py",
         packages=REAL_NODES,
     ),

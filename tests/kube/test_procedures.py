@@ -246,7 +246,7 @@ def test_a_member_gets_an_empty_disk(cluster):
     assert cluster.k(*claim) != old_claim
 
 
-def test_a_split_fills_a_new_shard_or_a_sole_survivor_starts_a_new_cluster(secured):
+def test_a_move_fills_a_new_shard_or_a_sole_survivor_starts_a_new_cluster(secured):
     secured.falconq("publish", "shop.orders", "kept")
     if secured.has_shards:
         shards = secured.directory / "k8s/overlays/shards"
@@ -256,7 +256,9 @@ def test_a_split_fills_a_new_shard_or_a_sole_survivor_starts_a_new_cluster(secur
         listed.write_text(listed.read_text().replace("  - shard-2\n", "  - shard-2\n  - shard-3\n"))
         secured.run(block(GUIDE, "certificates.sh"))
         assert "shard-3 does not serve yet" in secured.run("make deploy")
-        secured.run(block("operate/shards.md", "restore.sh").replace("shard-2", "shard-3"), typed="restore\n")
+        secured.falconq("shard", "add", "shard-3")
+        secured.run("make deploy")  # It waits until the added shard is ready.
+        secured.falconq("shard", "move", "shop", "shard-3")
         assert json.loads(secured.falconq("shard", "place", "shop", "--json"))["shard"] == "shard-3"
     else:
         secured.run(block("operate/recovery.md", "on-volume.sh"), typed="falconq-1\n")

@@ -118,7 +118,7 @@ def _narrow_send_window(profile: Profile, _random: Random) -> Profile:
 KINDS: dict[str, Kind] = {
     # The cluster.
     "five_nodes": Kind(0.2, "five members instead of three", adjust=_five_nodes, is_setting=True),
-    "shards": Kind(0.15, "the cluster is shard 0; shards are added and split, and used over HTTP", ShardClients),
+    "shards": Kind(0.15, "the cluster is shard 0; shards are added, and used over HTTP", ShardClients),
     "cancellations": Kind(
         0.5,
         "HTTP clients disconnect and the nodes cancel their own calls, at any moment",

@@ -49,8 +49,7 @@ def _take_all(pull: ShardedPull, shard: Any, consumer: Any, part: Any) -> Any:
 GUARDS: list[tuple[Story, object, str, object, str]] = [
     # The story; the owner, name and stand-in of the guard; and the violation that follows without it.
     (stories.a_first_publish_races_the_first_added_shard, machine, "fence", lambda *_: None, "is lost"),
-    (stories.a_write_races_the_fence_of_a_split, machine, "fence", lambda *_: None, "is lost"),
-    (stories.a_split_is_offered_an_early_backup, changes, "has_fence", lambda *_: True, "is lost"),
+    (stories.a_write_races_a_move, machine, "fence", lambda *_: None, "is lost"),
     (stories.a_deposed_leader_has_an_old_copy, directory, "follows", lambda *_: True, "have returned"),
     (stories.a_follower_of_shard_0_has_not_seen_a_placement, LocalShard, "check_home", lambda *_: None, "misses"),
     (stories.the_hop_is_cut_anywhere, Pool, "_unknown", _unknown_as_refused, "although it was refused"),

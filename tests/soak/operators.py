@@ -1,4 +1,4 @@
-"""What operators do while the load runs: monitoring the cluster, and splitting a shard."""
+"""What operators do while the load runs: monitoring the cluster, and moving families to a new shard."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import aiohttp
 
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.shards import Shards
-from tests.soak.world import CONFLICT, Actor, World, make_consumer, make_topic, required
+from tests.soak.world import Actor, World, make_consumer, make_topic, required
 
 MEMBERS = 3
 SOURCE, TARGET = "shard-1", "shard-2"
 MOVED_FAMILIES = ("renders", "payments", "payments-failed", "accounts")
-"""The split moves the fair topic, the FIFO queue with its dead-letter queue, and the ordered topic."""
+"""These are the fair topic, the FIFO queue with its dead-letter queue, and the ordered topic."""
 STAYING_FAMILIES = ("orders", "ticker")
-SPLIT = "shard split"
+MOVE = "move of families"
 BACKUP_SECONDS = 60.0
 
 CLUSTER_PATHS = (
@@ -67,32 +67,35 @@ class Monitoring(Actor):
 
 
 async def place_families(world: World) -> None:
-    """Puts some families in the shard that will be split. All others are placed automatically."""
+    """Puts some families in the shard that they will leave. All others are placed automatically."""
     await _administer(world, "POST", "/v1/shards", {"name": SOURCE})
     await _administer(world, "PATCH", f"/v1/shards/{SOURCE}", {"open": True})
     for family in (*MOVED_FAMILIES, *STAYING_FAMILIES):
         await _administer(world, "PUT", f"/v1/families/{family}", {"shard": SOURCE})
 
 
-async def split(world: World, shards: Shards) -> Cluster:
-    """Moves `MOVED_FAMILIES` to a new shard, by way of a backup, and returns that shard. Faults continue meanwhile."""
-    await _administer(world, "POST", f"/v1/shards/{TARGET}/split", {"from": SOURCE, "families": MOVED_FAMILIES})
-    path, timeout = f"/v1/cluster/backup?shard={SOURCE}&consistency=linearizable", aiohttp.ClientTimeout(BACKUP_SECONDS)
-    backup = required(await world.retry("GET", path, "backup", headers=world.admin, timeout=timeout)).body
-    shard = await asyncio.to_thread(shards.make, TARGET, count=MEMBERS, backup=backup)
+async def move(world: World, shards: Shards) -> Cluster:
+    """Adds a shard, moves `MOVED_FAMILIES` there, and returns that shard. Faults continue meanwhile."""
+    shard = await asyncio.to_thread(shards.make, TARGET, count=MEMBERS)
     shard.start()
-    while True:
-        path, refusals = f"/v1/shards/{TARGET}/accept", {400, CONFLICT, 412}
-        outcome = await world.retry("POST", path, "administrative request", headers=world.admin, allowed=refusals)
-        if outcome.status < 300:
-            break
-        if not any(words in outcome.body["detail"] for words in ("is in contact", "does not serve")):
-            raise RuntimeError(f"the split was refused: {outcome.body}")
+    await shard.leader()
+    await _administer(world, "POST", "/v1/shards", {"name": TARGET})
+    path = f"/v1/shards/{TARGET}/moves"
+    await _administer(world, "POST", path, {"families": MOVED_FAMILIES, "force": True})
+    while not await _has_moved(world):
+        await _administer(world, "GET", path, None)
         await asyncio.sleep(0.2)
+    path, timeout = f"/v1/cluster/backup?shard={TARGET}&consistency=linearizable", aiohttp.ClientTimeout(BACKUP_SECONDS)
+    required(await world.retry("GET", path, "backup", headers=world.admin, timeout=timeout))
     await _administer(world, "PATCH", f"/v1/shards/{TARGET}", {"open": True})
     world.nodes += shard.nodes.values()
-    world.counts[SPLIT] += 1
+    world.counts[MOVE] += 1
     return shard
+
+
+async def _has_moved(world: World) -> bool:
+    home = await world.retry("GET", f"/v1/families/{MOVED_FAMILIES[0]}", "administrative request", headers=world.admin)
+    return bool(required(home).body["shard"] == TARGET)
 
 
 async def _administer(world: World, method: str, path: str, body: object) -> None:

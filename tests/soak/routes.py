@@ -102,7 +102,7 @@ ACTOR_ROUTES = {
 
 SHARD_ROUTES = {
     *("POST /v1/shards", "PATCH /v1/shards/{shard}", "PUT /v1/families/{family}"),
-    *("POST /v1/shards/{shard}/split", "POST /v1/shards/{shard}/accept", "GET /v1/cluster/backup"),
+    *("POST /v1/shards/{shard}/moves", "GET /v1/shards/{shard}/moves", "GET /v1/cluster/backup"),
 }
 """Only a run with shards uses these."""
 
@@ -112,8 +112,8 @@ UNUSED_ROUTES = {
     # The simulation and tests/cluster change members, remove shards and restore shard 0.
     *("POST /v1/cluster/members", "DELETE /v1/cluster/members/{member}"),
     *("DELETE /v1/shards/{shard}", "POST /v1/shards:adopt"),
-    # They also move families.
-    *("GET /v1/shards/{shard}/moves", "POST /v1/shards/{shard}/moves", "POST /v1/shards/{shard}/moves:abort"),
+    # They also accept restored shards, and abort moves.
+    *("POST /v1/shards/{shard}/accept", "POST /v1/shards/{shard}/moves:abort"),
 }
 
 

@@ -1,7 +1,7 @@
 """One run of the soak.
 
 Two shards of three nodes start with tokens and SQS switched on. All actors then run at once while every shard suffers
-faults, and a third shard is split off. Afterwards each actor drains its topics and runs its final checks, the nodes'
+faults, and families move to a third one. Afterwards each actor drains its topics and runs its final checks, the nodes'
 memory is measured under abandoned requests, and the stores of each shard are compared byte for byte.
 
 A run also fails if it never used a feature that an actor declares, or a route of the OpenAPI document that is not
@@ -35,8 +35,8 @@ from tests.soak.kills import WEIGHTS, Faults, kill_in, whole
 from tests.soak.routes import SHARD_ROUTES, UNUSED_ROUTES, documented_routes
 from tests.soak.world import ADMIN, ADMIN_TOKEN, RELAYED, REQUEST_SECONDS, Actor, World
 
-SPLIT_AT = 0.3
-"""The fraction of the run after which the split begins."""
+MOVE_AT = 0.3
+"""The fraction of the run after which the move begins."""
 PROGRESS_SECONDS = 10.0
 OVERTIME_SECONDS = 600.0
 """Clients retry without a limit, so a run that takes this much longer than planned is ended as a failure."""
@@ -117,7 +117,7 @@ def unused_features(world: World, actors: Sequence[Actor], plan: Plan) -> list[s
     """Returns the features, faults and routes that this plan should have used, and never did."""
     features = {*WEIGHTS, kill_in("shard-0"), *(feature for actor in actors for feature in actor.features)}
     if plan.has_shards:
-        features |= {RELAYED, operators.SPLIT, kill_in(operators.SOURCE), kill_in(operators.TARGET)}
+        features |= {RELAYED, operators.MOVE, kill_in(operators.SOURCE), kill_in(operators.TARGET)}
         features |= set() if plan.only else {sqs.RELAYED, impatient.RELAYED}
     routes = set() if plan.only else documented_routes()
     routes -= world.routes | UNUSED_ROUTES | (set() if plan.has_shards else SHARD_ROUTES)
@@ -185,13 +185,13 @@ class Soak:
             for name, shard in self.shards.clusters.items():
                 tasks.create_task(faults.run(name, shard))
             if plan.has_shards:
-                tasks.create_task(self._split(faults))
+                tasks.create_task(self._move(faults))
             await asyncio.sleep(plan.seconds)
             self.world.is_stopping.set()
 
-    async def _split(self, faults: Faults) -> None:
-        await asyncio.sleep(SPLIT_AT * self.report.plan.seconds)
-        shard = await operators.split(self.world, self.shards)
+    async def _move(self, faults: Faults) -> None:
+        await asyncio.sleep(MOVE_AT * self.report.plan.seconds)
+        shard = await operators.move(self.world, self.shards)
         self._watch(operators.TARGET, shard)
         await faults.run(operators.TARGET, shard)
 

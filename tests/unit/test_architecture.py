@@ -158,7 +158,7 @@ CLOCK_READERS = (
     "cli/message_check",
     "cli/commands/data_check",
     "cli/commands/publish",
-    "cli/commands/shard_split",
+    "cli/commands/shard_move",
     "supervisor",
     "outbox/passing",
     "outbox/relay",

@@ -104,7 +104,7 @@ SUBJECTS = {
     ("The cluster", "operate/cluster.md"): "cluster move_leader add_member remove_member reset_clock check_data backup",
     ("Sharding", "operate/shards.md"): (
         "shards families home place_family move_families moves abort_move add_shard update_shard remove_shard "
-        "split_shard accept_shard adopt_shards"
+        "accept_shard adopt_shards"
     ),
 }
 """The client's methods by their heading and guide. A method that is not named here stands under `Client` itself."""

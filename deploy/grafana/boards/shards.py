@@ -7,7 +7,7 @@ LOAD = [
     Panel(
         "Published",
         {"{{shard}}": rate("falconq_published_messages_total", "shard")},
-        "Split a shard that is far busier than the others.",
+        "If a shard is far busier than the others, move some of its families.",
         "ops",
         alerts=("FalconQOverloaded",),
     ),
@@ -24,7 +24,7 @@ LOAD = [
     Panel(
         "Store",
         {"{{shard}}": highest("falconq_store_size_bytes", "shard")},
-        "A split copies the whole store, so it takes longer as this grows.",
+        "A backup copies the whole store, so it takes longer as this grows.",
         "bytes",
         alerts=("FalconQDiskLow",),
     ),
@@ -45,9 +45,9 @@ DIRECTORY = [
         alerts=("FalconQDirectoryCopyOld",),
     ),
     Panel(
-        "Families paused by a split",
+        "Families paused by a move",
         {"{{shard}}": highest("falconq_families_moving", "shard")},
-        "There are none, except during a split.",
+        "There are none, except for a moment at the end of a move.",
         alerts=("FalconQFamiliesPaused",),
     ),
     Panel(

@@ -247,14 +247,13 @@ def check(
 
         checked = offline.check_backup(Path("/dev/stdin") if file == STANDARD_STREAM else file)
     head, shard = checked.head, checked.shard or FIRST_SHARD
-    splits = f" It can also start the split into {', '.join(checked.splits)}." if checked.splits else ""
     found = {"clusterID": head.cluster_id, "index": head.index, "node": head.node, "keys": checked.pairs_count}
     show(
-        found | {"version": checked.version, "digest": checked.digest.hex(), "shard": shard, "splits": checked.splits},
+        found | {"version": checked.version, "digest": checked.digest.hex(), "shard": shard},
         as_json=as_json,
         text=f"{'the backup' if file == STANDARD_STREAM else file} is intact: cluster {head.cluster_id} up to index "
         f"{head.index}, written by {head.node}, {checked.pairs_count} keys, cluster version {checked.version}, "
-        f"digest {checked.digest.hex()}. It holds {shard}.{splits}",
+        f"digest {checked.digest.hex()}. It holds {shard}.",
     )
 
 

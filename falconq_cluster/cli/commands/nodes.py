@@ -63,8 +63,7 @@ def restore(
     if standalone or not checked.shard:
         echo("Tokens that were revoked after the backup are valid again.")
         return
-    if not checked.splits:  # A backup taken during a split may start the new shard, which needs no such step.
-        echo(_last_step(checked.shard))
+    echo(_last_step(checked.shard))
     if checked.shard == FIRST_SHARD:
         echo("Tokens that were revoked after the backup may be valid again. Check 'falconq token list' afterwards.")
 

@@ -6,13 +6,13 @@ The cluster carries the moves out. These commands only begin them and show their
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli.commands.shard_split import holds_within
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.options import AsJson, Yes
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, echo, show, stop, warn
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from falconq_cluster.client import Client
     from falconq_cluster.client.calls.shards import Family, Move
 
+POLL_S = 0.25
 FAMILIES_MAX = 100_000
 BATCH_FAMILIES = 50
 """A drain moves about this many families at a time, because all families of one move are paused together."""
@@ -194,3 +195,13 @@ def _show_homes(client: Client, families: Sequence[str], *, as_json: bool) -> di
     elif homes:
         echo(*(f"family {family} is in {home}" for family, home in homes.items()))
     return homes
+
+
+def holds_within(is_done: Callable[[], bool], timeout_s: float) -> bool:
+    """Polls a condition, and returns whether it has come true in time."""
+    deadline = time.monotonic() + timeout_s
+    while not is_done():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_S)
+    return True

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from falconq_cluster.cli.commands import shard_move, shard_split
+from falconq_cluster.cli.commands import shard_move
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.only_names import only
@@ -68,8 +68,8 @@ def _notices(found: Shards) -> Iterator[str]:
                 yield f"  To give it up and clear this notice, run '{command}'."
         if shard.split is not None:
             yield (
-                f"Paused in {shard.split.source}: {', '.join(shard.split.families)}. Continue with "
-                f"'falconq shard split {name}', or abort with 'falconq shard remove {name}'."
+                f"Paused in {shard.split.source}: {', '.join(shard.split.families)}. Abort their unfinished split "
+                f"with 'falconq shard remove {name}', and use 'falconq shard move' instead."
             )
         elif status is None and name != FIRST_SHARD and all(each.name != name for each in found.pending):
             yield (
@@ -212,7 +212,6 @@ def place(
 
 app.command()(shard_move.move)
 app.command()(shard_move.drain)
-app.command()(shard_split.split)
 
 
 @app.command()
@@ -287,7 +286,7 @@ def _reachable_hosts(shard: Shard, cluster: Cluster) -> dict[str, str]:
 def remove(
     shard: Name, *, force: Force = False, yes: Yes = False, as_json: AsJson = False, connection: Connection
 ) -> None:
-    """Remove a shard that has no topics, or abort its split.
+    """Remove a shard that has no topics.
 
     With --force, it gives up a shard that does not serve. Its families return to shards that have kept a copy.
 
@@ -382,5 +381,5 @@ def _await_copies(client: Client, adopted: Shards, timeout_s: float) -> tuple[Sh
         found = client.shards()
         return not late()
 
-    shard_split.holds_within(is_copied, timeout_s)
+    shard_move.holds_within(is_copied, timeout_s)
     return found, late()

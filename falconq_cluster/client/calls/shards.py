@@ -23,14 +23,12 @@ class ShardMember(Answer, frozen=True):
 
 
 class Split(Answer, frozen=True):
-    """A split in progress, which makes a new shard out of some families of an existing one."""
+    """An unfinished split of an earlier release, which keeps its families paused until `remove_shard` aborts it."""
 
     source: str = msgspec.field(name="from")
-    """The shard that is being split."""
+    """The shard that holds the families."""
     families: list[str]
-    """The families that the new shard takes."""
-    fenced: bool
-    """Whether the source has paused the families, so that a backup of it holds their final state."""
+    """The paused families."""
 
 
 class ShardStatus(Answer, frozen=True):
@@ -49,7 +47,7 @@ class ShardStatus(Answer, frozen=True):
     bytes: int
     """The size of those messages."""
     foreign_topics: int
-    """The number of topics that the shard has yet to delete after a split."""
+    """The number of topics that the shard has yet to delete after a move."""
     copy_age_ms: int | None = None
     """The time since the member's copy of the directory of shards was last known to be up to date."""
 
@@ -87,7 +85,7 @@ class Shard(Answer, frozen=True):
     cluster_id: str | None = msgspec.field(name="clusterID", default=None)
     """The permanent id of its Raft cluster, or None if that is not known yet."""
     split: Split | None = None
-    """The split that creates it, or None."""
+    """The unfinished split that was to create it, or None."""
     status: ShardStatus | None = None
     """What one of its members reports, or None if no member responded."""
     moves: list[Move] = msgspec.field(default_factory=list)
@@ -213,20 +211,14 @@ def update_shard(name: str, *, is_open: bool) -> Call[Shard]:
 
 
 def remove_shard(name: str, *, force: bool = False) -> Call[None]:
-    """Removes a shard that has no topics, or aborts its split. `force` gives up a shard that does not serve."""
+    """Removes a shard that has no topics, or aborts a `Split`. `force` gives up a shard that does not serve."""
     return Call(
         "DELETE", path("v1", "shards", name, force=force or None), nothing, done_codes=frozenset({"shard_not_found"})
     )
 
 
-def split_shard(name: str, source: str, moving: Sequence[str], *, family_dots: int | None = None) -> Call[Shard]:
-    """Begins to split these families off into a new shard. They pause until it is accepted or removed."""
-    sent = body(families=listed(moving, "families"), familyDots=family_dots, **{"from": source})
-    return Call("POST", path("v1", "shards", name, "split"), reads(Shard), sent, JSON)
-
-
 def accept_shard(name: str, *, force: bool = False) -> Call[Shard]:
-    """Finishes a split, or puts a restored shard into service.
+    """Puts a restored shard into service.
 
     `force` accepts the losses for which the call would otherwise be refused.
     """

@@ -1,1 +1,1 @@
-"""An operator's changes to shards: adding, removing, splitting, and putting restored ones into service."""
+"""An operator's changes to shards: adding, removing, and putting restored ones into service."""

@@ -1,4 +1,4 @@
-"""Puts a running group into service as a shard other than shard 0: the new shard of a split, or a restored one.
+"""Puts a restored group into service as a shard other than shard 0.
 
 Restored data has a new cluster id and serves nothing, because it may be out of date. It is compared with the
 other shards first (comparison.py).
@@ -19,9 +19,8 @@ from falconq_cluster.shards.admin.comparison import Restored, compare
 from falconq_cluster.shards.admin.consent import require_consent
 from falconq_cluster.shards.directory import changes
 from falconq_cluster.shards.directory.changes import Entries, refused
-from falconq_cluster.shards.directory.inspection import Examination, FamilySize, check_link
+from falconq_cluster.shards.directory.inspection import Examination, FamilySize
 from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.moves.checks import fewer_copies
 from falconq_cluster.shards.moves.handover import Handover
 from falconq_cluster.shards.transport.calls import CALL_MS, Candidate, Examine, GetFamilies, GetStatus, Status
 from falconq_cluster.shards.transport.copies import directory_of, read_pages
@@ -92,10 +91,9 @@ class ShardAcceptor:
                 raise refused(
                     f"{name} has the data of another cluster, or of a rehearsal; restore a backup of this one"
                 )
-            if shard is not None and shard.state is ShardState.SPLITTING:
-                await self._finish_split(shard.number, offer, force=force)
-            else:
-                await self._accept_restored(offer, force=force)
+            if shard is not None and shard.state is ShardState.SPLITTING and status.copy.shard != name:
+                raise changes.unfinished_split(name)
+            await self._accept_restored(offer, force=force)
         # The shard may only be slow to start serving, so use an error code that makes the client retry.
         await self._check_serves(name, "shard_unavailable")
 
@@ -109,35 +107,6 @@ class ShardAcceptor:
                 "'falconq node recover' on one if a majority has lost its data, and accept the shard again",
                 details={"shard": name},
             ) from error
-
-    async def _finish_split(self, number: int, offer: _Offer, *, force: bool) -> None:
-        name = offer.name
-
-        def plan(directory: Directory) -> Entries:
-            shard, homes = directory.shards.get(number), changes.moving_to(directory, number)
-            if shard is None:
-                raise refused(f"the split of {name} was aborted")
-            if shard.cluster_id == offer.candidate.cluster_id:
-                return ()
-            source = directory.shards.get(homes[0].shard) if homes else None
-            is_of_source = source is not None and offer.status.copy.cluster_id == source.cluster_id
-            if not is_of_source or not changes.has_fence(offer.copy, homes):
-                text = f"{name} was not restored from a backup that its source wrote after the split began"
-                raise refused(f"{text}; take a new backup, and restore it into empty data directories")
-            return changes.switched(directory, offer.serving_as(shard), homes)
-
-        if not plan(self._local.directory):
-            return
-        homes = changes.moving_to(self._local.directory, number)
-        source = self._local.directory.shards[homes[0].shard]
-        # Check again that the split separates no topic from its dead-letter topic, because that setting may have
-        # changed just before the families' writes were stopped.
-        check_link(await offer.find_link([home.family for home in homes]))
-        status = await self._peers.ask(source, GetStatus(), Status)
-        before = (status and status.members_count) or len(source.members)
-        after = offer.status.members_count or len(offer.candidate.members)
-        require_consent(fewer_copies(source.name, before, name, after), force=force)
-        await self._local.change(plan)
 
     async def _accept_restored(self, offer: _Offer, *, force: bool) -> None:
         local, name = self._local, offer.name

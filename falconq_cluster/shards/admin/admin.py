@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -15,7 +15,6 @@ from falconq_cluster.shards.admin.consent import families_named, require_consent
 from falconq_cluster.shards.directory import changes
 from falconq_cluster.shards.directory.changes import Entries, refused
 from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.moves.checks import check_known, check_leaving
 from falconq_cluster.shards.transport.calls import CALL_MS, Candidate, GetStatus, Reach, Status
 from falconq_cluster.shards.transport.copies import kept_copies
 from falconq_cluster.shards.transport.peers import Peers
@@ -25,7 +24,7 @@ CANDIDATE_POLL_MS = 50
 
 
 class Admin:
-    """Adds, opens and removes shards, and begins splits."""
+    """Adds, opens and removes shards."""
 
     def __init__(self, local: LocalShard, peers: Peers, candidates: Callable[[], list[Candidate]]) -> None:
         self._local = local
@@ -66,19 +65,14 @@ class Admin:
         local = self._local
 
         def plan(directory: Directory) -> Entries:
-            self._family_dots(family_dots)
-            if directory.layout is not None:
-                return ()
-            return changes.first_entries(local.name, local.state.cluster.cluster_id, local.member, family_dots or 0)
+            if (layout := directory.layout) is None:
+                return changes.first_entries(local.name, local.state.cluster.cluster_id, local.member, family_dots or 0)
+            if family_dots not in (None, layout.family_dots):
+                raise refused(f"familyDots was fixed at {layout.family_dots} when the second shard was added")
+            return ()
 
         self._require_address()
         await self._local.change(plan)
-
-    def _family_dots(self, wanted: int | None) -> int:
-        layout = self._local.directory.layout
-        if layout is not None and wanted not in (None, layout.family_dots):
-            raise refused(f"familyDots was fixed at {layout.family_dots} when the second shard was added")
-        return (wanted or 0) if layout is None else layout.family_dots
 
     async def add(self, name: str, *, is_open: bool, family_dots: int | None) -> bool:
         """Adds an empty shard, and returns whether it is new."""
@@ -124,7 +118,7 @@ class Admin:
         await self._local.change(lambda _: (replace(self._peers.active(name), is_open=is_open),))
 
     async def remove(self, name: str, *, force: bool) -> None:
-        """Removes a shard that has no topics, aborts a split, or abandons an unavailable shard."""
+        """Removes a shard that has no topics, aborts an unfinished split, or abandons an unavailable shard."""
         await self._local.catch_up()
         local = self._local
         if name == local.name:
@@ -162,8 +156,7 @@ class Admin:
         local, name = self._local, shard.name
         for home in local.directory.moving.values():
             if home.shard == shard.number and not local.directory.is_brief(home):
-                target = local.directory.shards[home.moving_to].name
-                raise refused(f"first finish the split of {name} with 'falconq shard split {target}', or abort it")
+                raise changes.unfinished_split(local.directory.shards[home.moving_to].name)
         if shard.state is ShardState.SPLITTING:
             return True
         if shard.state is ShardState.LOST:
@@ -180,27 +173,3 @@ class Admin:
         text = f"{name} does not serve, and removing it gives up all topics and messages of {families_named(families)}"
         require_consent([text] if families else [], force=force)
         return not families
-
-    async def split(self, name: str, source: str, families: Sequence[str], *, family_dots: int | None) -> bool:
-        """Begins a split by stopping all requests to the families that go to the new shard `name`.
-
-        Returns False if this split had already begun.
-        """
-        await self._local.catch_up()
-        local, dots = self._local, self._family_dots(family_dots)
-        known = local.directory.shard_named(name)
-        if known is not None or name == local.name:
-            moving = [] if known is None else changes.moving_to(local.directory, known.number)
-            if {(home.family, local.directory.shards[home.shard].name) for home in moving} != {
-                (family, source) for family in families
-            }:
-                raise FalconQError("already_exists", f"{name} is already a shard; a split makes a new one")
-        else:
-            own = Shard(0, local.name, FIRST, ShardState.ACTIVE, local.state.cluster.cluster_id)
-            shard = own if source == local.name else self._peers.active(source)
-            await check_leaving(self._peers, shard, families, dots)
-            await check_known(local, self._peers, shard, families, dots)
-            await self._begin_directory(family_dots)
-            await self._local.change(lambda now: changes.begin_split(now, name, self._peers.active(source), families))
-        await self.await_copy(source)
-        return known is None

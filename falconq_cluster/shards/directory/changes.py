@@ -38,6 +38,15 @@ def refused(text: str) -> FalconQError:
     return FalconQError("precondition_failed", text)
 
 
+def unfinished_split(name: str) -> FalconQError:
+    """Returns the refusal of a change that a stored split into the shard `name` stands in the way of.
+
+    A split exists only in stored data. Its new shard has never served and its source has all data, so an abort is safe.
+    """
+    text = f"the split into {name} is unfinished, and keeps its families paused"
+    return refused(f"{text}; abort it with 'falconq shard remove {name}', and use 'falconq shard move' instead")
+
+
 def first_entries(name: str, cluster_id: str, member: Member, family_dots: int) -> Entries:
     """Returns the entries of a new directory, in which this group is shard 0."""
     first = Shard(0, name, FIRST, ShardState.ACTIVE, cluster_id, is_open=True, members=(member,))
@@ -80,37 +89,14 @@ def fenced(directory: Directory, family: str, target: int) -> Home:
     Raises: precondition_failed if the family is already moving.
     """
     if family in directory.moving:
-        raise refused(f"the family {family!r} is already moving; finish or abort that split first")
+        raise refused(f"the family {family!r} is already moving; wait for that move, or abort it")
     home = directory.home(family) or replacing(directory, Home(0, family, FIRST))
     assert isinstance(home, Home)
     return replace(home, moving_to=target)
 
 
-def begin_split(directory: Directory, name: str, source: Shard, families: Sequence[str]) -> Entries:
-    """Returns the entries that create a shard for a split, and stop the requests of the families that go to it.
-
-    Raises: precondition_failed.
-    """
-    check_free(directory, families)
-    shard = new_shard(directory, name, ShardState.SPLITTING)
-    homes = [fenced(directory, family, shard.number) for family in families]
-    for home in homes:
-        if home.shard != source.number:
-            raise refused(f"the family {home.family!r} lives in {directory.shards[home.shard].name}, not {source.name}")
-    # Rewriting shard 0's entry prevents two concurrently created shards from getting the same number.
-    return directory.shards[FIRST], shard, *homes, *ended(directory, families)
-
-
 def moving_to(directory: Directory, target: int) -> list[Home]:
     return [home for _, home in sorted(directory.moving.items()) if home.moving_to == target]
-
-
-def has_fence(copy: Directory, homes: Iterable[Home]) -> bool:
-    """Whether a backup's copy of the directory has these fences, which stopped the families' writes.
-
-    If so, the backup has all data of those families.
-    """
-    return all(copy.moving.get(home.family) == home for home in homes)
 
 
 def switched(directory: Directory, target: Shard, homes: Collection[Home]) -> Entries:
@@ -129,7 +115,7 @@ def check_free(directory: Directory, families: Iterable[str]) -> None:
     """Raises: precondition_failed if a split or a restore has not finished with one of the families."""
     for family in families:
         if (fence := directory.moving.get(family)) and not directory.is_brief(fence):
-            raise refused(f"the family {family!r} is being split off; finish or abort that split first")
+            raise unfinished_split(directory.shards[fence.moving_to].name)
         if is_kept(directory, family):
             home = directory.shards[directory.home_of(family)].name
             text = f"another shard may have the last copy of the family {family!r}, since a restore"

@@ -1,4 +1,4 @@
-"""Kills, partitions and splits of real shards, under the clients and the judge of the chaos experiments.
+"""Kills and partitions of real shards, under the clients and the judge of the chaos experiments.
 
 Each family has its own clients and history, and its clients send to the nodes of all shards. `.ci/run shard-faults`
 repeats the faults for longer.
@@ -7,14 +7,10 @@ repeats the faults for longer.
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 from falconq_cluster.client import AsyncClient
 from tests.cluster.support.operated_shards import Sharded, sharded
-from tests.cluster.support.processes import node_environment
-from tests.cluster.support.shard_load import ROUNDS, SETTINGS, judged, kill_leader
+from tests.cluster.support.shard_load import ROUNDS, SETTINGS, judged
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 
@@ -74,66 +70,3 @@ async def test_three_shards_lose_nothing_and_a_dead_or_hung_one_stops_no_other(t
                 await load.progress()
         for shard in cluster.clusters.values():
             await shard.compare_stores()
-
-
-@asynccontextmanager
-async def split_command(cluster: Sharded, *words: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Runs `falconq shard split` as a process, and kills it at the end."""
-    urls = ",".join(node.url for node in cluster["shard-0"].nodes.values())
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "falconq_cluster", "shard", "split", *words, "--url", urls, "--timeout", "2m"),
-        *("--file", str(cluster.directory / f"{words[0]}.backup")),
-        stderr=asyncio.subprocess.PIPE,
-        env=node_environment({}),
-    )
-    try:
-        yield process
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.communicate()
-
-
-async def reaches(process: asyncio.subprocess.Process, step: str) -> None:
-    printed = b""
-    async with asyncio.timeout(DEADLINE_SECONDS):
-        while step.encode() not in printed:
-            line = await process.stderr.readline()
-            assert line, printed
-            printed += line
-
-
-async def test_a_split_under_load_loses_and_duplicates_nothing_when_its_command_and_leaders_are_killed(tmp_path, http):
-    with sharded(tmp_path, http, **SETTINGS) as cluster:
-        await cluster.form(3)
-        cluster.make("shard-1", count=3)
-        # A session compares log indexes, which a family doesn't take along to its new shard.
-        async with judged(cluster, {"stays": "shard-0", "moves": "shard-1"}, has_sessions=False) as load:
-            await load.progress()
-            for turn in range(ROUNDS):
-                with load.fault(f"{turn}: a split is aborted"):
-                    await cluster.run(
-                        "shard", "split", "shard-1", "moves", "--file", tmp_path / f"{turn}", "--wait", "0", code=75
-                    )
-                    await cluster.run("shard", "remove", "shard-1")
-                await load.progress()
-            with load.fault("the split"):
-                async with split_command(cluster, "shard-1", "moves") as command:
-                    await reaches(command, "[2/4]")
-                await kill_leader(cluster, "shard-0")
-                await load.progress("stays")
-                async with split_command(cluster, "shard-1") as command:
-                    await reaches(command, "[3/4]")
-                    await cluster.restore("shard-1", tmp_path / "shard-1.backup")
-                    await kill_leader(cluster, "shard-0")
-                    await reaches(command, "[4/4]")
-                    await kill_leader(cluster, "shard-1")
-                await cluster.run("shard", "split", "shard-1")
-            await load.progress()
-        async with AsyncClient(cluster.node().url) as client:
-            for name, family in (("shard-0", "stays"), ("shard-1", "moves")):
-                assert [each.family for each in await client.families(name)] == [family]
-                await cluster[name].compare_stores()
-        follower, _ = await cluster["shard-1"].followers()
-        await cluster.run("cluster", "transfer", follower.name, "--shard", "shard-1")
-        assert await cluster["shard-1"].leader() is follower

@@ -93,12 +93,12 @@ async def test_whatever_replaces_shard_0_continues_above_its_ids(tmp_path, http,
         await ids.publish()
 
 
-async def test_a_family_that_is_split_off_and_moved_back_continues_above_its_ids(tmp_path, http):
+async def test_a_family_that_is_moved_away_and_back_continues_above_its_ids(tmp_path, http):
     with sharded(tmp_path, http) as cluster:
         await cluster.form(1)
         ids = Ids(cluster)
         await ids.publish(10)
-        await cluster.split("shard-1", FIRST, "pdfs")
+        await cluster.move_to_new("shard-1", "pdfs")
         await ids.publish(10)
         await cluster.run("shard", "move", "pdfs", FIRST)
         await ids.publish()

@@ -68,19 +68,6 @@ async def test_commands_add_open_close_place_list_and_remove(cluster, client):
     assert status["clusterID"] == (await client.shards()).named("shard-2").cluster_id
 
 
-async def test_a_split_that_cannot_work_pauses_nothing(cluster, client, tmp_path):
-    (tmp_path / "old").touch()
-    for words, text in (
-        (["new"], "name the families"),
-        (["new", "f1", "f2", "--file", tmp_path / "new"], "one source"),
-        (["shard-2", "f1"], "needs a new name"),
-        (["new", "f1", "--file", tmp_path / "old"], "already exists"),
-        (["new", "f1", "--file", tmp_path / "no" / "folder"], "can't be written"),
-    ):
-        assert text in (await cluster.run("shard", "split", *words, code=2)).stderr
-    assert [shard.name for shard in (await client.shards()).shards] == NAMES
-
-
 @pytest.mark.parametrize(("direct", "relayed_count"), [(True, 1), (False, 20)])
 async def test_both_clients_go_to_the_home_after_one_relayed_request(cluster, direct, relayed_count):
     entrance = cluster.node("shard-2")

@@ -6,7 +6,7 @@ import json
 
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.processes import free_ports
-from tests.cluster.support.shard_topics import publish, stored, wait_topics
+from tests.cluster.support.shard_topics import publish, stored
 from tests.cluster.support.shards import FIRST
 from tests.cluster.support.waiting import until
 
@@ -85,64 +85,10 @@ async def test_only_one_shard_0_serves_whatever_its_backup_and_its_address(tmp_p
         assert await stored(cluster, "billing") == ["real"]
 
 
-async def test_the_families_of_a_split_survive_the_loss_of_either_side(tmp_path, http):
-    with sharded(tmp_path, http) as cluster:
-        await cluster.form(1)
-        for topic in ("mail", "shop"):
-            await publish(cluster, topic, 1)
-        file = tmp_path / "split.backup"
-        assert "(shpo)" in (await cluster.run("shard", "split", "shard-1", "shpo", "--file", file, code=65)).stderr
-        await cluster.split("shard-1", FIRST, "shop", file=file)
-        await publish(cluster, "shop", 2)
-
-        # Shard 0 comes back from the split's file while the new shard is down.
-        for shard in cluster:
-            shard.kill_all()
-        await start_first(cluster, file.read_bytes())
-        assert "shard-1 did not respond" in (await cluster.run("shard", "adopt", code=65)).stderr
-        await cluster.run("shard", "adopt", "--without", "shard-1")
-        assert (await publish(cluster, "shop", "refused")).status == 503
-        cluster["shard-1"].start()
-        await cluster.wait_pending("shard-1")
-        assert "runs with 2 messages" in (await cluster.run("shard", "remove", "shard-1", "--yes", code=65)).stderr
-        await cluster.run("shard", "accept", "shard-1")
-        assert await stored(cluster, "shop") == [1, 2]
-
-        # The new shard loses its disk before its first backup.
-        await cluster.restore("shard-1", file)
-        await cluster.wait_pending("shard-1")
-        refusal = (await cluster.run("shard", "accept", "shard-1", code=65)).stderr
-        assert "lacks all later messages of 1 family (shop)" in refusal
-        assert "deletes its 1 message of 1 family (mail)" in refusal
-        await cluster.run("shard", "accept", "shard-1", "--force")
-        assert await stored(cluster, "shop") == [1]
-        await wait_topics(cluster, shard0=1, shard1=1)
-
-        # Both are lost, and the only copy of the family is in shard 0's backup.
-        for shard in cluster:
-            shard.kill_all()
-        await start_first(cluster, file.read_bytes())
-        await cluster.run("shard", "adopt", "--without", "shard-1")
-        await cluster.run("shard", "remove", "shard-1", "--yes")
-        assert await stored(cluster, "shop") == [1]
-
-
 async def test_a_shard_that_has_lost_its_data_is_named_and_can_be_replaced_or_removed(tmp_path, http):
     with sharded(tmp_path, http) as cluster:
         await cluster.form(1, 3)
         await publish(cluster, "f1", 1)
-
-        # One new member must not replace three replicas without consent.
-        await cluster.until_ok("POST", "/v1/shards/shard-2/split", {"from": "shard-1", "families": ["f1"]})
-        cluster.make("shard-2", backup=await cluster.backup("shard-1")).start()
-        await cluster["shard-2"].leader()
-        await cluster.wait_pending("shard-2")
-        file = tmp_path / "split.backup"
-        waiting = (await cluster.run("shard", "split", "shard-2", "--file", file, "--wait", "0", code=75)).stderr
-        assert "1 copy in shard-2, and shard-1 deletes its 3" in waiting
-        assert "--peers NAME=" in waiting
-        await cluster.run("shard", "remove", "shard-2")
-        cluster.clusters.pop("shard-2").close()
 
         # Two of three members lose their disks.
         cluster["shard-1"].kill_all()

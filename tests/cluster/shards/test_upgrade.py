@@ -10,7 +10,7 @@ from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.history import RELEASE_0_1_0, RELEASE_0_2_0, RELEASE_0_3_0
 
 
-async def test_messages_leases_keys_and_dead_letters_of_0_1_0_survive_an_upgrade_and_a_split(tmp_path, http):
+async def test_messages_leases_keys_and_dead_letters_of_0_1_0_survive_an_upgrade_and_a_move(tmp_path, http):
     old = earlier_release(RELEASE_0_1_0, tmp_path)
     with sharded(tmp_path, http) as cluster:
         first = cluster.make("shard-0", count=3)
@@ -43,13 +43,7 @@ async def test_messages_leases_keys_and_dead_letters_of_0_1_0_survive_an_upgrade
             await cluster.run("shard", "close", "shard-0")
             await client.publish("new", 1)
 
-            file = tmp_path / "shop.backup"
-            paused = await cluster.run("shard", "split", "shard-2", "shop", "--file", file, "--wait", "0", code=75)
-            assert "falconq shard remove shard-2" in paused.stderr
-            assert "Paused in shard-0: shop" in (await cluster.run("shard", "list")).stdout
-            cluster.make("shard-2")
-            await cluster.restore("shard-2", file)
-            await cluster.run("shard", "split", "shard-2", "--file", file, "--force")
+            await cluster.move_to_new("shard-2", "shop")
 
             homes = [(await client.home(topic)).shard for topic in ("mail", "new", "shop.orders.dead")]
             assert homes == ["shard-0", "shard-1", "shard-2"]

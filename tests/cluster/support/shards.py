@@ -136,15 +136,17 @@ class Shards:
             assert response.status == 200, await response.text()
             return await response.read()
 
-    async def split(self, name: str, source: str, *families: str, count: int = 1, file: Path | None = None) -> None:
-        """Runs all steps of a split, and leaves its backup in `file`."""
-        await self.until_ok("POST", f"/v1/shards/{name}/split", {"from": source, "families": families})
-        backup = await self.backup(source)
-        if file is not None:
-            await asyncio.to_thread(file.write_bytes, backup)
-        self.make(name, count=count, backup=backup).start()
-        await self.until_ok("POST", f"/v1/shards/{name}/accept")
-        await self[name].wait_ready()
+    async def move_to_new(self, name: str, *families: str) -> None:
+        """Starts and adds a closed shard of one member, and waits until the families have moved there."""
+        self.make(name).start()
+        await self.add(name, is_open=False)
+        await self.until_ok("POST", f"/v1/shards/{name}/moves", {"families": families, "force": True})
+
+        async def have_moved() -> bool:
+            homes = [await self.until_ok("GET", f"/v1/families/{family}") for family in families]
+            return all(home.body["shard"] == name for home in homes)
+
+        await until(f"the families are in {name}", have_moved)
 
     def _headers(self) -> dict[str, str]:
         token = self._settings.get("admin_token")

@@ -166,19 +166,16 @@ class Groups:
         name: str,
         members: int,
         *,
-        backup_of: Host | None = None,
         backup: Backups | None = None,
         keeps_addresses: bool = False,
     ) -> Group:
-        """Starts a group, with an empty disk, a host's present state or a backup. An earlier one is stopped."""
+        """Starts a group, with an empty disk or a backup. An earlier one is stopped."""
         earlier = self.groups.get(name)
         self.stop(name)
         prefix = f"g{next(self._numbers)}n"
         group = self.add(name, replace(self._profile, nodes=tuple(f"{prefix}{number}" for number in range(members))))
         if keeps_addresses and earlier is not None:
             self._ports |= {new: self._ports[old] for new, old in zip(group.hosts, earlier.hosts, strict=True)}
-        if backup_of is not None:
-            (backup := Backups(group)).take(backup_of)
         if backup is not None:
             backup.for_cluster(group).restore_all()
             group.invariants.committed = Committed(backup.index, backup.term)

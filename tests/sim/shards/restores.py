@@ -19,7 +19,7 @@ from tests.sim.shards.groups import Group, Groups, Reply, until
 from tests.sim.shards.ledger import Ledger
 from tests.sim.world.time import Violation
 
-FAMILIES = ("early", "placed", "split", "late")
+FAMILIES = ("early", "placed", "moved", "late")
 SETTLE_S = 6
 Messages = set[tuple[str, int]]
 
@@ -79,7 +79,7 @@ class Restores:
             self.back_up(group)
 
     async def grow(self) -> None:
-        """Adds one shard and splits off another, with backups of every stage."""
+        """Adds two shards and moves a family to the second, with backups of every stage."""
         groups = self.groups
         await groups.form(1)
         self.held[groups[FIRST_SHARD]] = set()
@@ -88,11 +88,13 @@ class Restores:
         await groups.until_ok("POST", "/v1/shards", {"name": "shard-1"})
         await groups.until_ok("PUT", "/v1/families/placed", {"shard": "shard-1"})
         source = self.random.choice((FIRST_SHARD, "shard-1"))
-        await groups.until_ok("PUT", "/v1/families/split", {"shard": source})
-        await self.work("early", "placed", "split")
-        await groups.until_ok("POST", "/v1/shards/shard-2/split", {"from": source, "families": ["split"]})
-        self.start("shard-2", self.back_up(groups[source]))
-        await groups.until_ok("POST", "/v1/shards/shard-2/accept")
+        await groups.until_ok("PUT", "/v1/families/moved", {"shard": source})
+        await self.work("early", "placed", "moved")
+        self.start("shard-2")
+        await groups.until_ok("POST", "/v1/shards", {"name": "shard-2"})
+        await groups.until_ok("POST", "/v1/shards/shard-2/moves", {"families": ["moved"]})
+        await until(lambda: "moved" not in groups[source].state().topics)
+        self.held[groups["shard-2"]] = {each for each in self.held[groups[source]] if each[0] == "moved"}
         await groups.until_ok("PUT", "/v1/families/late", {"shard": self.random.choice(("shard-1", "shard-2"))})
         await self.work(*FAMILIES)
         await self.work(*FAMILIES)
@@ -185,7 +187,7 @@ class Restores:
         pending = [each["name"] for each in found["pending"] if each["name"] in groups.groups]
         for name in dict.fromkeys(pending):
             reply = await self.command("POST", "/v1/shards", {"name": name})
-            if f"shard accept {name}" in reply.body.get("detail", "") or shards.get(name, {}).get("split"):
+            if f"shard accept {name}" in reply.body.get("detail", ""):
                 self.follow_advice(name, await self.command("POST", f"/v1/shards/{name}/accept", {}))
             return False
         for name, group in groups.groups.items():

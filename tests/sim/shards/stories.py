@@ -9,13 +9,13 @@ from unittest.mock import patch
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
 from falconq_cluster.errors import FalconQError
+from falconq_cluster.machine.commands.directory import FIRST
 from tests.sim.faults.backups import Backups
 from tests.sim.shards.groups import Groups, begin, node_of, state_of, until
 from tests.sim.shards.ledger import Ledger
 from tests.sim.world.loop import Socket
 from tests.sim.world.time import US_PER_S, Violation
 
-SPLIT = {"from": "shard-0", "families": ["shop"]}
 HANDSHAKE_BYTES = 200
 CUT_STEP = int(os.environ.get("SHARD_CUT_STEP", "11"))
 """With 1, the hop is cut at each byte."""
@@ -40,34 +40,20 @@ async def a_first_publish_races_the_first_added_shard(groups: Groups) -> None:
     await ledger.check()
 
 
-async def a_write_races_the_fence_of_a_split(groups: Groups) -> None:
-    """A follower has not seen the fence, and proposes a message after the backup was taken."""
+async def a_write_races_a_move(groups: Groups) -> None:
+    """A follower has not seen the fence, and proposes a message after the family was copied."""
     ledger = Ledger(groups)
-    await groups.form(3)
+    await groups.form(3, 1)
     first = groups["shard-0"]
     leader, behind = first.leader(), first.follower()
     await ledger.publish(behind, "shop")
     first.isolate(behind, only_incoming=True)
-    await groups.request(leader, "POST", "/v1/shards/shard-1/split", SPLIT)
-    groups.start("shard-1", 1, backup_of=leader)
+    await groups.request(leader, "POST", "/v1/shards/shard-1/moves", {"families": ["shop"], "force": True})
+    await until(lambda: state_of(leader).directory.home_of("shop") != FIRST)
     late = begin(ledger.publish(behind, "shop"))
     await asyncio.sleep(0.02)
     first.rejoin(behind)
     await late
-    await groups.until_ok("POST", "/v1/shards/shard-1/accept", {"force": True})  # It has fewer members.
-    await ledger.check()
-
-
-async def a_split_is_offered_an_early_backup(groups: Groups) -> None:
-    ledger = Ledger(groups)
-    await groups.form(1, 1)
-    host = groups["shard-0"].leader()
-    await ledger.publish(host, "shop")
-    groups.start("shard-2", 1, backup_of=host)
-    await ledger.publish(host, "shop")
-    await groups.until_ok("POST", "/v1/shards/shard-2/split", SPLIT)
-    if not (await groups.request(host, "POST", "/v1/shards/shard-2/accept")).is_done:
-        await groups.until_ok("DELETE", "/v1/shards/shard-2")
     await ledger.check()
 
 

@@ -24,7 +24,7 @@ from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.faults.nemesis import Nemesis
 from tests.sim.profiles import QUIET, Profile
 from tests.sim.shards import unique_jobs
-from tests.sim.shards.groups import Group, Groups, begin, state_of, until
+from tests.sim.shards.groups import Group, Groups, begin, until
 from tests.sim.shards.ledger import Ledger
 from tests.sim.world.cluster import Host
 from tests.sim.world.loop import Socket
@@ -180,7 +180,7 @@ class ShardClients(Workload):
         await self._persist(lambda: self._succeeds("PATCH", "/v1/shards/shard-1", {"open": True}))
         while not self._is_over and len(groups.groups) < 4:
             await asyncio.sleep(1 + random.random() * 3)
-            await self._split(f"shard-{len(groups.groups)}")
+            await self._add(f"shard-{len(groups.groups)}")
 
     async def _persist(self, step: Callable[[], Awaitable[bool]]) -> None:
         """Repeats the step until it succeeds. The run fails if that takes too long after healing."""
@@ -200,26 +200,7 @@ class ShardClients(Workload):
             self._clients.submit(self._any_host(), ChangeDirectory(0, missing), b"", 1000, ignore)
         return not missing
 
-    async def _split(self, name: str) -> None:
-        """The backup is of any member of the source, which may not have the fence yet."""
-        groups, random, family = self.groups, self._random, self._family()
-        found = await groups.request(self._host(), "GET", f"/v1/families/{family}")
-        if not found.is_done or found.body["shard"] not in groups.groups:
-            return
-        source = groups[found.body["shard"]]
-        body = {"from": source.name, "families": [family]}
-        begun = await groups.request(self._host(), "POST", f"/v1/shards/{name}/split", body)
-        hosts = [host for host in source.live_hosts() if host.node.is_serving]
-        # The new shard runs this release, which can't restore a backup of the next one.
-        hosts = [host for host in hosts if state_of(host).cluster.version <= LATEST_VERSION]
-        if begun.is_done and hosts and random.random() < 0.8:
-            self._inject_faults(groups.start(name, 1, backup_of=random.choice(hosts)))
-            await groups.request(self._host(), "POST", f"/v1/shards/{name}/accept", {"force": True})
-        await self._persist(lambda: self._abort_unless_accepted(name))
-
-    async def _abort_unless_accepted(self, name: str) -> bool:
-        """Returns whether the split is known to be accepted or aborted."""
-        reply = await self.groups.request(self._any_host(), "DELETE", f"/v1/shards/{name}")
-        if reply.status in (200, 404):
-            self.groups.stop(name)
-        return reply.status in (200, 404, 412)
+    async def _add(self, name: str) -> None:
+        """Adds a shard of one member, which later moves fill."""
+        self._inject_faults(self.groups.start(name, 1))
+        await self._persist(lambda: self._succeeds("POST", "/v1/shards", {"name": name}))

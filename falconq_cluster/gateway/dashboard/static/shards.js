@@ -63,7 +63,7 @@ function notices({ shards, pending, unavailable }) {
   const splits = shards.filter((row) => row.split);
   const command = (name) => (shards.some((row) => row.name === name) ? "accept" : "add");
   const sentences = [
-    ...splits.map(({ name, split }) => [`These families are paused in ${split.from}: ${split.families.join(", ")}. Finish their split with `, `split ${name}`]),
+    ...splits.map(({ name, split }) => [`These families are paused in ${split.from}: ${split.families.join(", ")}. Abort their unfinished split with `, `remove ${name}`]),
     ...pending.filter(({ name }) => !shards.some((row) => row.name === name && (row.split || row.status))).map(({ name }) => [`${name} is running and waits for `, `${command(name)} ${name}`]),
   ];
   return sentences.map(([text, words]) => make("p", { class: "notice warn" }, text, make("code", {}, `falconq shard ${words}`), "."));

@@ -8,13 +8,16 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import JSON, Response
+from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import PROBLEMS_OF_WRITES, Body, HttpOperation, HttpReply, Scope, describe
 from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes
-from falconq_cluster.gateway.routes.operating.shards import Force, MoveAnswer, move_answers, read_families
+from falconq_cluster.gateway.routes.operating.shards import Force, MoveAnswer, move_answers
 from falconq_cluster.machine.commands.imports import EXPECTED_MAX
+from falconq_cluster.machine.state.directory import family_of
 from falconq_cluster.shards.service import Shards
 
 
@@ -105,9 +108,24 @@ class MoveRoutes(Routes):
         acts_on(target_shard=request.variable("shard"))
         body, layout = await self._read_body(request, MoveBody), self._local.directory.layout
         await self._confirm_token(request)
-        return msgspec.structs.replace(body, families=read_families(body.families, layout.family_dots if layout else 0))
+        return msgspec.structs.replace(
+            body, families=_read_families(body.families, layout.family_dots if layout else 0)
+        )
 
     async def _shown(self, request: Request) -> Response:
         moves = move_answers(request, await self._moves.progress(request.variable("shard")))
         running, failed = ([move for move in moves if (move.state == "failed") == each] for each in (False, True))
         return Response(encode(MovesAnswer(running, failed)))
+
+
+def _read_families(names: list[str], family_dots: int) -> list[str]:
+    """Returns the sorted names of the families, and notes them for the audit log.
+
+    Raises: bad_request if a name is that of a topic within a family, not of the family itself.
+    """
+    for name in names:
+        if (family := family_of(read_name(name, "families"), family_dots)) != name:
+            raise bad_field("families", f"{name!r} is a topic of the family {family!r}; name that")
+    families = sorted(set(names))
+    acts_on(families=families)
+    return families

@@ -10,7 +10,6 @@ import msgspec
 
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import JSON, Response
-from falconq_cluster.errors import bad_field
 from falconq_cluster.gateway.declarations import (
     PROBLEMS_OF_WRITES,
     Body,
@@ -27,7 +26,6 @@ from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
 from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
-from falconq_cluster.machine.state.directory import family_of
 from falconq_cluster.shards.directory.changes import moving_to
 from falconq_cluster.shards.directory.inspection import FamilySize
 from falconq_cluster.shards.moves.coordinator import shown_moves
@@ -38,10 +36,9 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 STATUS_MS = 1000
 MOVES_MAX = 100
-SPLIT_FAMILIES_MAX = 400
 FamilyDots = Annotated[
     Annotated[int, msgspec.Meta(ge=0, le=8)] | None,
-    describe("The number of dots that a family's name may contain; default 0. The first add or split fixes it."),
+    describe("The number of dots that a family's name may contain; default 0. The first added shard fixes it."),
 ]
 Force = Annotated[bool, describe("Agree to the `losses` that the refusal without it lists in its `details`.")]
 
@@ -58,16 +55,6 @@ class ShardBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The settings of a shard."""
 
     open: Annotated[bool, describe("Whether new families are placed there automatically.")]
-
-
-class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """The families that a new shard takes over."""
-
-    source: Annotated[str, describe("The shard in which they live.")] = msgspec.field(name="from")
-    families: Annotated[
-        Annotated[list[str], msgspec.Meta(min_length=1, max_length=SPLIT_FAMILIES_MAX)], describe("Their names.")
-    ]
-    family_dots: FamilyDots = None
 
 
 class AcceptBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -98,11 +85,11 @@ class ShardMemberAnswer(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class SplitAnswer(msgspec.Struct, frozen=True):
-    """A split in progress."""
+    """An unfinished split of an earlier release. Removing its new shard aborts it."""
 
-    source: Annotated[str, describe("The shard that the families leave.")] = msgspec.field(name="from")
+    source: Annotated[str, describe("The shard that holds the families.")] = msgspec.field(name="from")
     families: Annotated[list[str], describe("The families, which refuse requests meanwhile.")]
-    fenced: Annotated[bool, describe("Whether the source has the fence, so that its backup can be taken.")]
+    fenced: Annotated[bool, describe("Whether that shard has paused them.")]
 
 
 class ShardStatusAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -140,7 +127,7 @@ class ShardAnswer(msgspec.Struct, frozen=True):
     cluster_id: Annotated[str | None, describe("The id of its Raft group.")] = msgspec.field(name="clusterID")
     families: Annotated[int, describe("The number of families that the directory places there.")]
     members: Annotated[list[ShardMemberAnswer], describe("Its members.")]
-    split: Annotated[SplitAnswer | None, describe("The split that makes the shard, while it lasts.")]
+    split: Annotated[SplitAnswer | None, describe("The unfinished split that was to make the shard.")]
     status: Annotated[ShardStatusAnswer | None, describe("It is null if no member responded within a second.")]
     moves: Annotated[list[MoveAnswer], describe("The first 100 running and failed moves into it, without sizes.")] = []
 
@@ -261,7 +248,7 @@ SHARD = {
     ),
     "DELETE": _change(
         "removeShard",
-        "Remove a shard, or abort its split",
+        "Remove a shard",
         "A shard that serves must have no topics. The families of another one return to shards that have kept a copy.",
         None,
         HttpReply(text="The shard is removed.", body=ShardRemovedAnswer),
@@ -269,17 +256,9 @@ SHARD = {
         on_retry="`shard_not_found`",
     ),
 }
-SPLIT = _change(
-    "splitShard",
-    "Begin a split",
-    "The families refuse requests from now on. Restore a backup of their shard as the new one, and accept that.",
-    _body(SplitBody, {"from": "shard-0", "families": ["orders"]}),
-    _SHARD,
-    _NEW_SHARD,
-)
 ACCEPT = _change(
     "acceptShard",
-    "Finish a split, or accept a restored shard",
+    "Accept a restored shard",
     "The running group of this name becomes the shard, if its data fits the directory.",
     _body(AcceptBody, {"force": False}, is_required=False),
     _SHARD,
@@ -328,7 +307,6 @@ class ShardRoutes(Routes):
             Route((*READ, "POST"), "/v1/shards", self.shards, SHARDS),
             Route(("PATCH", "DELETE"), "/v1/shards/{shard}", self.shard, SHARD),
             Route(READ, "/v1/shards/{shard}/families", self.families, FAMILIES),
-            Route(("POST",), "/v1/shards/{shard}/split", self.split, SPLIT),
             Route(("POST",), "/v1/shards/{shard}/accept", self.accept, ACCEPT),
             Route(("POST",), "/v1/shards:adopt", self.adopt, ADOPT),
             Route((*READ, "PUT"), "/v1/families/{family}", self.family, FAMILY),
@@ -354,18 +332,6 @@ class ShardRoutes(Routes):
         await self._confirm_token(request)
         await self._shards.admin.remove(name, force=request.parameters.choice(FORCE) == "true")
         return Response(encode(ShardRemovedAnswer("removed", name)))
-
-    async def split(self, request: Request) -> Response:
-        name, body = _shard_in_path(request), await self._read(request, SplitBody)
-        dots = self._family_dots() if body.family_dots is None else body.family_dots
-        families = read_families(body.families, dots)
-        is_new = await self._shards.admin.split(
-            name,
-            read_name(body.source, "from"),
-            families,
-            family_dots=body.family_dots,
-        )
-        return await self._shown(request, name, is_new=is_new)
 
     async def accept(self, request: Request) -> Response:
         name, body = _shard_in_path(request), await self._read(request, AcceptBody)
@@ -448,11 +414,8 @@ class ShardRoutes(Routes):
         return ShardsAnswer(local.position, self._family_dots(), local.name, shown, pending, local.why_unavailable())
 
     async def _shown(self, request: Request, name: str, *, is_new: bool = False) -> Response:
-        shard, directory = self._shards.peers.named(name), self._local.directory
-        sources = {home.shard for home in moving_to(directory, shard.number)}
-        statuses = await self._statuses(
-            [shard, *(each for each in directory.shards.values() if each.number in sources)]
-        )
+        shard = self._shards.peers.named(name)
+        statuses = await self._statuses([shard])
         return Response(encode(self._described(request, shard, statuses)), status=201 if is_new else 200)
 
     def _described(self, request: Request, shard: Shard, statuses: dict[int, Status | None]) -> ShardAnswer:
@@ -482,19 +445,6 @@ def move_answers(request: Request, moves: list[Progress]) -> list[MoveAnswer]:
         for move in moves
         if all(map(request.caller.sees, move.families))
     ]
-
-
-def read_families(names: list[str], family_dots: int) -> list[str]:
-    """Returns the sorted names of the families, and notes them for the audit log.
-
-    Raises: bad_request if a name is that of a topic within a family, not of the family itself.
-    """
-    for name in names:
-        if (family := family_of(read_name(name, "families"), family_dots)) != name:
-            raise bad_field("families", f"{name!r} is a topic of the family {family!r}; name that")
-    families = sorted(set(names))
-    acts_on(families=families)
-    return families
 
 
 def _renamed(status: Status) -> dict[str, object]:

@@ -505,14 +505,12 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: A split or a move has paused {{ $value }} families of {{ $labels.shard }} for 15 minutes.
+            summary: A move has paused {{ $value }} families of {{ $labels.shard }} for 15 minutes.
             description: >-
-              Requests for the topics of these families get 503 until the split or move is finished or aborted.
+              Requests for the topics of these families get 503 until the move is finished or aborted.
             runbook: >-
-              Run falconq shard list to see whether it is a split or a move. Continue a split with falconq shard split, or
-              abort it with falconq shard remove and the name of the new shard. For a move, make sure that both the source
-              and the target shard are running, or abort the move by repeating its falconq shard move command with
-              --abort.
+              Run falconq shard list, and follow its advice. Make sure that both the source and the target shard are
+              running, or abort the move by repeating its falconq shard move command with --abort.
         - alert: FalconQMoveFailing
           expr: max by (namespace, job, state) (falconq_family_moves{state!="running"}) > 0
           for: 5m

@@ -1,68 +1,16 @@
-"""Splits and restores, with real processes."""
+"""Added and restored shards, with real processes."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from tests.cluster.support.clients import Answer, Http
-from tests.cluster.support.operated_shards import check_backup, invoke
+from tests.cluster.support.operated_shards import invoke
 from tests.cluster.support.shard_topics import publish, stored, wait_topics
 from tests.cluster.support.shards import FIRST, Shards, running_shards
 from tests.cluster.support.waiting import until
 
 ADMIN = "an-admin-token-that-is-long-enough-for-a-node"
-
-
-async def test_a_split_moves_families_with_their_leases_and_keys_and_can_be_aborted(tmp_path: Path, http: Http) -> None:
-    async with running_shards(tmp_path, http, 1) as shards:
-        node, split = shards.node(), {"from": FIRST, "families": ["shop"]}
-        first = await publish(shards, "shop.orders", 1, key="once")
-        await publish(shards, "other", "stays")
-        pulled = await shards.call(node, "POST", "/v1/topics/shop.orders/consumers/c/pull", {"leaseMs": 600_000})
-        await shards.until_ok("PUT", "/v1/topics/linked", {"deadLetterTopic": "shop.failed"})
-        assert "'linked'" in (await shards.call(node, "POST", "/v1/shards/shard-1/split", split)).body["detail"]
-        assert (await shards.call(node, "GET", "/v1/shards")).body["position"] == 0
-        await shards.until_ok("DELETE", "/v1/topics/linked")
-
-        begun = await shards.until_ok("POST", "/v1/shards/shard-1/split", split)
-        assert (begun.status, begun.body["split"]) == (201, split | {"fenced": True})
-        assert (await shards.until_ok("POST", "/v1/shards/shard-1/split", split)).status == 200
-        assert (await publish(shards, "shop.orders", "refused")).body["code"] == "family_moving"
-        outdated = await shards.backup(FIRST)
-        (file := tmp_path / "split.backup").write_bytes(outdated)
-        assert "It holds shard-0. It can also start the split into shard-1." in await check_backup(file)
-        await shards.until_ok("DELETE", "/v1/shards/shard-1")
-        assert (await publish(shards, "shop.orders", 2)).status == 201
-
-        # The backup of the aborted split lacks the second message.
-        await shards.until_ok("POST", "/v1/shards/shard-1/split", split)
-        shards.make("shard-1", backup=outdated).start()
-        assert (await shards["shard-1"].readiness(shards.node("shard-1"))).status == 503
-
-        async def refusal_of_publish() -> str | None:
-            code = (await publish(shards, "other", "refused", through="shard-1")).body["code"]
-            return None if code == "not_ready" else str(code)
-
-        assert await until("the new shard has started", refusal_of_publish) == "shard_unavailable"
-
-        async def refusal() -> str | None:
-            detail = (await shards.call(node, "POST", "/v1/shards/shard-1/accept")).body["detail"]
-            return None if "is in contact" in detail else str(detail)
-
-        assert "take a new backup" in await until("the new shard is examined", refusal)
-        shards["shard-1"].close()
-
-        await shards.split("shard-1", FIRST, "shop")
-        assert (await shards.until_ok("POST", "/v1/shards/shard-1/accept")).body["state"] == "active"
-        assert (await shards.call(node, "DELETE", "/v1/shards/shard-1")).status == 412
-        again = await publish(shards, "shop.orders", 1, key="once")
-        assert (again.body["id"], again.headers["FalconQ-Shard"]) == (first.body["id"], "shard-1")
-        ack = {"ack": [pulled.body["deliveries"][0]["lease"]["id"]]}
-        assert (await shards.until_ok("POST", "/v1/topics/shop.orders/consumers/c/ack", ack)).body["failed"] == []
-        assert (await publish(shards, "shop.orders", 3)).status == 201
-        assert await stored(shards, "shop.orders") == [1, 2, 3]
-        assert await stored(shards, "other", through="shard-1") == ["stays"]
-        await wait_topics(shards, shard0=1, shard1=2)
 
 
 async def test_added_shards_change_nothing_until_they_are_opened(tmp_path: Path, http: Http) -> None:
@@ -97,7 +45,7 @@ async def test_restored_shards_serve_once_they_are_adopted_and_accepted(tmp_path
         await shards.place(later="shard-1")
         await publish(shards, "later", 1)
         await shards.until_ok("DELETE", "/v1/tokens/old")
-        await shards.split("shard-2", FIRST, "leaves")
+        await shards.move_to_new("shard-2", "leaves")
         await publish(shards, "leaves", 2)
         of_one = await shards.backup("shard-1")
 
