@@ -8,20 +8,16 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-import base64
 import math
-import re
 import ssl
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from datetime import UTC, datetime
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import structlog
 
-from falconq_cluster.text import check_pem_files
+from falconq_cluster.text import loading_pem_files
 
 log = structlog.get_logger(__name__)
 
@@ -33,8 +29,6 @@ RECORD_BYTES = 16 * 1024
 """The largest TLS record has this much plain text."""
 READ_COPIES = 3
 """The loop's TLS layer keeps buffers of up to this many times a connection's largest read, until it closes."""
-_DER_VERSION_TAG = 0xA0
-_DER_LONG_FORM = 0x80
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
@@ -46,30 +40,16 @@ class TlsFiles(msgspec.Struct, frozen=True):
     """One or more certificates; if given, the other side must show one that they have signed."""
 
 
-def _expiries_s(pem: bytes) -> Iterator[float]:
-    """Yields the `notAfter` of each certificate (RFC 5280, 4.1). `ssl` shows it only for those of a peer or a CA."""
-    for text in re.findall(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", pem, re.DOTALL):
-        # OpenSSL has read the file, so this fails only if it is being replaced. It is then read again.
-        with suppress(ValueError, IndexError):
-            (certificate,) = _der_values(base64.b64decode(text))
-            fields = _der_values(_der_values(certificate)[0])
-            has_version = _der_values(certificate)[0][0] == _DER_VERSION_TAG
-            _, not_after = _der_values(fields[3 + has_version])
-            form = "%Y%m%d%H%M%SZ" if len(not_after) == len("YYYYMMDDHHMMSSZ") else "%y%m%d%H%M%SZ"
-            yield datetime.strptime(not_after.decode(), form).replace(tzinfo=UTC).timestamp()
+def _first_expiry_s(file: Path) -> float:
+    """Returns the Unix time at which the first of the file's certificates expires, or infinity if that is unknown."""
+    from cryptography import x509  # noqa: PLC0415 (It is slow to import, and only a node with TLS needs it.)
 
-
-def _der_values(data: bytes) -> list[bytes]:
-    """Splits the content of a DER sequence into the contents of its elements."""
-    values = []
-    while data:
-        start, length = 2, data[1]
-        if length > _DER_LONG_FORM:
-            start += length - _DER_LONG_FORM
-            length = int.from_bytes(data[2:start])
-        values.append(data[start : start + length])
-        data = data[start + length :]
-    return values
+    try:
+        certificates = x509.load_pem_x509_certificates(file.read_bytes())
+    except (ValueError, x509.InvalidVersion) as error:  # OpenSSL accepts more, and has accepted this file.
+        log.warning("certificate_expiry_unknown", file=str(file), reason=str(error))
+        return math.inf
+    return min(each.not_valid_after_utc for each in certificates).timestamp()
 
 
 class _DirectContext(ssl.SSLContext):
@@ -116,17 +96,17 @@ class Tls:
 
     def _read(self) -> tuple[ssl.SSLContext, ssl.SSLContext, float]:
         files = self._files
-        check_pem_files(files.cert_file, files.key_file, files.ca_file)
         contexts = _DirectContext(ssl.PROTOCOL_TLS_SERVER), _DirectContext(ssl.PROTOCOL_TLS_CLIENT)
         contexts[1].check_hostname = False
         for context in contexts:
             context.minimum_version = ssl.TLSVersion.TLSv1_2
-            context.load_cert_chain(files.cert_file, files.key_file)
-            if files.ca_file is not None:
-                context.load_verify_locations(files.ca_file)
-                context.verify_mode = ssl.CERT_REQUIRED
+            with loading_pem_files(files.cert_file, files.key_file, files.ca_file):
+                context.load_cert_chain(files.cert_file, files.key_file)
+                if files.ca_file is not None:
+                    context.load_verify_locations(files.ca_file)
+                    context.verify_mode = ssl.CERT_REQUIRED
         used = filter(None, (files.cert_file, files.ca_file))
-        return *contexts, min((each for file in used for each in _expiries_s(file.read_bytes())), default=math.inf)
+        return *contexts, min(map(_first_expiry_s, used))
 
     def _follow(self) -> None:
         now_ms = self._now_ms()

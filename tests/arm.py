@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.dev.http import call
 from falconq_cluster.gateway.http.stalls import STALL_MS
 from tests.cluster.support.pages import FENCED, put_program
 from tests.cluster.support.processes import free_ports
@@ -23,6 +22,7 @@ from tests.deploy.test_image_files import DOCKER, IMAGE_PYTHON
 from tests.deploy.tools import ROOT, need, run, running, tool
 from tests.interpreters import PROMISED
 from tests.lowest import LOCK
+from tests.plain_http import call
 
 PREFIX = ROOT / "build/python-arm"
 WHEELS = ("--only-binary", ":all:", "--no-binary", "pysyncobj")

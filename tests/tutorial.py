@@ -16,12 +16,12 @@ from textwrap import dedent
 
 import pytest
 
-from falconq_cluster.dev.http import call
 from falconq_cluster.testing.node import running_node
 from tests.cluster.support.pages import put_program
 from tests.cluster.support.processes import LIKE_MACOS, free_ports
 from tests.cluster.support.waiting import wait_for
 from tests.deploy.tools import ROOT, built, run, running, tool
+from tests.plain_http import call
 
 INSTALL_SECONDS = 600
 FENCED = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -180,9 +180,9 @@ def test_a_task_library_runs_with_its_extra_alone(wheel, tmp_path, node, extra, 
         wait_for(f"the task has run; see {log}", lambda: re.search(printed.replace(" ", r"\s+"), log.read_text()))
 
 
-def test_certificates_are_made_with_their_extra_alone(wheel, tmp_path):
+def test_certificates_are_made_without_any_extra(wheel, tmp_path):
     [commands] = [text for text in programs(ROOT / "docs/operate/security.md") if text.startswith("falconq certs init")]
-    assert "n3" in shell(commands.partition("\n\n")[0], tmp_path, activated(wheel.parent, f"{wheel}[certs]"))
+    assert "n3" in shell(commands.partition("\n\n")[0], tmp_path, activated(wheel.parent, str(wheel)))
 
 
 @pytest.mark.parametrize("extra", ["jwt", "otel"])

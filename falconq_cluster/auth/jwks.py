@@ -23,7 +23,7 @@ import structlog
 
 from falconq_cluster.clock import Clock
 from falconq_cluster.config.jwt import WebTokenSettings
-from falconq_cluster.text import check_pem_files, decode, read_text
+from falconq_cluster.text import decode, loading_pem_files, read_text
 
 log = structlog.get_logger(__name__)
 
@@ -116,8 +116,8 @@ def _fetch(settings: WebTokenSettings) -> bytes:
     headers = {"Accept": "application/jwk-set+json, application/json"}
     if settings.token_file is not None:
         headers["Authorization"] = f"Bearer {read_text(settings.token_file).strip()}"
-    check_pem_files(settings.ca_file)
-    context = ssl.create_default_context(cafile=settings.ca_file)
+    with loading_pem_files(settings.ca_file):
+        context = ssl.create_default_context(cafile=settings.ca_file)
     assert parts.hostname is not None
     connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=FETCH_SECONDS, context=context)
     try:

@@ -1,4 +1,4 @@
-"""Creates, signs and reads certificates with the optional library `cryptography`.
+"""Creates, signs and reads certificates with the library `cryptography`.
 
 A key file is readable only by its owner from the moment it is created. Existing files are replaced only on request, and
 then atomically. Only a node's certificate has host names. Nodes identify each other by them, so a client can't pose as
@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from falconq_cluster.text import to_utf8
+from falconq_cluster.text import read_text
 
 AUTHORITY = "ca"
 EARLIER = timedelta(hours=1)
@@ -80,8 +80,9 @@ def issue(
 
 def read_certificates(file: Path) -> Iterator[Shown]:
     """Yields all certificates of a PEM file. Raises OSError or ValueError."""
+    pem = _read(file)
     try:
-        found = x509.load_pem_x509_certificates(_read(file))
+        found = x509.load_pem_x509_certificates(pem)
     except ValueError as error:
         raise ValueError(f"{file} has no certificate in PEM form") from error
     for each in found:
@@ -103,7 +104,7 @@ def names_in(file: Path) -> set[str]:
 
 
 def _read(file: Path) -> bytes:
-    return to_utf8(file.read_bytes(), str(file))
+    return read_text(file).encode()
 
 
 def _builder(

@@ -15,7 +15,7 @@ from functools import partial
 import msgspec
 
 from falconq_cluster.errors import quoted
-from falconq_cluster.text import decode, utf8_chunks
+from falconq_cluster.text import decode
 
 CHUNK_BYTES = 1024 * 1024
 INDENTED_BYTES_MAX = 16 * 1024 * 1024
@@ -67,21 +67,21 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
     numbers: list[int] = []
     where, depth, size = source, 0, 0
     is_indented: bool | None = None
-    for number, line in _lines(file, source):
+    for number, line in _lines(file):
         if line is None:
             yield None
             continue
-        if not line.strip():
+        # Decoding each line also drops the byte order marks in the middle of concatenated files.
+        text = decode(line, f"{source}:{number}")
+        data = text.encode()
+        if not data.strip():
             continue
         if not pending:
             where, numbers = f"{source}:{number}", []
         numbers.append(number)
-        # Decoding each line also drops the byte order marks in the middle of concatenated files.
-        text = decode(line, f"{source}:{number}")
         if is_text:
             yield Entry(where, text.rstrip("\r"))
             continue
-        data = text.encode()
         if is_indented is None:
             is_indented = data.lstrip().startswith((b"{", b"[")) and _depth(data) > 0
         pending.append(data)
@@ -93,10 +93,10 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
         yield Entry(where, _json_of_lines(pending, numbers, source))
 
 
-def _lines(file: io.BufferedIOBase, source: str) -> Iterator[tuple[int, bytes | None]]:
+def _lines(file: io.BufferedIOBase) -> Iterator[tuple[int, bytes | None]]:
     """Yields each line's number and content. After each chunk it yields None as content, as the next read may block."""
     rest, first = b"", 1
-    for chunk in utf8_chunks(iter(partial(file.read1, CHUNK_BYTES), b""), source):
+    for chunk in iter(partial(file.read1, CHUNK_BYTES), b""):
         *lines, rest = (rest + chunk).split(b"\n")
         yield from enumerate(lines, first)
         first += len(lines)

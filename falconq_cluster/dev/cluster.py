@@ -16,19 +16,27 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
+from typing import TypeVar
 
+from falconq_cluster.client import Client, ProblemError
+from falconq_cluster.client.calls import cluster as of_cluster
+from falconq_cluster.client.calls import shards as of_shards
+from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.dev.http import call
 from falconq_cluster.environment import PREFIX
+
+T = TypeVar("T")
 
 READY_SECONDS = 30.0
 STOP_SECONDS = 15.0
 """A stopping node transfers leadership (2 s) and drains (5 s)."""
 POLL_SECONDS = 0.05
 LOG_TAIL_LINES = 10
-OK = 200
+REQUEST_SECONDS = 15.0
 SHARD_PORT_OFFSET = 200
 """A node's port for other shards lies this far above its Raft port."""
 EXIT_EVENTS = frozenset({"start_refused", "start_failed", "process_ended"})
@@ -101,7 +109,7 @@ class LocalNode:
     def is_ready(self) -> bool:
         if self.exit_code is not None or self.started_event() is None:
             return False
-        return call("GET", self.http_port, "/readyz").status == OK
+        return is_ready(self.http_port)
 
     def why_ended(self) -> str:
         """Returns why the process exited: the reason that it logged, the signal, or the end of its log."""
@@ -115,8 +123,13 @@ class LocalNode:
 
     def why_not_ready(self) -> str:
         """Returns what the running node is waiting for."""
-        reasons = call("GET", self.http_port, "/readyz").body.get("reasons")
-        return "; ".join(map(str, reasons)) if isinstance(reasons, list) and reasons else "it does not respond"
+        # `Client` keeps the body of an error only if that is a problem document.
+        try:
+            with closing(HTTPConnection("127.0.0.1", self.http_port, timeout=REQUEST_SECONDS)) as connection:
+                connection.request("GET", "/readyz")
+                return "; ".join(json.load(connection.getresponse())["reasons"]) or "it became ready too late"
+        except (OSError, HTTPException, ValueError):
+            return "it does not respond"
 
     def _log_lines(self) -> list[str]:
         if not self.log_file.exists():
@@ -180,10 +193,11 @@ class LocalCluster:
             for port, flag in ports:
                 if port is None or _is_free(port):
                     continue
-                status = call("GET", port, "/v1/cluster").body if port == node.http_port else {}
-                if (other := status.get("node")) is None:
+                status = _ask(port, of_cluster.cluster()) if port == node.http_port else None
+                if status is None:
                     return f"port {port} is taken by another program: stop it, or choose other ports with {flag}"
-                if status.get("leader") is None:
+                other = status.node
+                if status.leader is None:
                     return f"port {port} is taken by {other}, which still runs without a majority: stop it first"
                 return (
                     f"port {port} is taken by {other} of a cluster that already runs: use that one, or start this one "
@@ -194,7 +208,8 @@ class LocalCluster:
     def started_by_hand(self) -> list[LocalNode]:
         """Returns the nodes whose own process has ended, and in whose place another one responds."""
         ended = (node for node in self.nodes if node.exit_code is not None)
-        return [node for node in ended if call("GET", node.http_port, "/v1/cluster").body.get("node") == node.name]
+        statuses = ((node, _ask(node.http_port, of_cluster.cluster())) for node in ended)
+        return [node for node, status in statuses if status is not None and status.node == node.name]
 
     def start(self) -> None:
         """Starts all nodes; they are not ready yet."""
@@ -217,11 +232,12 @@ class LocalCluster:
 
     def _add_pending(self, node: LocalNode) -> None:
         """Adds the node's shard if it waits for that. The nodes of the first shard are ready by now."""
-        if node.shard in (None, FIRST_SHARD):
+        if node.shard is None or node.shard == FIRST_SHARD:
             return
         port = self.nodes[0].http_port
-        if any(each["name"] == node.shard for each in call("GET", port, "/v1/shards").body.get("pending", ())):
-            call("POST", port, "/v1/shards", {"name": node.shard, "open": True})
+        shards = _ask(port, of_shards.shards())
+        if shards is not None and any(each.name == node.shard for each in shards.pending):
+            _ask(port, of_shards.add_shard(node.shard, is_open=True))
 
     def leaders(self) -> list[LocalNode]:
         """Returns the leader of each shard that has one."""
@@ -231,10 +247,9 @@ class LocalCluster:
     def _leader(self, shard: str | None) -> str | None:
         """Returns the leader according to the shard's first node that responds."""
         for node in (node for node in self.nodes if node.shard == shard):
-            reply = call("GET", node.http_port, "/v1/cluster")
-            if reply.status == OK:
-                leader = reply.body.get("leader")
-                return leader if isinstance(leader, str) else None
+            status = _ask(node.http_port, of_cluster.cluster())
+            if status is not None:
+                return status.leader
         return None
 
     def stop(self) -> list[LocalNode]:
@@ -254,6 +269,24 @@ class LocalCluster:
                 node.process.wait()
                 killed.append(node)
         return killed
+
+
+def client_of(port: int) -> Client:
+    """Returns a client that uses only the node at this port of this machine."""
+    return Client(f"http://127.0.0.1:{port}", timeout_s=REQUEST_SECONDS, direct=False)
+
+
+def is_ready(port: int) -> bool:
+    return bool(_ask(port, Call("GET", "/readyz", lambda _: True)))
+
+
+def _ask(port: int, call: Call[T]) -> T | None:
+    """Returns the call's result, or None at once if the node refuses it or can't be reached."""
+    with client_of(port) as client:
+        try:
+            return client.ask(replace(call, may_pause=False))
+        except ProblemError:
+            return None
 
 
 def _is_free(port: int) -> bool:

@@ -20,9 +20,9 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from falconq_cluster.client import ProblemError
 from falconq_cluster.config.problems import doubts_of_size
-from falconq_cluster.dev.cluster import OK, POLL_SECONDS, LocalCluster, LocalNode
-from falconq_cluster.dev.http import call
+from falconq_cluster.dev.cluster import POLL_SECONDS, LocalCluster, client_of
 from falconq_cluster.environment import PREFIX
 
 FINAL_CODES = frozenset({70, 78})
@@ -120,27 +120,23 @@ def _show_nodes(cluster: LocalCluster, console: Console) -> None:
 def _show_demo(cluster: LocalCluster, console: Console) -> bool:
     """Publishes through every node and consumes through the last one; returns whether all of it worked."""
     console.print(f"\n[bold]Demo[/]: publish to topic '{DEMO_TOPIC}', each message through a different node")
-    for number, (text, priority) in enumerate(DEMO_MESSAGES):
-        node = cluster.nodes[number % len(cluster.nodes)]
-        body: dict[str, object] = {"message": text, "priority": priority}
-        reply = call("POST", node.http_port, f"/topic/{DEMO_TOPIC}/publish", body)
-        if reply.status != OK:
-            return _report_failure(console, node, reply.body)
-        console.print(f"  {node.label} → offset {reply.body['offset']}, {priority}: {text}")
-    node = cluster.nodes[-1]
-    console.print(f"Consume through {node.label}: the urgent message comes first")
-    query = f"consumerID={DEMO_TOPIC}&batch={len(DEMO_MESSAGES)}"
-    reply = call("GET", node.http_port, f"/topic/{DEMO_TOPIC}/consume?{query}")
-    if reply.status != OK:
-        return _report_failure(console, node, reply.body)
-    for message in reply.body["messages"]:
-        console.print(f"  {node.label} ← offset {message['offset']}, {message['priority']}: {message['message']}")
+    node = cluster.nodes[0]
+    try:
+        for number, (text, priority) in enumerate(DEMO_MESSAGES):
+            node = cluster.nodes[number % len(cluster.nodes)]
+            with client_of(node.http_port) as client:
+                published = client.publish(DEMO_TOPIC, text, priority=priority)
+            console.print(f"  {node.label} → offset {published.offset}, {priority}: {text}")
+        node = cluster.nodes[-1]
+        console.print(f"Consume through {node.label}: the urgent message comes first")
+        with client_of(node.http_port) as client:
+            consumed = client.consume(DEMO_TOPIC, DEMO_TOPIC, count=len(DEMO_MESSAGES))
+    except ProblemError as error:
+        console.print(f"[red]{node.label} refused:[/] {escape(error.message)}")
+        return False
+    for each in consumed.messages:
+        console.print(f"  {node.label} ← offset {each.offset}, {each.priority}: {escape(str(each.message))}")
     return True
-
-
-def _report_failure(console: Console, node: LocalNode, problem: dict[str, object]) -> bool:
-    console.print(f"[red]{node.label} refused:[/] {escape(str(problem.get('detail', 'no response')))}")
-    return False
 
 
 def _show_next(cluster: LocalCluster, console: Console) -> None:

@@ -13,14 +13,12 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple
 
 from falconq_cluster.client import Client
 from falconq_cluster.config.platform import is_unix, why_no_node
-from falconq_cluster.dev.cluster import POLL_SECONDS, READY_SECONDS, LocalNode
-from falconq_cluster.dev.http import call
+from falconq_cluster.dev.cluster import POLL_SECONDS, READY_SECONDS, LocalNode, is_ready
 from falconq_cluster.installation import HOW_TO_GET_THE_WHOLE, is_client_alone, whole_command
 
 _WATCHDOG = 'read _; kill -KILL "$1"; rm -rf "$2" || { sleep 1; rm -rf "$2"; }'
@@ -101,7 +99,7 @@ def _wait_for_addresses(node: LocalNode) -> NodeAddresses:
 
 
 def _is_ready(url: str) -> bool:
-    return call("GET", int(url.rpartition(":")[2]), "/readyz").status == HTTPStatus.OK
+    return is_ready(int(url.rpartition(":")[2]))
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

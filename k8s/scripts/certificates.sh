@@ -4,7 +4,7 @@
 #   k8s/scripts/certificates.sh DIRECTORY [--host NAME]... [--days DAYS]
 #
 # DIRECTORY keeps the authority, whose key never enters the cluster. The certificate names the pods of every installed
-# shard, and of those in OVERLAY (default: k8s/overlays/mine). It needs: pip install 'falconq-cluster[certs]'
+# shard, and of those in OVERLAY (default: k8s/overlays/mine). It needs the command falconq.
 # common.sh describes NAMESPACE and the other variables.
 set -euo pipefail
 source "$(dirname "$0")/common.sh"

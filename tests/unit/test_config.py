@@ -319,7 +319,8 @@ def test_config_and_token_files_are_read_as_people_save_them(monkeypatch, tmp_pa
     assert (spelled.log_level, spelled.peers) == ("info", {"n1": Address("127.0.0.1", 7001)})
     assert load_settings({"admin_token_file": INPUTS / "token-bom.txt"}).admin_tokens == ("example-token-not-a-secret",)
     Path("wide.toml").write_text('node_id = "wide"\r\n', encoding="utf-16")
-    assert load_settings({"config": "wide.toml"}).node_id == "wide"
+    with pytest.raises(ConfigurationError, match=r"wide\.toml is not UTF-8 .*; save it as UTF-8"):
+        load_settings({"config": "wide.toml"})
 
 
 def test_variables_from_a_file_with_windows_line_endings_are_read_without_them(monkeypatch):

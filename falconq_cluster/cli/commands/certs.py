@@ -28,11 +28,8 @@ Force = Annotated[bool, typer.Option("--force", help="Replace existing files.")]
 @contextmanager
 def _making() -> Iterator[ModuleType]:
     """Yields the module that creates certificates, and turns its errors into messages."""
-    try:
-        from falconq_cluster.cli import certificate_authority
-    except ImportError as error:
-        text = "certificates need the library cryptography: pip install 'falconq-cluster[certs]'"
-        raise stop(text, EXIT_USAGE) from error
+    from falconq_cluster.cli import certificate_authority
+
     try:
         yield certificate_authority
     except FileExistsError as error:

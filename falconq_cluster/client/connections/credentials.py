@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from falconq_cluster.text import check_pem_files, read_text
+from falconq_cluster.text import loading_pem_files, read_text
 
 Token = str | Path | Callable[[], str]
 
@@ -83,8 +83,8 @@ class Credentials:
     @cached_property
     def tls(self) -> ssl.SSLContext:
         """The context for https addresses. Raises: OSError if `ca_file` can't be read."""
-        check_pem_files(self.ca_file)
-        return ssl.create_default_context(cafile=self.ca_file)
+        with loading_pem_files(self.ca_file):
+            return ssl.create_default_context(cafile=self.ca_file)
 
 
 def headers_of(called: Future[Mapping[str, str] | OSError]) -> Mapping[str, str]:

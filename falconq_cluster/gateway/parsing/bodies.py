@@ -14,7 +14,7 @@ import msgspec
 
 from falconq_cluster.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.text import EncodingError, decode, to_utf8
+from falconq_cluster.text import EncodingError, decode
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -24,7 +24,7 @@ _PATH = re.compile(r" - at `\$\.?(.*)`$", re.DOTALL)
 
 
 def body_text(data: bytes) -> str:
-    """Decodes a request body, which may have been saved with a byte order mark or as UTF-16. Raises: bad_request."""
+    """Decodes a request body, which may have been saved with a byte order mark. Raises: bad_request."""
     try:
         return decode(data)
     except EncodingError as error:
@@ -32,11 +32,9 @@ def body_text(data: bytes) -> str:
 
 
 def utf8_body(data: bytes) -> bytes:
-    """Drops a byte order mark, and converts a body that it marks as UTF-16. Raises: bad_request."""
-    try:
-        return to_utf8(data)
-    except EncodingError as error:
-        raise FalconQError("bad_request", str(error)) from error
+    """Returns a JSON body without its byte order mark. Raises: bad_request."""
+    # Fast path: JSON without a mark starts with an ASCII character, and its parser validates the rest.
+    return data if data[:1].isascii() else body_text(data).encode()
 
 
 def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T:

@@ -7,6 +7,7 @@ headers `contentType` and `encoding` record the original type and the encoding.
 from __future__ import annotations
 
 from base64 import b64encode
+from codecs import BOM_UTF8
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -18,7 +19,6 @@ from falconq_cluster.gateway.parsing.fields import CURL_SAYS_FORM, FORM, media_t
 from falconq_cluster.gateway.parsing.query import read_number, read_time_ms
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
-from falconq_cluster.text import EncodingError, to_utf8
 
 if TYPE_CHECKING:  # `Client.apply` uses this module where aiohttp is not installed.
     from falconq_cluster.gateway.http.routing import Request
@@ -104,10 +104,7 @@ def raw_message(body: bytes, content_type: str) -> tuple[bytes, dict[str, str]]:
 
 
 def _starts_like_json(body: bytes) -> bool:
-    try:
-        return to_utf8(body).lstrip()[:1] in (b"{", b"[")
-    except EncodingError:
-        return False
+    return body.removeprefix(BOM_UTF8).lstrip()[:1] in (b"{", b"[")
 
 
 def level_of_text(value: str | None) -> str | int | None:

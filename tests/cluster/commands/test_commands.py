@@ -61,7 +61,6 @@ def piped(line, **options):
     [
         ("numbers.jsonl", [NUMBERS]),
         ("orders-bom.jsonl", ORDERS),
-        ("orders-utf16.jsonl", ORDERS),
         ("orders-bom.csv --text", ['"order,name"', '"17,Zoë"']),
         ("order-indented.json", ORDERS[:1]),
         ("batch-bom.ndjson --batch", ['"first"', '"second"']),
@@ -73,12 +72,18 @@ def test_a_file_is_published_as_it_was_written(falconq, file, stored):
     assert falconq(f"replay {topic}").stdout.splitlines() == stored
 
 
+@pytest.mark.parametrize("line", ["publish wide -f orders-utf16.jsonl", "apply --yes -f topics-utf16.yaml"])
+def test_a_file_in_another_encoding_is_refused_with_its_remedy(falconq, client, line):
+    assert "; save it as UTF-8" in falconq(line, code=2).stderr
+    assert "wide" not in {each.name for each in client.topics(fresh=True)}
+
+
 def test_every_command_prints_numbers_as_they_were_typed(falconq):
     falconq(f"publish digits '{NUMBERS}' '{{\n\"indented\": 1e400\n}}'")
     for line in ("peek digits", "replay digits", "consume digits a"):
         assert falconq(line).stdout.splitlines() == [NUMBERS, '{"indented":1e400}']
     pulled = falconq("pull digits b --lease 2m").stdout
-    assert falconq("ack digits b --reject why", stdin=pulled.encode("utf-16")).stdout == "rejected 1 message\n"
+    assert falconq("ack digits b --reject why", stdin=pulled.encode("utf-8-sig")).stdout == "rejected 1 message\n"
     assert NUMBERS in pulled
     for line in ("peek digits --json", "dlq list digits", "dlq list digits --json", "dlq show digits"):
         assert NUMBERS in falconq(line).stdout
@@ -127,11 +132,11 @@ def test_batch_entries_keep_their_own_options_and_take_the_others_from_flags(fal
 
 
 def test_apply_keeps_names_as_typed_and_finds_no_changes_afterwards(falconq, client):
-    for file in ("names", "levels", "start", "utf16"):
+    for file in ("names", "levels", "start"):
         falconq(f"apply -f topics-{file}.yaml --dry-run", code=1)
         falconq(f"apply -f topics-{file}.yaml --yes")
         assert falconq(f"apply -f topics-{file}.yaml --dry-run").stdout == "no changes\n"
-    assert {"2026.10", "010", "on", "wide"} <= {each.name for each in client.topics(fresh=True)}
+    assert {"2026.10", "010", "on"} <= {each.name for each in client.topics(fresh=True)}
     assert client.topic("tasks").settings["levels"] == ["0", "1", "2"]
 
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.dev.cluster import SHARD_PORT_OFFSET
-from falconq_cluster.dev.http import call
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import running
+from tests.plain_http import call
 
 ROOT = Path(__file__).parents[3]
 OK = 200

@@ -39,7 +39,7 @@ CASES = [
     publish(b"hello", "not valid JSON"),
     publish(b'{"message":1}x', "trailing characters"),
     publish(b'{"message":1,}', "trailing comma"),
-    publish(b"\xff\xfe{", "not valid UTF-16"),
+    publish(b"\xff\xfe{", "save it as UTF-8"),
     publish(b"[]", "expected object, got array"),
     publish(b'"x"', "expected object, got str"),
     publish(b"null", "expected object, got null"),

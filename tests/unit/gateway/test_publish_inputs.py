@@ -20,7 +20,6 @@ JSON, NDJSON = "application/json", "application/x-ndjson"
 ALARM = '{"message": "Zoë", "priority": "high"}'
 EVENT = '{"specversion": "1.0", "id": "1", "source": "/a", "type": "b", "data": "Zoë", "falconqpriority": "high"}'
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-ENCODINGS = pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 
 
 async def post(rig: Rig, path: str, body: Any, headers: Any = ()) -> tuple[int, Any]:
@@ -38,7 +37,6 @@ def stored(rig: Rig) -> list[Any]:
     return rig.service.cluster.lead.engine.views().peek("t", partition=0, offset=0, count=100)
 
 
-@ENCODINGS
 @pytest.mark.parametrize(
     ("path", "content_type", "text"),
     [
@@ -51,14 +49,15 @@ def stored(rig: Rig) -> list[Any]:
         (BATCH, "application/cloudevents-batch+json", f"[{EVENT}]"),
     ],
 )
-async def test_a_body_with_a_byte_order_mark_is_read(rig: Rig, encoding: str, path: str, content_type: str, text: str):
-    await post(rig, path, text.encode(encoding), {"Content-Type": content_type})
+async def test_a_body_is_utf_8_with_or_without_a_byte_order_mark(rig: Rig, path: str, content_type: str, text: str):
+    status, problem = await post(rig, path, text.encode("utf-16"), {"Content-Type": content_type})
+    assert (status, "save it as UTF-8" in problem["detail"]) == (400, True)
+    await post(rig, path, text.encode("utf-8-sig"), {"Content-Type": content_type})
     assert [(each.message.decode(), each.level) for each in stored(rig)] == [('"Zoë"', 1)]
 
 
-@ENCODINGS
-async def test_marked_json_that_curl_sends_as_a_form_is_refused(rig: Rig, encoding: str):
-    status, _ = await post(rig, PATH, ALARM.encode(encoding), {"Content-Type": "application/x-www-form-urlencoded"})
+async def test_marked_json_that_curl_sends_as_a_form_is_refused(rig: Rig):
+    status, _ = await post(rig, PATH, ALARM.encode("utf-8-sig"), {"Content-Type": "application/x-www-form-urlencoded"})
     assert status == 415
 
 

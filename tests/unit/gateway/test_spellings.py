@@ -14,7 +14,7 @@ from falconq_cluster.gateway.routes.consuming.ack import AckBody
 NOON_MS = 1_769_860_800_000
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_body_may_have_a_byte_order_mark_and_whole_floats(encoding):
     data = '{"nack": [{"id": "a", "delayMs": 600000.0, "priority": 1.0}]}'.encode(encoding)
     [nack] = read_body(data, AckBody, depth_max=8, example="").nack

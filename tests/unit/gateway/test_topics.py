@@ -231,9 +231,8 @@ async def test_how_failed_deliveries_are_retried_is_given_and_shown(rig: Rig) ->
     assert asked(rig).given.retry == Retry(100, 300_000, 1500)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-async def test_settings_may_have_a_byte_order_mark_and_whole_floats(rig: Rig, encoding: str) -> None:
-    body = '{"leaseMs": 6e4, "retention": {"ms": 600000.0}, "quotas": {"inFlight": 5.0}}'.encode(encoding)
+async def test_settings_may_have_a_byte_order_mark_and_whole_floats(rig: Rig) -> None:
+    body = '{"leaseMs": 6e4, "retention": {"ms": 600000.0}, "quotas": {"inFlight": 5.0}}'.encode("utf-8-sig")
     assert (await ask(rig, "PUT", "/v1/topics/t", body))[0] == 201
     request = asked(rig)
     numbers = request.given.lease_ms, request.given.retention.ms, request.later.quotas.in_flight

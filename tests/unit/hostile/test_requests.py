@@ -142,7 +142,7 @@ BODIES = [
         "5000 digits of partitions", b'{"partitions":' + b"9" * 5000 + b"}", "digits", to="/v1/topics/t", method="PUT"
     ),
     body("1e999999999 partitions", b'{"partitions":1e999999999}', "whole number", to="/v1/topics/t", method="PUT"),
-    body("UTF-16 that is cut off", '{"message":1}'.encode("utf-16")[:-1], "not valid UTF-16"),
+    body("UTF-16 that is cut off", '{"message":1}'.encode("utf-16")[:-1], NOT_UTF_8),
     body("a slash in two bytes", b'{"message":"\xc0\xaf"}', NOT_UTF_8),
     body("half a pair of UTF-16", b'{"message":"\xed\xa0\x80"}', NOT_UTF_8),
     body("a character beyond Unicode", b'{"message":"\xf4\x90\x80\x80"}', NOT_UTF_8),

@@ -1,4 +1,4 @@
-"""A minimal JSON client for the local cluster.
+"""A minimal JSON client, for tests that want one request with its status and no retry.
 
 Every request has a timeout. An unreachable node gives a result, not an exception.
 """
