@@ -1,4 +1,4 @@
-"""Reads numbers, durations, sizes and rates as people write them: `1_000`, `1h30m`, `64MiB`, `5/s`."""
+"""Reads numbers, durations, sizes and rates as people write them (`1h30m`, `64MiB`, `5/s`), and formats durations."""
 
 from __future__ import annotations
 
@@ -48,6 +48,20 @@ def parse_duration_ms(text: str, *, unit_ms: int = 1) -> int:
         plain = "seconds" if unit_ms == SECOND_MS else "milliseconds"
         raise ValueError(f"{quoted(text)} is not a duration; write {plain}, or use a unit: 500ms, 30s, 5m, 2h, 7d")
     return round(ms)
+
+
+def format_duration(duration_ms: int) -> str:
+    """Returns a duration in at most two units, rounded down, such as `250ms`, `1.5s`, `42s` or `2m5s`."""
+    if duration_ms < SECOND_MS:
+        return f"{duration_ms}ms"
+    if duration_ms < 10 * SECOND_MS:
+        return f"{duration_ms // 100 / 10:g}s"
+    parts: list[str] = []
+    for unit in "dhms":
+        count, duration_ms = divmod(duration_ms, _MS_PER_UNIT[unit])
+        if count or parts:
+            parts.append(f"{count}{unit}")
+    return "".join(parts[:2])
 
 
 def parse_size(text: str) -> int:

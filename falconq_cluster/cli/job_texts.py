@@ -8,6 +8,7 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.output import EXIT_REFUSED, echo, stop, warn
+from falconq_cluster.units import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -16,20 +17,10 @@ if TYPE_CHECKING:
     from falconq_cluster.client.job_info import WorkerName
 
 SHOWN_FAILURES_MAX = 10
-_UNITS = (("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1))
 
 
 def age_text(age_ms: int | None) -> str | None:
-    """Returns a duration in its two largest units, such as `2m5s`."""
-    if age_ms is None:
-        return None
-    left_s = age_ms // 1000
-    parts: list[str] = []
-    for unit, size_s in _UNITS:
-        count, left_s = divmod(left_s, size_s)
-        if count or parts:
-            parts.append(f"{count}{unit}")
-    return "".join(parts[:2]) or f"{age_ms}ms"
+    return None if age_ms is None else format_duration(age_ms)
 
 
 def worker_text(worker: WorkerName | None) -> str | None:

@@ -6,10 +6,11 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.activity import ConsumerActivity, TopicActivity, TopicTotals, rate_text
-from falconq_cluster.cli.commands.top import age, frame
+from falconq_cluster.cli.commands.top import frame
 from falconq_cluster.cli.main import app
 from falconq_cluster.cli.overview import Overview, node_rows
 from falconq_cluster.client.answers import Cluster, Disk, Member
+from falconq_cluster.units import format_duration
 
 
 def view(node: str, *, down: str | None = None) -> Cluster:
@@ -42,7 +43,7 @@ def test_a_frame_has_all_parts_and_shortens_names_and_errors_before_numbers() ->
     assert "n1 leader 7 3 1.0 of 4.0 GiB" in text
     assert "…tfast 1,000 2,000 0.0 3" in text
     assert "slow" not in text
-    assert "[jobs]/builder failing 42 0 1 min 2.5 OSError:\\n" in text
+    assert "[jobs]/builder failing 42 0 1m30s 2.5 OSError:\\n" in text
 
 
 @pytest.mark.parametrize(("rate", "shown"), [(None, ""), (0, "0"), (0.03, "<0.1"), (9.5, "9.5"), (1234.4, "1,234")])
@@ -50,9 +51,12 @@ def test_a_rate_above_zero_is_never_shown_as_zero(rate: float | None, shown: str
     assert rate_text(rate) == shown
 
 
-@pytest.mark.parametrize(("ms", "shown"), [(None, ""), (0, "0 ms"), (1_999, "1 s"), (7_200_000, "2 h")])
-def test_ages_are_in_the_largest_unit_that_fits(ms: int | None, shown: str) -> None:
-    assert age(ms) == shown
+@pytest.mark.parametrize(
+    ("ms", "shown"),
+    [(0, "0ms"), (1_000, "1s"), (1_999, "1.9s"), (42_500, "42s"), (125_000, "2m5s"), (7_205_000, "2h0m")],
+)
+def test_a_duration_has_at_most_two_units(ms: int, shown: str) -> None:
+    assert format_duration(ms) == shown
 
 
 def test_without_a_terminal_it_says_what_to_do() -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
+from falconq_cluster.cli.job_texts import age_text
 from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import EXIT_USAGE, echo, stop
 from falconq_cluster.cli.overview import NOT_READY
@@ -168,7 +169,7 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
             row.status_text,
             f"{row.backlog:,}",
             f"{row.in_flight:,}",
-            age(row.oldest_age_ms),
+            age_text(row.oldest_age_ms) or "",
             rate_text(row.failure_rate),
             seen.errors.get((row.topic, row.consumer)),
         )
@@ -193,13 +194,3 @@ def frame(seen: Overview, *, row_count: int, width: int | None) -> list[tuple[st
         lines += [("", ""), (header, "bold")]
         lines += [(line, "red" if is_alarm else "") for line, is_alarm in zip(body, alarms, strict=False)]
     return lines
-
-
-def age(ms: int | None) -> str:
-    """Returns a duration in the largest unit that fits."""
-    if ms is None:
-        return ""
-    for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000)):
-        if ms >= size:
-            return f"{ms // size} {unit}"
-    return f"{ms} ms"
