@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +17,7 @@ from typing import NamedTuple
 from bench.compare import running
 from bench.falconq import FalconQ
 from bench.stalls.run import STEP_MS_MAX
+from bench.tables import markdown
 from falconq_cluster.client import Client
 from falconq_cluster.node.data_check import CheckLimits
 
@@ -104,14 +105,14 @@ def measure(rounds: int, seconds: float) -> tuple[str, bool]:
         if title != PLAIN
     }
     step_ms = max(turn.step_ms for title in shares for turn in turns[title])
-    return "\n".join(_report(turns, shares)), max(shares.values()) <= SHARE_MAX and step_ms <= STEP_MS_MAX
+    return _report(turns, shares), max(shares.values()) <= SHARE_MAX and step_ms <= STEP_MS_MAX
 
 
-def _report(turns: dict[str, list[Turn]], shares: dict[str, float]) -> Iterator[str]:
-    yield "| all members | publishes a second | lost | CPU per message, µs | longest step, ms |"
-    yield "|---|---:|---:|---:|---:|"
+def _report(turns: dict[str, list[Turn]], shares: dict[str, float]) -> str:
+    rows = []
     for title, each in turns.items():
         rates, costs, steps = zip(*each, strict=True)
         rate = f"{statistics.median(rates):,.0f} ({min(rates):,.0f} to {max(rates):,.0f})"
         share = f"{shares[title]:.1%}" if title in shares else ""
-        yield f"| {title} | {rate} | {share} | {statistics.median(costs):.1f} | {max(steps):.0f} |"
+        rows.append((title, rate, share, f"{statistics.median(costs):.1f}", f"{max(steps):.0f}"))
+    return markdown(("all members", "publishes a second", "lost", "CPU per message, µs", "longest step, ms"), rows)

@@ -35,6 +35,7 @@ from bench.servers import (
     Figures,
     Servers,
 )
+from bench.tables import markdown
 
 S = TypeVar("S", bound=Servers)
 W = TypeVar("W")
@@ -169,7 +170,7 @@ def table(title: str, results: Results, rows: Sequence[tuple[str, str, str]]) ->
     """
     first, *others = results
     columns = [*results, *(f"{first} ÷ {other}" for other in others)]
-    lines = [f"| {title} | {' | '.join(columns)} |", f"|---|{'---:|' * len(columns)}"]
+    lines = []
     for label, work, key in rows:
         ours, *theirs = turns = [found.get(work, ()) for found in results.values()]
         if any(turns):
@@ -178,8 +179,8 @@ def table(title: str, results: Results, rows: Sequence[tuple[str, str, str]]) ->
                 "{:.2f} ({:.2f} to {:.2f})".format(*ratio(ours, each, key)) if len(each) == len(ours) > 1 else ""
                 for each in theirs
             ]
-            lines.append(f"| {label} | {' | '.join(cells)} |")
-    return "\n".join(lines)
+            lines.append((label, *cells))
+    return markdown((title, *columns), lines)
 
 
 def report(results: Results) -> str:

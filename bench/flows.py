@@ -8,7 +8,6 @@ about polls after all rows have died and were retried, and the fourth about what
 from __future__ import annotations
 
 import asyncio
-import re
 import tempfile
 import time
 from collections.abc import AsyncIterator
@@ -19,8 +18,10 @@ from typing import Any
 
 import aiohttp
 
+from bench.servers import anonymous_bytes
 from bench.stalls.node import MeasuredNode
 from bench.stalls.states import HOUR_MS, PULLED, Topic, in_lanes
+from bench.tables import Row, markdown
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.gateway.routes.consuming.forward import MESSAGES_MAX
 from falconq_cluster.machine.commands.flows import FLOW_STEPS_MAX
@@ -81,30 +82,34 @@ class Flow:
 
 async def measure(scale: float) -> str:
     step_count = round((FLOW_STEPS_MAX - 20) * scale)
-    lines = [
+    largest = await _largest(step_count)
+    polls = [
+        await _polls(step_count, trouble, is_forwarded=is_forwarded)
+        for is_forwarded in (False, True)
+        for trouble in ("dead", "postponed")
+    ]
+    retried = await _retried(round(RETRIED_STEPS * scale))
+    watched = await _watchers(round(WATCHED_STEPS * scale), max(round(TURNS * scale), 1))
+    tables = {
         (
-            "| steps | longest step of the event loop in a forward, ms | and otherwise, ms "
-            "| start of the final job, ms | memory of a new leader, MB | reading all results, s |"
-        ),
-        "|---:|---:|---:|---:|---:|---:|",
-        await _largest(step_count),
-        "",
-        "| steps | each row forwards a step | first row | CPU time of the first poll, ms | and of a later one, ms |",
-        "|---:|---|---|---:|---:|",
-    ]
-    for is_forwarded in (False, True):
-        lines += [await _polls(step_count, each, is_forwarded=is_forwarded) for each in ("dead", "postponed")]
-    lines += [
-        "",
-        "| retried steps | polls until the flow has ended | longest poll, ms | CPU time of all polls, ms |",
-        "|---:|---:|---:|---:|",
-        await _retried(round(RETRIED_STEPS * scale)),
-        "",
-        "| other jobs/s alone | their share of that beside the watchers | CPU time of the watchers |",
-        "|---:|---:|---:|",
-        await _watchers(round(WATCHED_STEPS * scale), max(round(TURNS * scale), 1)),
-    ]
-    return "\n".join(lines)
+            "steps",
+            "longest step of the event loop in a forward, ms",
+            "and otherwise, ms",
+            "start of the final job, ms",
+            "memory of a new leader, MB",
+            "reading all results, s",
+        ): [largest],
+        (
+            "steps",
+            "each row forwards a step",
+            "first row",
+            "CPU time of the first poll, ms",
+            "and of a later one, ms",
+        ): polls,
+        ("retried steps", "polls until the flow has ended", "longest poll, ms", "CPU time of all polls, ms"): [retried],
+        ("other jobs/s alone", "their share of that beside the watchers", "CPU time of the watchers"): [watched],
+    }
+    return "\n\n".join(markdown(heading, rows, texts=0) for heading, rows in tables.items())
 
 
 @asynccontextmanager
@@ -120,7 +125,7 @@ async def _node() -> AsyncIterator[MeasuredNode]:
                 node.close()
 
 
-async def _largest(row_count: int) -> str:
+async def _largest(row_count: int) -> Row:
     async with _node() as node:
         flow = Flow(node, "jobs")
         with node.period("the forwards") as forwards:
@@ -142,11 +147,11 @@ async def _largest(row_count: int) -> str:
             assert await _sum_of_results(flow.finals, final["id"]) == 7 * row_count
             reading_s = time.monotonic() - began_s
         step_ms = max(each.step_ms for each in node.periods if not each.title.endswith(("start", "forwards")))
-        figures = f"{forwards.step_ms:.0f} | {step_ms:.0f} | {start_ms:.0f} | {memory_mb:.0f} | {reading_s:.1f}"
-        return f"| {row_count:,} | {figures} |"
+        figures = (f"{each:.0f}" for each in (forwards.step_ms, step_ms, start_ms, memory_mb))
+        return f"{row_count:,}", *figures, f"{reading_s:.1f}"
 
 
-async def _polls(step_count: int, trouble: str, *, is_forwarded: bool) -> str:
+async def _polls(step_count: int, trouble: str, *, is_forwarded: bool) -> Row:
     """Polls a flow near its end, while a few rows succeed between the polls."""
     async with _node() as node:
         flow, costs_ms = Flow(node, "jobs"), []
@@ -161,10 +166,10 @@ async def _polls(step_count: int, trouble: str, *, is_forwarded: bool) -> str:
             await flow.run(ROWS_PER_POLL, is_forwarded=is_forwarded)
         assert found["total"] - found["succeeded"] == 2, found  # The first row and the final job remain.
         cells = "yes" if is_forwarded else "no", trouble, f"{costs_ms[0]:.0f}", f"{sum(costs_ms[1:]) / POLLS:.1f}"
-        return f"| {found['total']:,} | {' | '.join(cells)} |"
+        return f"{found['total']:,}", *cells
 
 
-async def _retried(row_count: int) -> str:
+async def _retried(row_count: int) -> Row:
     """Retries a flow whose rows have all died. It is then polled once a second, while they succeed in large parts."""
     async with _node() as node:
         flow = Flow(node, "jobs")
@@ -186,10 +191,10 @@ async def _retried(row_count: int) -> str:
                 await flow.finals.settle("ack", leases)
             await asyncio.sleep(began_s + 1 - time.monotonic())
         assert (found["flowStatus"], found["succeeded"]) == ("succeeded", found["total"]), found
-        return f"| {row_count:,} | {len(times_ms)} | {max(times_ms):.0f} | {cost_ms:.0f} |"
+        return f"{row_count:,}", len(times_ms), f"{max(times_ms):.0f}", f"{cost_ms:.0f}"
 
 
-async def _watchers(step_count: int, turn_count: int) -> str:
+async def _watchers(step_count: int, turn_count: int) -> Row:
     """Each watcher polls a flow of its own once a second. Those flows go on as slowly in the turns without polls.
 
     A turn lasts a second, and is compared with its neighbour, because a machine's speed drifts by more than a tenth.
@@ -231,7 +236,7 @@ async def _watchers(step_count: int, turn_count: int) -> str:
             await flow.poll()
             cost_ms += 1000 * node.cpu_s() - began_ms
         share = median(watched / alone for alone, watched in zip(rates[False], rates[True], strict=True))
-        return f"| {median(rates[False]):,.0f} | {share:.2f} | {cost_ms / 1000:.1%} |"
+        return f"{median(rates[False]):,.0f}", f"{share:.2f}", f"{cost_ms / 1000:.1%}"
 
 
 async def _forward(source: Topic, leases: list[str], target: Topic, count: int, **fields: object) -> None:
@@ -251,5 +256,4 @@ async def _sum_of_results(finals: Topic, final: str) -> int:
 def _memory_mb(node: MeasuredNode) -> float:
     """Returns the process's own memory, without the mapped files of its store."""
     assert node.process.process is not None
-    status = Path(f"/proc/{node.process.process.pid}/status").read_text()
-    return int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) / 1000
+    return anonymous_bytes(node.process.process.pid) / 10**6

@@ -21,6 +21,7 @@ from tempfile import TemporaryDirectory
 
 from bench.falconq import ROOT
 from bench.stalls.states import in_lanes
+from bench.tables import Row, markdown
 from falconq_cluster.client import AsyncClient
 from tests.cluster.support.clients import Http
 from tests.cluster.support.shards import FIRST, Shards
@@ -36,12 +37,12 @@ STEPS = "steps.jsonl"
 
 
 def measure(trees: Mapping[str, Path], only: str, megabytes: int = 1000) -> Iterator[str]:
-    yield from ("| family | of | pause | slowest publish | whole move | longest step |", "|---|---|---:|---:|---:|---|")
+    heading = ("family", "of", "pause", "slowest publish", "whole move", "longest step")
     with TemporaryDirectory() as directory:
-        yield from asyncio.run(_measure(Path(directory), trees, only, megabytes))
+        yield markdown(heading, asyncio.run(_measure(Path(directory), trees, only, megabytes)), texts=2)
 
 
-async def _measure(directory: Path, trees: Mapping[str, Path], only: str, megabytes: int) -> list[str]:
+async def _measure(directory: Path, trees: Mapping[str, Path], only: str, megabytes: int) -> list[Row]:
     async def add_topics(client: AsyncClient) -> None:
         await in_lanes(client.publish(f"topics.{number}", number) for number in range(TOPICS))
 
@@ -68,7 +69,7 @@ async def _measure(directory: Path, trees: Mapping[str, Path], only: str, megaby
         for family, (label, fill) in families.items():
             for name, client in clients.items() if re.search(only, label) else ():
                 await (fill(client) if fill else asyncio.sleep(0))
-                rows.append(await _row(client, family, f"{label} | {name}", folders[name] / STEPS))
+                rows.append(await _row(client, family, (label, name), folders[name] / STEPS))
         return rows
 
 
@@ -85,14 +86,14 @@ async def _start(stack: AsyncExitStack, directory: Path, tree: Path) -> AsyncCli
     return await stack.enter_async_context(AsyncClient(shards.node().url, timeout_s=TIMEOUT_S))
 
 
-async def _row(client: AsyncClient, family: str, label: str, steps: Path) -> str:
+async def _row(client: AsyncClient, family: str, labels: Row, steps: Path) -> Row:
     began_s = time.monotonic()
     moves = [await _move(client, family, target) for target in TARGETS]
     pause_s, slowest_s, took_s = (median(column) for column in zip(*moves, strict=True))
     recorded = map(json.loads, (await asyncio.to_thread(steps.read_text)).splitlines())
     step_ms, cause = max(((ms, cause) for at_s, ms, cause in recorded if at_s > began_s), default=(0, ""))
-    times = f"{pause_s * 1000:,.0f} ms | {slowest_s * 1000:,.0f} ms | {took_s:.1f} s"
-    return f"| {label} | {times} | {step_ms:.0f} ms in {cause} |"
+    times = f"{pause_s * 1000:,.0f} ms", f"{slowest_s * 1000:,.0f} ms", f"{took_s:.1f} s"
+    return *labels, *times, f"{step_ms:.0f} ms in {cause}"
 
 
 async def _move(client: AsyncClient, family: str, target: str) -> tuple[float, float, float]:

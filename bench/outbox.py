@@ -22,6 +22,7 @@ from pgqueuer import AsyncpgDriver, Queries
 
 from bench.falconq import FalconQ
 from bench.servers import texts
+from bench.tables import markdown
 from falconq_cluster import outbox
 from falconq_cluster.client import Client
 from tests.cluster.support.outbox_relay import Relay
@@ -116,7 +117,7 @@ class Setup:
             began = time.monotonic()
             self.wait_until_empty()
             rate = count / (time.monotonic() - began)
-            status = Path(f"/proc/{relay.process.pid}/status").read_text()
+            status = Path(f"/proc/{relay.process.pid}/status").read_text()  # psutil does not tell the peak.
         return rate, int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) / 1024
 
     def idle_delays_ms(self) -> list[float]:
@@ -152,13 +153,17 @@ def measure(rounds: int, seconds: float, scale: float) -> Iterator[str]:
             "the same with only one key": lambda: setup.drain(SMALL_BACKLOG // 20, keys=1)[0],
         }
         turns = [[work() for work in works.values()] for _ in range(rounds)]
-        yield from ("| work | jobs/s, median | lowest | highest |", "|---|---:|---:|---:|")
-        for title, rates in zip(works, zip(*turns, strict=True), strict=True):
-            yield f"| {title} | {statistics.median(rates):,.0f} | {min(rates):,.0f} | {max(rates):,.0f} |"
+        rows = [
+            (title, *(f"{figure(rates):,.0f}" for figure in (statistics.median, min, max)))
+            for title, rates in zip(works, zip(*turns, strict=True), strict=True)
+        ]
+        yield markdown(("work", "jobs/s, median", "lowest", "highest"), rows)
         yield ""
         yield f"When idle, a job reaches its consumer {statistics.median(delays):.0f} ms after its commit."
         yield f"The slowest of {IDLE_JOBS} takes {max(delays):.0f} ms."
-        yield from ("", "| backlog | jobs/s | the relay's peak memory, MiB |", "|---:|---:|---:|")
+        rows = []
         for count in (SMALL_BACKLOG, round(BACKLOG * scale)):
             rate, memory_mib = setup.drain(count)
-            yield f"| {count:,} | {rate:,.0f} | {memory_mib:.0f} |"
+            rows.append((f"{count:,}", f"{rate:,.0f}", f"{memory_mib:.0f}"))
+        yield ""
+        yield markdown(("backlog", "jobs/s", "the relay's peak memory, MiB"), rows, texts=0)

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import statistics
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from bench.compare import running
 from bench.falconq import MESSAGES, FalconQ
 from bench.load import post
-from bench.servers import BATCH, BATCH_CONNECTIONS, CONNECTIONS, TAKEN, Load, texts
+from bench.servers import BATCH, BATCH_CONNECTIONS, CONNECTIONS, TAKEN, Load, anonymous_bytes, texts
+from bench.tables import markdown
 from falconq_cluster.client import AsyncClient, Client, Job, NewMessage
 
 KEPT = {"keepOutcomeMs": 86_400_000}
@@ -88,13 +87,14 @@ def _real_jobs(rounds: int, seconds: float) -> Iterator[str]:
     def work(seconds: float, *, is_real: bool) -> Load:
         return asyncio.run(_end_to_end(nodes, seconds, is_real=is_real))
 
-    yield "| published singly, and handled | per second | CPU of three nodes for each, µs |\n|---|---:|---:|"
+    rows = []
     with running(FalconQ) as nodes:
         works = partial(work, is_real=False), partial(work, is_real=True)
         turns = [[nodes.measure(each, seconds) for each in works] for _ in range(rounds)]
     for title, side in zip(("plain messages", "real jobs"), zip(*turns, strict=True), strict=True):
         rate, cost = (statistics.median(turn[name] for turn in side) for name in ("rate", "cost"))
-        yield f"| {title} | {rate:,.0f} | {cost:.0f} |"
+        rows.append((title, f"{rate:,.0f}", f"{cost:.0f}"))
+    yield markdown(("published singly, and handled", "per second", "CPU of three nodes for each, µs"), rows)
 
 
 WORKS: dict[str, Callable[[FalconQ, Fields, float], Load]] = {
@@ -107,7 +107,7 @@ WORKS: dict[str, Callable[[FalconQ, Fields, float], Load]] = {
 
 
 def _costs(rounds: int, seconds: float) -> Iterator[str]:
-    yield "| CPU of three nodes per message, µs | plain | kept | ratio |\n|---|---:|---:|---:|"
+    rows = []
     with running(FalconQ) as plain, running(FalconQ) as kept:
         sides: tuple[tuple[FalconQ, Fields], ...] = ((plain, {}), (kept, KEPT))
         for title, work in WORKS.items():
@@ -116,12 +116,13 @@ def _costs(rounds: int, seconds: float) -> Iterator[str]:
                 for _ in range(rounds)
             ]
             usual, keeping = (statistics.median(side) for side in zip(*turns, strict=True))
-            yield f"| {title} | {usual:.1f} | {keeping:.1f} | {keeping / usual:.2f} |"
+            rows.append((title, f"{usual:.1f}", f"{keeping:.1f}", f"{keeping / usual:.2f}"))
+    yield markdown(("CPU of three nodes per message, µs", "plain", "kept", "ratio"), rows)
 
 
 def _memory() -> Iterator[str]:
     """Every job is acknowledged and its message removed, so that only its outcome stays."""
-    yield "| kept outcomes | anonymous memory of the largest node, MiB |\n|---:|---:|"
+    rows = []
     with running(FalconQ) as nodes, Client(nodes.url) as client:
         client.put_topic("bench", {"retention": {"acked": True}, "maxInFlight": 50_000})
         client.put_consumer("bench", f"{WORKERS}-0")
@@ -130,12 +131,9 @@ def _memory() -> Iterator[str]:
                 _batches(nodes, KEPT, 1)
             while client.consumer("bench", f"{WORKERS}-0").lag_count:
                 nodes.pull(TAKEN, 8, DRAIN_SECONDS, consumer=WORKERS)
-            yield f"| {nodes.backlog():,} | {max(anonymous_mib(each.pid) for each in nodes.processes.values()):.0f} |"
-
-
-def anonymous_mib(pid: int) -> float:
-    """Leaves out the store's files, which are mapped into memory."""
-    return int(re.findall(r"RssAnon:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) / 1024
+            largest_mib = max(anonymous_bytes(each.pid) for each in nodes.processes.values()) / 2**20
+            rows.append((f"{nodes.backlog():,}", f"{largest_mib:.0f}"))
+    yield markdown(("kept outcomes", "anonymous memory of the largest node, MiB"), rows, texts=0)
 
 
 def measure(rounds: int, seconds: float) -> Iterator[str]:

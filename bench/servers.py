@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
+import psutil
+
 T = TypeVar("T")
 
 PUBLISH, SEQUENTIAL = "single publishes, 64 connections", "one publish after the other"
@@ -59,6 +61,12 @@ def own_busy_s() -> float:
 def process_busy_s(pid: int) -> float:
     """Returns the time on the CPU clock of a process. The ticks in `/proc` are too coarse for a short turn."""
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def anonymous_bytes(pid: int | None = None) -> int:
+    """Returns the resident memory of a process, or of this one, without mapped files such as the store's."""
+    memory = psutil.Process(pid).memory_info()
+    return memory.rss - memory.shared
 
 
 class Servers(ABC):
@@ -135,19 +143,19 @@ class Servers(ABC):
             process.wait()
         self.processes.clear()
 
-    def owns(self, pid: str, status: Sequence[str]) -> bool:  # noqa: ARG002
-        """Whether a process is part of a server. `status` has the fields after its name in `/proc/PID/stat`."""
-        return any(process.pid == int(status[3]) for process in self.processes.values())
+    def owns(self, process: psutil.Process) -> bool:
+        """Whether a process is part of a server."""
+        session = os.getsid(process.pid)
+        return any(each.pid == session for each in self.processes.values())
 
     def busy_s(self) -> float:
         """Returns the CPU time of all servers and their children so far."""
         busy_s = 0.0
-        for file in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(OSError):
-                fields = file.read_text().rpartition(")")[2].split()
-                if self.owns(file.parent.name, fields):
-                    busy_s += process_busy_s(int(file.parent.name))
-                    busy_s += (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+        for process in psutil.process_iter():
+            with suppress(OSError, psutil.Error):
+                if self.owns(process):
+                    times = process.cpu_times()
+                    busy_s += process_busy_s(process.pid) + times.children_user + times.children_system
         return busy_s
 
     def until(self, what: str, probe: Callable[[], T | None]) -> T:

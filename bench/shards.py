@@ -7,7 +7,6 @@ it a small machine of its own. This needs root. Every shard gets the same number
 from __future__ import annotations
 
 import json
-import os
 import statistics
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +14,13 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+import psutil
+
 from bench.compare import in_turns, running
 from bench.falconq import FalconQ
 from bench.load import request, wrk
 from bench.servers import MEMBERS, Figures, Load, texts
+from bench.tables import markdown
 from falconq_cluster.client import Client
 from tests.cluster.support.processes import free_ports
 
@@ -88,8 +90,8 @@ class Shards(FalconQ):
                 (cgroup / "cpu.max").write_text(f"{quota_us or 'max'} {PERIOD_US}")
 
     def _cpu_s(self) -> list[float]:
-        stats = (Path(f"/proc/{process.pid}/stat").read_text() for process in self.processes.values())
-        return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK") for stat in stats]
+        times = (psutil.Process(process.pid).cpu_times() for process in self.processes.values())
+        return [each.user + each.system for each in times]
 
     def run(self, seconds: float, *, loaded_count: int, is_relayed: bool, share: float | None) -> Figures:
         """Publishes to so many shards, through their own members or those of the next shard."""
@@ -155,14 +157,16 @@ def _tables(name: str, turns: Mapping[str, list[Figures]]) -> Iterator[str]:
     def median(title: str, figure: str) -> float:
         return statistics.median(turn[figure] for turn in turns[title])
 
-    yield f"\n| {name}, capped at {CORE_SHARE} cores | publishes/s | range | against 1 shard | CPU µs each |"
-    yield "|---|---:|---:|---:|---:|"
+    capped, uncapped = [], []
     for title in CAPPED:
         rate, rates = median(title, "rate"), [turn["rate"] for turn in turns[title]]
         growth, cost = rate / median("1 shard", "rate"), median(title, "cost")
-        yield f"| {title} | {rate:,.0f} | {min(rates):,.0f} to {max(rates):,.0f} | {growth:.2f} | {cost:.0f} |"
-    yield "\n| not capped | CPU µs each, all nodes | against direct | computed publishes/s with a core for each node |"
-    yield "|---|---:|---:|---:|"
+        spread = f"{min(rates):,.0f} to {max(rates):,.0f}"
+        capped.append((title, f"{rate:,.0f}", spread, f"{growth:.2f}", f"{cost:.0f}"))
     for title in UNCAPPED:
         cost, direct = median(title, "cost"), median("to one shard, direct", "cost")
-        yield f"| {title} | {cost:.0f} | {cost / direct:.2f} | {median(title, 'computed'):,.0f} |"
+        uncapped.append((title, f"{cost:.0f}", f"{cost / direct:.2f}", f"{median(title, 'computed'):,.0f}"))
+    heading = (f"{name}, capped at {CORE_SHARE} cores", "publishes/s", "range", "against 1 shard", "CPU µs each")
+    yield from ("", markdown(heading, capped))
+    computed = "computed publishes/s with a core for each node"
+    yield from ("", markdown(("not capped", "CPU µs each, all nodes", "against direct", computed), uncapped))

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 from pydantic import BaseModel
 
+from bench.tables import markdown
 from falconq_cluster.client import Client, Handlers, Queue
 from tests.cluster.support.single import single_node
 
@@ -141,15 +142,12 @@ def measure(rounds: int) -> str:
         # A full collection of the benchmarks' own modules would cost as much as half a turn, and fall into only some.
         gc.freeze()
         _warm_up, *results = [{title: turn() for title, turn in turns.items()} for _ in range(rounds + 1)]
-    lines = [
-        f"{rounds} turns of {MESSAGES_PER_TURN} messages of {len(msgspec.json.encode(ORDER)):,} bytes.\n",
-        "| message | µs for a publish | ratio | µs for a job | ratio |",
-        "|---|---:|---:|---:|---:|",
-    ]
+    rows = []
     for title in turns:
         cells = [title]
         for side in (0, 1):
             cells.append(f"{median(each[title][side] for each in results):.0f}")
             cells.append(f"{median(each[title][side] / each[BY_NAME][side] for each in results):.2f}")
-        lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
+        rows.append(cells)
+    table = markdown(("message", "µs for a publish", "ratio", "µs for a job", "ratio"), rows)
+    return f"{rounds} turns of {MESSAGES_PER_TURN} messages of {len(msgspec.json.encode(ORDER)):,} bytes.\n\n{table}"

@@ -11,9 +11,10 @@ from typing import Any
 
 import aiohttp
 
-from bench.outcomes import anonymous_mib
+from bench.servers import anonymous_bytes
 from bench.stalls.node import MeasuredNode
 from bench.stalls.states import HOUR_MS, Topic
+from bench.tables import Row, markdown
 
 REPLACEMENTS, KEYS, BATCH = 100_000, 1_000_000, 1000
 PARTS = 5
@@ -45,7 +46,7 @@ async def _publish(topic: Topic, numbers: range, fields: Callable[[int], dict[st
     return 1e6 * (topic.node.cpu_s() - began_s) / len(numbers)
 
 
-async def _replacements(node: MeasuredNode, count: int, *, delay_ms: int, is_paused: bool) -> str:
+async def _replacements(node: MeasuredNode, count: int, *, delay_ms: int, is_paused: bool) -> Row:
     """The paused consumer still needs an earlier message, so the topic can't be trimmed from its start."""
     title = ("delayed" if delay_ms else "stored") + (", with a paused consumer" if is_paused else "")
     topic = Topic(node, f"t{len(node.periods)}")
@@ -61,10 +62,10 @@ async def _replacements(node: MeasuredNode, count: int, *, delay_ms: int, is_pau
             await asyncio.sleep(UPKEEP_S if sizes else 0)
             stored = (await node.call("GET", topic.path))["stored"]
             sizes.append(stored["bytes"] + stored["outcomeBytes"])
-    return f"| {title} | {costs[0]:.0f} | {costs[-1]:.0f} | {sizes[0]:,}, then {sizes[-1]:,} | {period.step_ms:.0f} |"
+    return title, f"{costs[0]:.0f}", f"{costs[-1]:.0f}", f"{sizes[0]:,}, then {sizes[-1]:,}", f"{period.step_ms:.0f}"
 
 
-async def _keys(count: int, *, is_unique: bool) -> str:
+async def _keys(count: int, *, is_unique: bool) -> Row:
     title, size, memory = "each with a unique key" if is_unique else "plain", count // PARTS, []
     async with _running() as node:
         assert node.process.process is not None
@@ -75,24 +76,20 @@ async def _keys(count: int, *, is_unique: bool) -> str:
                     range(start, start + size),
                     lambda n: {"uniqueKey": f"doc-{n}"} if is_unique else {},
                 )
-                memory.append(f"{anonymous_mib(node.process.process.pid):.0f}")
-    return f"| {title} | {', '.join(memory)} | {cost:.0f} | {period.step_ms:.0f} |"
+                memory.append(f"{anonymous_bytes(node.process.process.pid) / 2**20:.0f}")
+    return title, ", ".join(memory), f"{cost:.0f}", f"{period.step_ms:.0f}"
 
 
 async def measure(scale: float) -> str:
     replacements, keys = round(REPLACEMENTS * scale), round(KEYS * scale)
-    lines = [
-        f"| {replacements:,} replacements | µs each, first fifth | last fifth | the topic's bytes | longest step, ms |",
-        "|---|---:|---:|---:|---:|",
-    ]
     async with _running() as node:
-        for delay_ms in (0, HOUR_MS):
-            lines += [
-                await _replacements(node, replacements, delay_ms=delay_ms, is_paused=each) for each in (False, True)
-            ]
-    lines += [
-        "",
-        f"| {keys:,} messages | anonymous MiB after each fifth | µs each, last fifth | longest step, ms |",
-        "|---|---|---:|---:|",
-    ]
-    return "\n".join([*lines, await _keys(keys, is_unique=False), await _keys(keys, is_unique=True)])
+        rows = [
+            await _replacements(node, replacements, delay_ms=delay_ms, is_paused=is_paused)
+            for delay_ms in (0, HOUR_MS)
+            for is_paused in (False, True)
+        ]
+    heading = ("µs each, first fifth", "last fifth", "the topic's bytes", "longest step, ms")
+    replaced = markdown((f"{replacements:,} replacements", *heading), rows)
+    rows = [await _keys(keys, is_unique=is_unique) for is_unique in (False, True)]
+    heading = (f"{keys:,} messages", "anonymous MiB after each fifth", "µs each, last fifth", "longest step, ms")
+    return f"{replaced}\n\n{markdown(heading, rows)}"

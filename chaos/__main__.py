@@ -12,7 +12,6 @@ from typing import Annotated
 import typer
 from rich.console import Console
 
-from chaos import summary as summaries
 from chaos import watch as watching
 from chaos.discovery import AccessError, Credentials, parse_nodes
 from chaos.judge.coverage import Requirements
@@ -203,6 +202,8 @@ def label(
 @app.command()
 def summary(runs: Annotated[list[Path], typer.Argument(help="Directories of runs.")]) -> None:
     """Summarise several runs as Markdown."""
+    from chaos import summary as summaries  # noqa: PLC0415 (The judge's image lacks its dependencies.)
+
     for line in summaries.summary(runs):
         console.print(line)
 

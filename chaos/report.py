@@ -54,7 +54,10 @@ def pause_tables(history: History) -> str:
 
 
 def timeline(history: History) -> str:
-    """Draws throughput, latency, faults and changes of leader as SVG."""
+    """Draws throughput, latency, faults and changes of leader as SVG.
+
+    The judge also runs on the nodes' own image, which has no library for charts.
+    """
     length = max(1, history.end - history.start)
     taken: list[list[float]] = [[] for _ in range(BUCKETS)]
     for publish in history.publishes.values():

@@ -6,6 +6,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from tabulate import tabulate
+
 from chaos.judge.coverage import leader_changes
 from chaos.judge.history import read_history
 from chaos.judge.operations import NANOSECONDS, History, fold
@@ -20,8 +22,7 @@ def summary(targets: Sequence[Path]) -> Iterator[str]:
     """Yields the lines of the summary. Each target is a run's directory."""
     classes: Figures = {}
     total, within = 0, 0
-    yield "| run | verdict | acknowledged | changes of leader | faults | minutes |"
-    yield "|---|---|---|---|---|---|"
+    runs = [["run", "verdict", "acknowledged", "changes of leader", "faults", "minutes"]]
     for target in _histories(targets):
         history = fold(read_history(target / "history.jsonl"))
         ends = sorted(publish.end for publish in history.publishes.values() if publish.end is not None)
@@ -34,17 +35,18 @@ def summary(targets: Sequence[Path]) -> Iterator[str]:
         minutes = (history.end - history.start) / NANOSECONDS / 60
         kind = (target / "verdict").read_text()
         changes, faults = leader_changes(history), len(history.faults)
-        yield f"| {target.name} | {kind} | {len(ends):,} | {changes} | {faults} | {minutes:.0f} |"
+        runs.append([target.name, kind, f"{len(ends):,}", str(changes), str(faults), f"{minutes:.0f}"])
+    yield from markdown(runs)
     yield ""
     yield f"Together {total:,} acknowledged publishes, {within:,} of them while a fault was on."
     yield ""
-    yield "| class of faults | client | faults | acknowledged within | p50 | p99 | longest |"
-    yield "|---|---|---|---|---|---|---|"
+    rows = [["class of faults", "client", "faults", "acknowledged within", "p50", "p99", "longest"]]
     for (mode, meter), found in sorted(classes.items(), key=lambda item: item[0][0]):
         silent = sorted(silence for silence, _ in found)
         met = sum(count for _, count in found)
         half, most = percentile(silent, 50), percentile(silent, 99)
-        yield f"| {mode} | {meter} | {len(found)} | {met:,} | {half:.2f} s | {most:.2f} s | {silent[-1]:.2f} s |"
+        rows.append([mode, meter, str(len(found)), f"{met:,}", *(f"{each:.2f} s" for each in (half, most, silent[-1]))])
+    yield from markdown(rows)
 
 
 def _histories(runs: Sequence[Path]) -> Iterator[Path]:
@@ -63,8 +65,6 @@ def _within(history: History, ends: list[int]) -> int:
     return count
 
 
-def markdown(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yields the lines of a table with aligned columns. The first row is its heading."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for cells in (rows[0], ["-" * width for width in widths], *rows[1:]):
-        yield f"| {' | '.join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True))} |"
+def markdown(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Returns the lines of a table. The first row is its heading."""
+    return tabulate(rows, headers="firstrow", tablefmt="github", disable_numparse=True).splitlines()

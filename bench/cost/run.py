@@ -8,6 +8,7 @@ import sys
 from bench.cost import counting
 from bench.cost.paths import PATHS
 from bench.cost.recorded import GROWTH_MAX, Recorded
+from bench.tables import markdown
 
 
 def measure(only: str, against: str | None, *, records: bool, reason: str) -> tuple[str, bool]:
@@ -21,13 +22,12 @@ def measure(only: str, against: str | None, *, records: bool, reason: str) -> tu
     ratios = {name: own[name] / others[recorded.reference][name] for name in names}
 
     columns = ["path", "work", *revisions, "this tree", *(f"against {each}" for each in revisions), "against recorded"]
-    rows = [columns, ["---", "---", *["---:"] * (len(columns) - 2)]]
+    rows = []
     for name in names:
         counts = [each[name] for each in others.values()]
         figures = [f"{count:,.0f}" for count in (*counts, own[name])] + [f"{own[name] / each:.3f}" for each in counts]
         rows.append([name, PATHS[name].title, *figures, f"{100 * recorded.growth(name, ratios[name]):+.1f} %"])
-    lines = ["Instructions for a message, of three nodes and their clients:", ""]
-    lines += [f"| {' | '.join(row)} |" for row in rows]
+    lines = ["Instructions for a message, of three nodes and their clients:", "", markdown(columns, rows, texts=2)]
 
     if records:
         recorded.update(ratios, reason)

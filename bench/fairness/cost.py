@@ -10,6 +10,7 @@ from bench.compare import running
 from bench.falconq import MESSAGES, FalconQ
 from bench.load import post
 from bench.servers import BATCH, BATCH_CONNECTIONS, CONNECTIONS, TAKEN, Load, texts
+from bench.tables import markdown
 from falconq_cluster.client import Client
 
 KEY_COUNT = 100
@@ -56,7 +57,7 @@ def _cost_us(nodes: FalconQ, work: Callable[[FalconQ, float], Load], seconds: fl
 
 
 def measure(rounds: int, seconds: float) -> Iterator[str]:
-    yield "| CPU of three nodes per message, µs | plain | fair | ratio |\n|---|---:|---:|---:|"
+    rows = []
     with running(FalconQ) as plain, running(FalconQ) as fair:
         for nodes, fairness in ((plain, "none"), (fair, "key")):
             with Client(nodes.url) as client:
@@ -65,4 +66,5 @@ def measure(rounds: int, seconds: float) -> Iterator[str]:
         for title, work in WORKS.items():
             turns = [[_cost_us(nodes, work, seconds) for nodes in (plain, fair)] for _ in range(rounds)]
             usual, with_turns = (statistics.median(side) for side in zip(*turns, strict=True))
-            yield f"| {title} | {usual:.1f} | {with_turns:.1f} | {with_turns / usual:.2f} |"
+            rows.append((title, f"{usual:.1f}", f"{with_turns:.1f}", f"{with_turns / usual:.2f}"))
+    yield markdown(("CPU of three nodes per message, µs", "plain", "fair", "ratio"), rows)

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.fairness.scale import MILLION, private_mb
+from bench.tables import markdown
 from falconq_cluster.client import Client, Nack, NewMessage
 from tests.cluster.support.processes import Node
 from tests.cluster.support.single import single_node
@@ -45,8 +46,7 @@ def _fail(client: Client, count: int) -> None:
 
 
 def failures() -> Iterator[str]:
-    yield "| failed messages of one key | another key is delivery, natively | through SQS | memory, MB |"
-    yield "|---:|---:|---:|---:|"
+    rows = []
     with _queue() as (node, client, queue):
         queue.send_message(MessageBody="broken", MessageGroupId="broken")
         for added in (MILLION // 10, MILLION - MILLION // 10):
@@ -56,12 +56,13 @@ def failures() -> Iterator[str]:
             native = [client.pull(TOPIC, CONSUMER)[0].partition_key for _ in range(10)].index("quiet") + 1
             queue.send_message(MessageBody="calm", MessageGroupId="calm")
             through_sqs = [each["Body"] for each in queue.receive()].index("calm") + 1
-            yield f"| {waiting:,} | {native} | {through_sqs} | {private_mb(node.process.pid):.0f} |"
+            rows.append((f"{waiting:,}", native, through_sqs, f"{private_mb(node.process.pid):.0f}"))
+    heading = ("failed messages of one key", "another key is delivery, natively", "through SQS", "memory, MB")
+    yield markdown(heading, rows, texts=0)
 
 
 def straggler() -> Iterator[str]:
-    yield "| passed behind a hidden message | largest store | store at the end | seconds until then |"
-    yield "|---:|---:|---:|---:|"
+    heading = ("passed behind a hidden message", "largest store", "store at the end", "seconds until then")
     with _queue() as (node, client, queue):
         queue.send_message(MessageBody="slow")
         queue.receive()
@@ -74,5 +75,5 @@ def straggler() -> Iterator[str]:
             largest = max(largest, node.store_bytes())
         ended = time.monotonic()
         wait_for("the store has shrunk", lambda: client.topic(TOPIC).stored_count == 1 and node.store_bytes() < 10**8)
-        sizes = " | ".join(f"{size / 10**6:,.0f} MB" for size in (PASSED_BYTES, largest, node.store_bytes()))
-        yield f"| {sizes} | {time.monotonic() - ended:.0f} |"
+        sizes = [f"{size / 10**6:,.0f} MB" for size in (PASSED_BYTES, largest, node.store_bytes())]
+        yield markdown(heading, [(*sizes, f"{time.monotonic() - ended:.0f}")], texts=0)

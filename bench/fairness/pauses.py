@@ -16,6 +16,7 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from bench.fairness.scale import BATCH, TURNS, machine_node, private_mb, pull_us
+from bench.tables import markdown
 from falconq_cluster.client import Client, Job, NewMessage, Postpone
 from falconq_cluster.machine.commands.consumers import PauseFor
 from tests.cluster.support.clients import Http
@@ -27,8 +28,7 @@ CALL_S, RETRY_AFTER_S, TURN_S = 0.04, 30, 5
 
 
 def many_keys() -> Iterator[str]:
-    yield "| paused keys with a job each | added memory, MB | added objects | pull 10 of other keys, µs per message |"
-    yield "|---:|---:|---:|---:|"
+    rows = []
     for count in (0, 100_000):
         with machine_node() as node:
             node.configure("key")
@@ -41,8 +41,10 @@ def many_keys() -> Iterator[str]:
             while not node.work(10):
                 pass
             node.entry_ms.clear()
-            added = f"{private_mb() - before[0]:.0f} | {sys.getallocatedblocks() - before[1]:,}"
-            yield f"| {count:,} | {added} | {statistics.median(pull_us(node, 10) for _ in range(TURNS)):.0f} |"
+            added = f"{private_mb() - before[0]:.0f}", f"{sys.getallocatedblocks() - before[1]:,}"
+            rows.append((f"{count:,}", *added, f"{statistics.median(pull_us(node, 10) for _ in range(TURNS)):.0f}"))
+    pulls = "pull 10 of other keys, µs per message"
+    yield markdown(("paused keys with a job each", "added memory, MB", "added objects", pulls), rows, texts=0)
 
 
 class Api(ThreadingHTTPServer):
@@ -114,14 +116,15 @@ def _turn(client: Client, topic: str, customers: range, nodes: Cluster | None = 
 
 
 def limited_api(rounds: int) -> Iterator[str]:
-    yield "| 50 of 100 customers | calls a second of each other customer | most calls within one pause |"
-    yield "|---|---:|---:|"
+    rows = []
     cases = {"have no jobs": range(0, CUSTOMERS, 2), "get 429": range(CUSTOMERS)}
     with tempfile.TemporaryDirectory() as directory, closing(Cluster(Path(directory), Http())) as nodes:
         nodes.start()
         with Client([node.url for node in nodes.nodes.values()]) as client:
             turns = [[_turn(client, f"t{n}-{len(each)}", each) for each in cases.values()] for n in range(rounds)]
             for title, found in zip(cases, zip(*turns, strict=True), strict=True):
-                yield f"| {title} | {statistics.median(rate for rate, _ in found):.2f} | {max(n for _, n in found)} |"
+                rows.append((title, f"{statistics.median(rate for rate, _ in found):.2f}", max(n for _, n in found)))
             rate, count = _turn(client, "killed", range(CUSTOMERS), nodes)
-            yield f"| get 429, and the leader is killed | {rate:.2f} | {count} |"
+            rows.append(("get 429, and the leader is killed", f"{rate:.2f}", count))
+    heading = ("50 of 100 customers", "calls a second of each other customer", "most calls within one pause")
+    yield markdown(heading, rows)

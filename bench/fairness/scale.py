@@ -9,8 +9,9 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import islice
-from pathlib import Path
 
+from bench.servers import anonymous_bytes
+from bench.tables import markdown
 from falconq_cluster.machine.commands.append import Append
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
 from falconq_cluster.machine.commands.codec import AnyOperation, Command, Result, encode_command, encode_entry
@@ -86,8 +87,7 @@ def machine_node() -> Iterator[Node]:
 
 
 def floods() -> Iterator[str]:
-    yield "| behind a million of one key | another key is delivery | entries to catch up | longest entry, ms |"
-    yield "|---|---:|---:|---:|"
+    rows = []
     cases = {
         "fair": ("key", "key", Ordering.NONE),
         "ordered": ("none", "none", Ordering.KEY),
@@ -101,13 +101,13 @@ def floods() -> Iterator[str]:
             entry_count = node.catch_up()
             node.publish(["quiet"])
             position = next(number for number in range(1, 1000) if node.work(1) == ["quiet"])
-            yield f"| {title} | {position} | {entry_count} | {max(node.entry_ms):.1f} |"
+            rows.append((title, position, entry_count, f"{max(node.entry_ms):.1f}"))
+    heading = ("behind a million of one key", "another key is delivery", "entries to catch up", "longest entry, ms")
+    yield markdown(heading, rows)
 
 
-def private_mb(pid: int | str = "self") -> float:
-    """Leaves out the store's mapped files, which the kernel takes back when it needs to."""
-    line = next(line for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("RssAnon"))
-    return int(line.split()[1]) / 1000
+def private_mb(pid: int | None = None) -> float:
+    return anonymous_bytes(pid) / 10**6
 
 
 def pull_us(node: Node, count: int) -> float:
@@ -117,10 +117,10 @@ def pull_us(node: Node, count: int) -> float:
 
 
 def many_keys() -> Iterator[str]:
-    yield "| keys | added memory, MB | added objects | entry p99, max, ms | pull 1, µs | pull 10, µs per message |"
-    yield "|---:|---:|---:|---:|---:|---:|"
+    pulls = ("pull 1, µs", "pull 10, µs per message")
+    heading = ("keys", "added memory, MB", "added objects", "entry p99, max, ms", *pulls)
     with ExitStack() as stack:
-        nodes, heads = [], []
+        nodes, rows = [], []
         for key_count in (100, 100_000, MILLION):
             before = private_mb(), sys.getallocatedblocks()
             node = stack.enter_context(machine_node())
@@ -129,9 +129,10 @@ def many_keys() -> Iterator[str]:
             node.catch_up()
             entry_ms = f"{statistics.quantiles(node.entry_ms, n=100)[-1]:.0f}, {max(node.entry_ms):.0f}"
             node.entry_ms.clear()
-            added = f"{private_mb() - before[0]:.0f} | {sys.getallocatedblocks() - before[1]:,}"
-            heads.append(f"| {key_count:,} | {added} | {entry_ms} |")
+            added = f"{private_mb() - before[0]:.0f}", f"{sys.getallocatedblocks() - before[1]:,}"
+            rows.append([f"{key_count:,}", *added, entry_ms])
             nodes.append(node)
         turns = [[(pull_us(node, 1), pull_us(node, 10)) for node in nodes] for _ in range(TURNS)]
-        for head, costs in zip(heads, zip(*turns, strict=True), strict=True):
-            yield head + "".join(f" {statistics.median(side):.0f} |" for side in zip(*costs, strict=True))
+        for row, costs in zip(rows, zip(*turns, strict=True), strict=True):
+            row.extend(f"{statistics.median(side):.0f}" for side in zip(*costs, strict=True))
+    yield markdown(heading, rows, texts=0)

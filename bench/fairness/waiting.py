@@ -10,13 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 from bench.compare import running
 from bench.falconq import ROOT, FalconQ
+from bench.tables import markdown
 from falconq_cluster.client import Client, NewMessage
+from falconq_cluster.units import format_duration
 
 FLOOD, FLOOD_COUNT = "acme", 2000
 QUIET, QUIET_ROUNDS, QUIET_PAUSE_S = ("birch", "cedar", "dune"), 20, 0.1
 WORKERS, JOB_S = 4, 0.01
 PICTURE = ROOT / "build" / "bench" / "fairness.svg"
-WIDTH, LEFT, RIGHT, ROW = 720, 150, 90, 24
 
 Waits = dict[str, list[float]]
 
@@ -54,37 +55,34 @@ def _run(url: str, fairness: str) -> Waits:
 
 
 def _shown(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
+    return format_duration(round(1000 * seconds))
 
 
-def _picture(runs: dict[str, Waits]) -> str:
-    longest = max(statistics.median(each) for waits in runs.values() for each in waits.values())
-    parts, y = [], 4
-    for fairness, waits in runs.items():
-        y += ROW + 6
-        parts.append(f'<text x="12" y="{y - 8}" font-weight="bold">Median wait with fairness: {fairness}</text>')
-        for tenant, seconds in waits.items():
-            median = statistics.median(seconds)
-            length = max((WIDTH - LEFT - RIGHT) * median / longest, 1.5)
-            colour = "#e4572e" if tenant == FLOOD else "#2e86ab"
-            parts += (
-                f'<text x="{LEFT - 10}" y="{y + 14}" text-anchor="end">{tenant}, {len(seconds):,} jobs</text>',
-                f'<rect x="{LEFT}" y="{y}" width="{length:.1f}" height="18" fill="{colour}"/>',
-                f'<text x="{LEFT + length + 8:.1f}" y="{y + 14}">{_shown(median)}</text>',
-            )
-            y += ROW
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y + 10}">'
-    ground = '<rect width="100%" height="100%" fill="#fff"/><g fill="#333" font-family="sans-serif" font-size="14">'
-    return "\n".join([head, ground, *parts, "</g></svg>\n"])
+def _draw(runs: dict[str, Waits]) -> None:
+    # The other benchmarks share this process, and would carry the library in each garbage collection.
+    from matplotlib.figure import Figure  # noqa: PLC0415
+
+    figure = Figure(figsize=(7.5, 3.5), layout="constrained")
+    for axes, (fairness, waits) in zip(figure.subplots(len(runs), sharex=True), runs.items(), strict=True):
+        labels = [f"{tenant}, {len(seconds):,} jobs" for tenant, seconds in waits.items()]
+        medians = [statistics.median(seconds) for seconds in waits.values()]
+        bars = axes.barh(labels, medians, color=["#e4572e" if tenant == FLOOD else "#2e86ab" for tenant in waits])
+        axes.bar_label(bars, list(map(_shown, medians)), padding=4)
+        axes.set_title(f"Median wait with fairness: {fairness}", loc="left")
+        axes.invert_yaxis()
+        axes.margins(x=0.1)
+    figure.supxlabel("seconds", fontsize="medium")
+    figure.savefig(PICTURE)
 
 
 def measure() -> Iterator[str]:
     with running(FalconQ) as nodes:
         runs = {fairness: _run(nodes.url, fairness) for fairness in ("none", "key")}
     PICTURE.parent.mkdir(parents=True, exist_ok=True)
-    PICTURE.write_text(_picture(runs))
-    yield "| median and longest wait | without fairness | with fairness |\n|---|---:|---:|"
+    _draw(runs)
+    rows = []
     for tenant in (FLOOD, *QUIET):
         cells = (f"{_shown(statistics.median(each[tenant]))}, {_shown(max(each[tenant]))}" for each in runs.values())
-        yield f"| {tenant} | {' | '.join(cells)} |"
+        rows.append((tenant, *cells))
+    yield markdown(("median and longest wait", "without fairness", "with fairness"), rows)
     yield f"\nThe picture is {PICTURE.relative_to(ROOT)}."

@@ -7,15 +7,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from bench.overload.clients import Slice
+from bench.tables import Row
 
 SLICE_SECONDS = 0.5
 FACTOR_MAX = 5
 RECOVERY_SECONDS_MAX = 3
 MEMORY_MB_MAX = 512
 """What a pod of the manifests requests."""
-HEAD = (
-    "| load | p99 unloaded | p99 overloaded | factor | accepted/s | refused/s | unsent/s | elections "
-    "| memory | recovered after |\n" + "|---:" * 10 + "|"
+HEADING = (
+    *("load", "p99 unloaded", "p99 overloaded", "factor", "accepted/s", "refused/s", "unsent/s", "elections"),
+    *("memory", "recovered after", "missed"),
 )
 
 
@@ -68,11 +69,17 @@ class Run:
         }
         return [name for name, is_kept in kept.items() if not is_kept]
 
-    def row(self) -> str:
+    def row(self) -> Row:
         counts = [(len(part.accepted_ms), part.refused_count, part.unsent_count) for part in self.overload]
-        rates = " | ".join(f"{sum(each) / len(each) / SLICE_SECONDS:,.0f}" for each in zip(*counts, strict=True))
+        rates = (f"{sum(each) / len(each) / SLICE_SECONDS:,.0f}" for each in zip(*counts, strict=True))
         return (
-            f"| {self.title} | {p99_ms(self.calm):.1f} ms | {p99_ms(self.overload):,.1f} ms "
-            f"| {self.factor:.1f} | {rates} | {self.elections_count} "
-            f"| {self.memory_mb:.0f} MB | {self.recovery_s:g} s |"
+            self.title,
+            f"{p99_ms(self.calm):.1f} ms",
+            f"{p99_ms(self.overload):,.1f} ms",
+            f"{self.factor:.1f}",
+            *rates,
+            self.elections_count,
+            f"{self.memory_mb:.0f} MB",
+            f"{self.recovery_s:g} s",
+            ", ".join(self.missed()),
         )

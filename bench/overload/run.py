@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import re
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
+import psutil
+
 from bench.overload.clients import MESSAGE, Publishers, Slice, SlowClients, post
-from bench.overload.figures import HEAD, SLICE_SECONDS, Run
+from bench.overload.figures import HEADING, SLICE_SECONDS, Run
+from bench.tables import markdown
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node
@@ -80,13 +82,14 @@ async def run(title: str, request: bytes, *, rate: float, overload_s: float) -> 
 
 def rss_mb(node: Node) -> float:
     assert node.process is not None
-    return int(re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[0]) / 1024
+    return psutil.Process(node.process.pid).memory_info().rss / 2**20
 
 
 def measure(overload_s: float) -> Iterator[str]:
     gc.disable()  # Its pauses would count as the cluster's.
-    yield HEAD
+    rows = []
     for title, (request, connections_count) in KINDS.items():
         rate = asyncio.run(saturating_rate(request, connections_count))
         result = asyncio.run(run(title, request, rate=rate, overload_s=overload_s))
-        yield result.row() + "".join(f" missed: {name}" for name in result.missed())
+        rows.append(result.row())
+    yield markdown(HEADING, rows)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import psycopg
 
 from bench.servers import Load, Servers
@@ -31,9 +32,9 @@ class Postgres(Servers):
     def release(self) -> str:
         return self._release
 
-    def owns(self, pid: str, status: Sequence[str]) -> bool:
+    def owns(self, process: psutil.Process) -> bool:
         """Each child of PostgreSQL has a session of its own."""
-        return self._pid in (pid, status[1])
+        return self._pid in (str(process.pid), str(process.ppid()))
 
     def works(self) -> Mapping[str, Callable[[float], Load]]:
         return {}

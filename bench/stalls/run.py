@@ -26,6 +26,7 @@ from bench.stalls.meter import RECORDED_MS_MIN
 from bench.stalls.node import OTHER_SHARD, MeasuredNode, Period, Request, Response
 from bench.stalls.snapshots import install_snapshots
 from bench.stalls.states import CONSUMER, STATES, Topic
+from bench.tables import markdown
 from falconq_cluster.sqs.endpoint import SqsEndpoint
 from tests.cluster.support.waiting import until
 
@@ -199,10 +200,7 @@ def report(periods: Sequence[Period], options: Options) -> str:
         f"The longest step took {longest[0].step_ms:.0f} ms of CPU time.",
         f"Of {len(periods)} periods, {stalled_count} had a step of more than {STEP_MS_MAX} ms.",
         "",
-        "| longest step, ms | during | responses | cause |",
-        "|---:|---|---|---|",
     ]
     shown = [each for each in longest[: max(SHOWN, stalled_count)] if each.step_ms >= RECORDED_MS_MIN]
-    return "\n".join(
-        [*lines, *(f"| {each.step_ms:.0f} | {each.title} | {each.note} | {each.cause} |" for each in shown)]
-    )
+    rows = [(f"{each.step_ms:.0f}", each.title, each.note, each.cause) for each in shown]
+    return "\n".join([*lines, markdown(("longest step, ms", "during", "responses", "cause"), rows, texts=4)])

@@ -30,6 +30,7 @@ from bench.compare import FAILED, noting_failure, ratio, running, shown, total
 from bench.falconq import FalconQ
 from bench.peers.redis import Redis
 from bench.servers import Figures, texts
+from bench.tables import markdown
 from falconq_cluster.client import Client
 from falconq_cluster.client.workers.options import CONCURRENCY
 from tests.clients import typescript
@@ -163,5 +164,4 @@ def report(results: dict[str, dict[Work, list[Figures]]]) -> str:
         "its maximum": figure(SHORT, "longest"),
         "its maximum without leasing ahead": figure(NOT_AHEAD, "longest"),
     }
-    lines = [f"| one worker process | {' | '.join(results)} |", f"|---|{'---:|' * len(results)}"]
-    return "\n".join(lines + [f"| {label} | {' | '.join(cells)} |" for label, cells in rows.items() if any(cells)])
+    return markdown(("one worker process", *results), [(label, *cells) for label, cells in rows.items() if any(cells)])

@@ -17,6 +17,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+import psutil
+
 PREFIX = "falconq-chaos-"
 SUBNET = "10.77.0"
 CLIENT = "client"
@@ -139,7 +141,7 @@ def clean(directory: Path) -> None:
         for pid in (group / "cgroup.procs").read_text().split():
             (CGROUP / "cgroup.procs").write_text(pid)
         group.rmdir()
-    mounted = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
+    mounted = [each.mountpoint for each in psutil.disk_partitions(all=True)]
     for path in mounted:
         if path.startswith(f"{directory}/"):
             command("umount", "--lazy", path, is_checked=False)
@@ -151,7 +153,7 @@ def clean_all() -> None:
     for directory in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
         owner = directory / OWNER
         pid = owner.read_text() if owner.exists() else ""
-        if not pid or not Path(f"/proc/{pid}").exists():
+        if not pid or not psutil.pid_exists(int(pid)):
             clean(directory)
 
 

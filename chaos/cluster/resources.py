@@ -1,6 +1,6 @@
 """Samples and draws the nodes' use of memory, disk space and file descriptors.
 
-Samples come from `/proc` and the data directories, so they cost the nodes nothing. A node that is down has no sample.
+Samples come from psutil and the data directories, so they cost the nodes nothing. A node that is down has no sample.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ import subprocess
 import time
 from collections.abc import Callable, Sequence
 from html import escape
+from io import StringIO
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+import psutil
+
 PERIOD_SECONDS = 1.0
-WIDTH, HEIGHT, LEFT, NAME_WIDTH = 1100, 140, 60, 80
-COLOURS = ("#2b59c3", "#e4572e", "#12722f", "#8a5a00", "#7b2d8b")
 MIB = 1 << 20
 
 
@@ -82,9 +83,9 @@ def _sample(node: Sampled, seconds: float) -> Sample | None:
         return None
     try:
         # `ip netns exec` and the other wrappers exec their command, so the started process is the node.
-        pages, mapped_pages = map(int, Path(f"/proc/{process.pid}/statm").read_text().split()[1:3])
-        descriptors = sum(1 for _ in Path(f"/proc/{process.pid}/fd").iterdir())
-    except (OSError, ValueError):
+        found = psutil.Process(process.pid)
+        memory, descriptors = found.memory_info(), found.num_fds()
+    except psutil.Error:
         return None
     sizes = _sizes(node.data)
     stores = _sizes(node.data / "store")
@@ -92,14 +93,14 @@ def _sample(node: Sampled, seconds: float) -> Sample | None:
     return Sample(
         seconds=seconds,
         node=node.name,
-        resident_bytes=pages * os.sysconf("SC_PAGE_SIZE"),
+        resident_bytes=memory.rss,
         file_bytes=sum(sizes.values()),
         file_count=len(sizes),
         descriptor_count=descriptors,
         journal_bytes=sum(_sizes(node.data / "journal").values()),
         store_bytes=in_use,
         snapshot_bytes=max(0, sum(stores.values()) - in_use),
-        anonymous_bytes=(pages - mapped_pages) * os.sysconf("SC_PAGE_SIZE"),
+        anonymous_bytes=memory.rss - memory.shared,
     )
 
 
@@ -157,21 +158,17 @@ def picture(samples: Sequence[Sample], value: Callable[[Sample], float]) -> str:
 
 def chart(points: Sequence[Point]) -> str:
     """Draws one line for each name, as SVG."""
-    length = max([1.0, *(point.seconds for point in points)])
-    top = max([1.0, *(point.value for point in points)])
-    size = f'viewBox="0 0 {WIDTH} {HEIGHT + 20}"'
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="system-ui,sans-serif" font-size="11" role="img">',
-        f'<text x="0" y="12">{top:,.0f}</text><text x="0" y="{HEIGHT}">0</text>',
-        f'<text x="{WIDTH - 50}" y="{HEIGHT + 16}" fill="#555">{length:.0f} s</text>',
-    ]
-    for number, name in enumerate(sorted({point.name for point in points})):
-        colour = COLOURS[number % len(COLOURS)]
-        line = " ".join(
-            f"{LEFT + point.seconds / length * (WIDTH - LEFT):.1f},{HEIGHT - point.value / top * (HEIGHT - 14):.1f}"
-            for point in points
-            if point.name == name
-        )
-        parts.append(f'<polyline fill="none" stroke="{colour}" stroke-width="1.4" points="{line}"/>')
-        parts.append(f'<text x="{LEFT + number * NAME_WIDTH}" y="{HEIGHT + 16}" fill="{colour}">{escape(name)}</text>')
-    return "".join(parts) + "</svg>"
+    from matplotlib.figure import Figure  # noqa: PLC0415 (It is slow to import, and needed only after a run.)
+
+    figure = Figure(figsize=(11, 2), layout="constrained")
+    axes = figure.subplots()
+    for name in sorted({point.name for point in points}):
+        line = [point for point in points if point.name == name]
+        axes.plot([point.seconds for point in line], [point.value for point in line], label=name)
+    axes.set(xlabel="seconds", xlim=(0, None), ylim=(0, None))
+    if points:
+        figure.legend(loc="outside right upper")
+    drawn = StringIO()
+    figure.savefig(drawn, format="svg")
+    text = drawn.getvalue()
+    return text[text.index("<svg") :]  # A page can't hold the XML declaration.

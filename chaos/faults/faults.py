@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from chaos.cluster.namespaces import Sandbox
 from chaos.cluster.pods import METHODS, Pod
 from chaos.durations import duration
@@ -271,7 +273,7 @@ def _times(pulse: dict[str, Any], seed: float) -> Iterator[tuple[float, float]]:
 
 
 def _is_stopped(process: subprocess.Popen[bytes]) -> bool:
-    return process.poll() is None and "\nState:\tT" in Path(f"/proc/{process.pid}/status").read_text()
+    return process.poll() is None and psutil.Process(process.pid).status() == psutil.STATUS_STOPPED
 
 
 def bytes_per_second(rate: str) -> float:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import signal
 import sys
 import time
@@ -16,6 +15,7 @@ from chaos.kube.aiming import WITHOUT_DAEMON, aimed, parts
 from chaos.kube.injection import GROUP, Injection
 from chaos.kube.judging import CHAOS, Judge, judge_of_component, own_judge
 from chaos.kube.target import FIRST_SHARD, ROLE_LABEL, Target
+from falconq_cluster.units import SECOND_MS, parse_duration_ms
 from k8s.deploy.kubectl import DeployError, Kubectl, Resource, output_of, parse, run
 
 KILLS = ("container-kill-leader", "pod-kill-leader", "container-kill", "pod-kill")
@@ -54,9 +54,7 @@ class Experiment:
 
 def duration(text: str) -> int:
     """Converts a time such as 300, 20m or 1m30s to seconds."""
-    if not re.fullmatch(r"\d+|(\d+[smh])+", text):
-        raise ValueError(text)
-    return sum(int(count) * {"m": 60, "h": 3600}.get(unit, 1) for count, unit in re.findall(r"(\d+)(\D?)", text))
+    return parse_duration_ms(text, unit_ms=SECOND_MS) // SECOND_MS
 
 
 def parse_options() -> argparse.Namespace:

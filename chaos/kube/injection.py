@@ -15,9 +15,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 
-from chaos.durations import duration
 from chaos.kube.aiming import faults_of
 from chaos.kube.target import POLL_SECONDS, Target
+from falconq_cluster.units import SECOND_MS, parse_duration_ms
 from k8s.deploy.kubectl import DeployError, Resource
 
 GROUP = "chaos-mesh.org"
@@ -63,7 +63,7 @@ def _end_s(fault: Resource) -> float | None:
     metadata = fault["metadata"]
     ends = [_seconds(metadata["deletionTimestamp"])] if "deletionTimestamp" in metadata else []
     if length := fault["spec"].get("duration"):
-        ends.append(_seconds(metadata["creationTimestamp"]) + duration(length))
+        ends.append(_seconds(metadata["creationTimestamp"]) + parse_duration_ms(length) / SECOND_MS)
     return min(ends, default=None)
 
 

@@ -81,10 +81,14 @@ def test_a_redelivery_of_rabbitmq_is_counted_although_its_header_is_longer() -> 
         assert wire.take(method(1, 60, 60, b"\3tag") + header + frame(3, 1, b"text")) == 1
 
 
+def unpadded(table):
+    return [" ".join(line.split()) for line in table.splitlines()]
+
+
 def test_a_table_has_the_mean_rates_and_an_empty_cell_for_what_a_server_lacks():
     turns = [{"rate": rate, "cost": 55.55, "load_cost": 7, "p50": 5, "p99": 12} for rate in (9000, 25000, 24000)]
-    lines = report({"ours": {PUBLISH: turns, PULL: turns[:1]}, "other": {PUBLISH: turns[1:2]}}).splitlines()
-    assert lines[2:4] == [f"| {PUBLISH} | 19,333 | 25,000 |  |", f"| {PULL} | 9,000 |  |  |"]
+    lines = unpadded(report({"ours": {PUBLISH: turns, PULL: turns[:1]}, "other": {PUBLISH: turns[1:2]}}))
+    assert lines[2:4] == [f"| {PUBLISH} | 19,333 | 25,000 | |", f"| {PULL} | 9,000 | | |"]
 
 
 def test_a_work_that_fails_costs_only_its_own_cell():
@@ -111,10 +115,10 @@ def test_a_work_that_fails_costs_only_its_own_cell():
         def fail_over(self):
             raise TimeoutError("no answer came")
 
-    lines = report(measure({"ours": Quick, "other": Failing}, 2, 1, "")).splitlines()
-    assert lines[3] == f"| {PULL} | 100 | failed |  |"
+    lines = unpadded(report(measure({"ours": Quick, "other": Failing}, 2, 1, "")))
+    assert lines[3] == f"| {PULL} | 100 | failed | |"
     assert lines[4].startswith(f"| {BATCHES} | 100 | 100 |")
-    assert lines[-1].endswith("| 5 | failed |  |")
+    assert lines[-1].endswith("| 5 | failed | |")
 
 
 def test_long_turns_and_kills_are_repeated_however_few_the_rounds_are():

@@ -25,7 +25,7 @@ def test_a_report_shows_faults_verdict_and_how_to_repeat_and_the_index_lists_it(
         for event in made.events:
             writer.write(event)
     (tmp_path / "two" / "verdict").write_text("valid")
-    lines = list(summary([tmp_path / "two"]))
+    lines = [" ".join(line.split()) for line in summary([tmp_path / "two"])]
     assert "| two | valid | 3 | 0 | 1 | 0 |" in lines
     assert "Together 3 acknowledged publishes, 1 of them while a fault was on." in lines
     assert "| PodChaos pod-kill | service | 1 | 1 | 2.00 s | 2.00 s | 2.00 s |" in lines

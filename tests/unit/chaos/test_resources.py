@@ -40,7 +40,7 @@ def test_the_highest_value_of_a_part_of_a_run_is_found():
 
 def test_a_picture_has_a_line_for_each_node_and_is_well_formed():
     page = ET.fromstring(f"<page>{pictures(SAMPLES)}</page>")
-    lines = page.findall(".//{*}polyline")
+    lines = page.findall(".//{*}path[@clip-path]")
     assert len(lines) == 2 * 2
-    assert all(len(line.attrib["points"].split()) == 10 for line in lines)
+    assert all(line.attrib["d"].count("L") == 9 for line in lines)
     assert pictures([]) == ""
