@@ -19,8 +19,7 @@ import typer
 
 from falconq_cluster import environment
 from falconq_cluster.cli import targets
-from falconq_cluster.cli.ignored_options import is_typed
-from falconq_cluster.cli.options import duration_option
+from falconq_cluster.cli.options import duration_option, is_typed
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, stop, warn
 from falconq_cluster.cli.targets import Target
 from falconq_cluster.errors import FalconQError, quoted
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
 TIMEOUT_S = 30.0
 TIMEOUT_S_MAX = 365 * 86_400
 COMPLETION_TIMEOUT_S = 1.0
-PANEL = "Connection options"
 URL_HELP = (
     f"Comma-separated addresses of nodes. Defaults to {environment.URL}, the current context, or a local cluster."
 )
@@ -197,16 +195,14 @@ def _target_of(ctx: typer.Context) -> Target:
     return targets.choose(url=given("url"), context=given("context"))
 
 
-Url = Annotated[str | None, typer.Option(envvar=environment.URL, metavar="URLS", help=URL_HELP, rich_help_panel=PANEL)]
+Url = Annotated[str | None, typer.Option(envvar=environment.URL, metavar="URLS", help=URL_HELP)]
 ContextName = Annotated[
     str | None,
-    typer.Option(
-        envvar=targets.CONTEXT, metavar="NAME", help=CONTEXT_HELP, autocompletion=targets.names, rich_help_panel=PANEL
-    ),
+    typer.Option(envvar=targets.CONTEXT, metavar="NAME", help=CONTEXT_HELP, autocompletion=targets.names),
 ]
 Timeout = Annotated[
     float,
-    duration_option("--timeout", "How long to retry a request.", least=0.1, rich_help_panel=PANEL),
+    duration_option("--timeout", "How long to retry a request.", least=0.1),
 ]
 
 

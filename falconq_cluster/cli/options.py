@@ -11,6 +11,13 @@ from falconq_cluster.units import SECOND_MS, parse_duration_ms, parse_size
 
 STANDARD_STREAM = Path("-")
 """This file name stands for stdin or stdout."""
+CLUSTER_OPTIONS = ("url", "context")
+"""These may also stand before the command's name."""
+
+
+def is_typed(ctx: Any, name: str) -> bool:
+    """Returns whether the parameter's value comes from the command line, and not from a variable or its default."""
+    return getattr(ctx.get_parameter_source(name), "name", None) == "COMMANDLINE"
 
 
 def _not_empty(text: str | None) -> str | None:

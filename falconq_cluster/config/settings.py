@@ -24,7 +24,6 @@ from falconq_cluster.config.shards import FIRST_SHARD
 from falconq_cluster.config.sources import (
     AddressesField,
     AddressField,
-    FromAllSources,
     HostsField,
     NameField,
     OriginsField,
@@ -34,14 +33,12 @@ from falconq_cluster.config.sources import (
     UrlField,
     load_from_all_sources,
 )
+from falconq_cluster.config.tuning import KIB, MIB, Tuning
 from falconq_cluster.defaults import RESERVE_PERCENT, RESERVE_PERCENT_MAX
 from falconq_cluster.tls import TlsFiles
 
-KIB = 1024
-MIB = 1024 * KIB
 
-
-class Settings(FromAllSources):
+class Settings(Tuning):
     """All settings of one node."""
 
     # The node.
@@ -140,12 +137,6 @@ class Settings(FromAllSources):
     election_timeout_max_ms: int = Field(
         600, ge=51, description="Longest wait without a leader before an election. Each wait is random."
     )
-    alone_wait_ms: int = Field(
-        3000,
-        ge=0,
-        description="How long an empty node that lists only itself in `peers` waits before it forms a cluster. If it "
-        "has lost its disk, members that had joined it find it meanwhile.",
-    )
     sync_stall_ms: int = Field(
         800,
         ge=100,
@@ -157,18 +148,6 @@ class Settings(FromAllSources):
         ge=100,
         description="A follower stops serving while it applies entries this much later than the other members.",
     )
-    journal_segment_bytes: int = Field(
-        16 * MIB, ge=64 * KIB, description="Size of one journal file; at most 1/128 of the disk."
-    )
-    journal_cache_bytes: int = Field(
-        64 * MIB,
-        ge=MIB,
-        description="Memory for journal entries that are not applied yet, or that a follower still needs.",
-    )
-    journal_keep_entries: int = Field(
-        10_000, ge=1, description="Entries that stay in the journal after a flush, for followers that lag."
-    )
-    flush_entries: int = Field(50_000, ge=1, description="Applied entries after which the store is flushed.")
     journal_bytes_max: int = Field(
         256 * MIB,
         ge=MIB,
@@ -200,25 +179,6 @@ class Settings(FromAllSources):
         description="Free disk space below which new work is refused; at most a quarter of a disk of 192 MiB or more. "
         "Accepted work may use half of it.",
     )
-    leader_fallback_ms: int = Field(
-        1000, ge=200, description="A leader that hears from no majority for this long steps down."
-    )
-    snapshot_chunk_bytes: int = Field(256 * KIB, ge=4 * KIB, le=4 * MIB, description="Snapshot bytes per frame.")
-
-    # Connections between nodes.
-    frame_bytes_max: int = Field(
-        24 * MIB, ge=20 * MIB, description="Largest frame between nodes; a larger one closes the connection."
-    )
-    outbound_bytes_max: int = Field(
-        64 * MIB, ge=32 * MIB, description="Bytes queued for one peer before it is disconnected."
-    )
-    handshake_timeout_ms: int = Field(3000, ge=100, description="Time for a connection between nodes to authenticate.")
-    connect_timeout_ms: int = Field(
-        1000, ge=50, description="Time for resolving a peer's name, and for connecting to it."
-    )
-    peer_idle_timeout_ms: int = Field(
-        3000, ge=500, description="A connection between nodes that is silent for this time is closed."
-    )
 
     # Shards.
     shard: NameField = Field(FIRST_SHARD, description="Name of the shard that this node is a member of.")
@@ -244,21 +204,9 @@ class Settings(FromAllSources):
 
     # Broker.
     command_bytes_max: int = Field(MIB, ge=4 * KIB, le=4 * MIB, description="Bytes of operations in one log entry.")
-    command_operations_max: int = Field(500, ge=1, le=1000, description="Operations in one log entry.")
-    outstanding_commands_max: int = Field(8, ge=1, description="Commands of this node that are not applied yet.")
-    outstanding_bytes_max: int = Field(
-        16 * MIB,
-        ge=4 * MIB,
-        le=32 * MIB,
-        description="Bytes of this node's commands that are not applied yet; at most 1/128 of the disk.",
-    )
     waiting_operations_max: int = Field(20_000, ge=1, description="Operations that wait to be sent (429 beyond it).")
     waiting_bytes_max: int = Field(64 * MIB, ge=MIB, description="Bytes of the operations that wait (429 beyond it).")
     pull_bytes_max: int = Field(4 * MIB, ge=64 * KIB, description="Message bytes in one consume or peek response.")
-    merge_count_max: int = Field(256, ge=1, le=10_000, description="Messages that share one record batch.")
-    merge_bytes_max: int = Field(
-        64 * KIB, ge=KIB, le=MIB, description="Bytes of the messages that share one record batch."
-    )
     polls_max: int = Field(10_000, ge=1, description="Consumes and pulls that wait for messages (429 beyond it).")
     polls_per_topic_max: int = Field(
         0, ge=0, description="Waiting consumes and pulls per topic (429 beyond it). 0 means no limit."
@@ -282,9 +230,6 @@ class Settings(FromAllSources):
     flow_steps_max: int = Field(
         100_000, ge=1, le=1_000_000, description="Steps of a flow that has a final job (412 beyond it)."
     )
-    flow_polls_percent: int = Field(
-        10, ge=1, le=100, description="Share of a node's time for counting the steps of large flows for their polls."
-    )
     schedules_max: int = Field(20_000, ge=0, description="Schedules in a shard (429 beyond it).")
     schedule_bytes_max: int = Field(64 * KIB, ge=KIB, le=MIB, description="Bytes of a schedule's message and headers.")
     schedule_late_ms_max: int = Field(
@@ -295,32 +240,8 @@ class Settings(FromAllSources):
         ge=0,
         description="How long a cron schedule may stay silent after the clock was set back, so that no run repeats.",
     )
-    index_waits_max: int = Field(10_000, ge=1, description="Requests that wait for an index (429 beyond it).")
-    fresh_wait_ms: int = Field(
-        1000,
-        ge=0,
-        description="How long a request waits to catch up with the leader before it uses what the node has. An empty "
-        "or negative response waits at least no_leader_wait_ms, and then becomes a 503.",
-    )
-    expiry_allowance_ms: int = Field(
-        250, ge=0, description="Time that an operation stays valid after its client's deadline, because clocks differ."
-    )
-    resend_ms: int = Field(1000, ge=50, description="Commands without progress for this time are sent again.")
-    open_retry_ms: int = Field(500, ge=50, description="Wait before a node retries opening its session.")
-    trim_interval_ms: int = Field(
-        20,
-        ge=1,
-        description="Shortest time between two commands that erase up to 500 keys of removed messages each, or end "
-        "what has expired.",
-    )
     stream_heartbeat_ms: int = Field(
         10_000, ge=100, le=60_000, description="An event stream that is silent for this long gets a comment."
-    )
-    cut_off_wait_ms: int = Field(
-        350,
-        ge=50,
-        description="A node that misses its leader or its followers, and gets no answer from a majority for this long, "
-        "ends all waits with 503 or 504.",
     )
     no_leader_wait_ms: int = Field(
         5000, ge=0, description="How long a write or linearizable read waits for a leader before 503."
@@ -394,28 +315,11 @@ class Settings(FromAllSources):
         10_000, ge=1, description="Open client connections. Further ones get 503, except for probes."
     )
     requests_max: int = Field(10_000, ge=1, description="Requests in progress, not counting probes (429 beyond it).")
-    client_probes_per_second: int = Field(
-        200, ge=1, description="About how often all waiting clients together may probe /livez each second."
-    )
     publishes_max: int = Field(
         0, ge=0, description="Publishes in progress, counted once for each KiB (429 beyond it). 0 means no limit."
     )
     publish_wait_ms_max: int = Field(
         1_000, ge=0, description="Time a publish may queue behind others (429 beyond it). 0 means no limit."
-    )
-    heavy_requests_max: int = Field(
-        8,
-        ge=1,
-        le=1000,
-        description="Batches and large reads that one iteration of the event loop works on; others wait.",
-    )
-    full_gc_interval_ms: int = Field(
-        900_000,
-        ge=1000,
-        description="Shortest time between two full garbage collections of a node that grows.",
-    )
-    request_work_ms_max: int = Field(
-        10, ge=1, description="Time that one iteration of the event loop gives to requests; others wait for the next."
     )
     request_buffer_bytes_max: int = Field(
         64 * MIB, ge=MIB, description="Bytes of requests that arrive or are in progress, on all ports (429 beyond it)."
@@ -456,16 +360,12 @@ class Settings(FromAllSources):
         le=100_000,
         description="Consumers with metrics of their own; the others are added up. A fifth as many have histograms.",
     )
-    history_series_max: int = Field(
-        1000, ge=0, le=100_000, description="Busy topics and consumers that have their own 15 minutes of rates."
-    )
     workers_max: int = Field(
         10_000, ge=0, le=100_000, description="Named workers that a node remembers, one for each of their consumers."
     )
     long_job_ms: int = Field(
         300_000, ge=0, description="A job that runs this long, and far longer than usual, needs attention. 0 is never."
     )
-    watchers_max: int = Field(64, ge=0, description="Open streams of the overview and of cluster events on a node.")
     slow_request_ms: int = Field(
         1000, ge=0, description="Slower requests are logged with their timings. 0 turns this off."
     )

@@ -98,15 +98,6 @@ def run(
         return supervisor.run()
 
 
-class _LastValue(argparse.Action):
-    """Stores an option's value, and warns if it replaces an earlier one, as the full `falconq` command does."""
-
-    def __call__(self, _: object, namespace: argparse.Namespace, values: object, option_string: object = None) -> None:
-        if getattr(namespace, self.dest, values) != values:
-            sys.stderr.write(f"falconq: {option_string} is given again, and only the last one is used\n")
-        setattr(namespace, self.dest, values)
-
-
 def parser() -> argparse.ArgumentParser:
     """Returns a parser whose results are the arguments of `run`."""
     made = argparse.ArgumentParser(
@@ -131,7 +122,7 @@ def add_options(to: argparse.ArgumentParser) -> None:
         ("log_level", str, "LEVEL"),
     ):
         flag = f"--{name.replace('_', '-')}"
-        to.add_argument(flag, action=_LastValue, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
+        to.add_argument(flag, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
 
 
 def main(arguments: Sequence[str]) -> int:

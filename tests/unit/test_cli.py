@@ -17,17 +17,23 @@ from falconq_cluster.cli.commands.serve import main
 from falconq_cluster.cli.main import app
 from falconq_cluster.config.problems import SECRETS
 from falconq_cluster.config.settings import Settings
+from falconq_cluster.config.tuning import Tuning
 from falconq_cluster.storage.lock import DirectoryLock
 
 NARROW = {"COLUMNS": "200", "NO_COLOR": "1", "TERM": "dumb"}
 
 
-def test_every_setting_but_the_secrets_is_a_flag_of_serve() -> None:
+def test_the_whole_help_of_serve_has_every_setting_but_the_secrets_and_the_tuning_values() -> None:
     shown = CliRunner().invoke(app, ["serve", "--help-all"], env=NARROW)
     assert shown.exit_code == 0
     for name in Settings.model_fields:
         flag = "--" + name.replace("_", "-")
-        assert bool(re.search(rf"{flag}[ ,]", shown.output)) is (name not in SECRETS), flag
+        assert bool(re.search(rf"{flag}[ ,]", shown.output)) is (name not in {*SECRETS, *Tuning.model_fields}), flag
+
+
+def test_a_tuning_value_is_still_a_flag() -> None:
+    refused = CliRunner().invoke(app, ["serve", "--resend-ms", "1ms"])
+    assert (refused.exit_code, "resend" in refused.stderr) == (78, True)
 
 
 def test_a_setting_that_cannot_work_ends_the_start_with_78_and_a_sentence() -> None:

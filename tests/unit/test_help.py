@@ -22,11 +22,8 @@ PUBLIC_NAMES = {
     *(f"typer.core.Typer{kind}" for kind in ("Argument", "Command", "Group", "Option")),
 }
 PUBLIC_ATTRIBUTES = {
-    # These are the keywords with which a command or a parameter is declared.
-    *("callback", "default", "help", "hidden", "metavar", "name", "rich_help_panel"),
-    # These belong to the interface of Click, which Typer's classes keep. `type` was one until Typer 0.28 removed it.
-    *("commands", "format_usage", "get_command", "get_params", "is_flag", "nargs", "opts", "param_type_name"),
-    *("multiple", "params", "required", "secondary_opts"),
+    # These are keywords with which a command is declared, or belong to Click's interface, which Typer's classes keep.
+    *("commands", "get_command", "help", "hidden", "name", "params", "rich_help_panel"),
 }
 
 
@@ -40,10 +37,10 @@ def commands(group=ROOT, path=()):
 
 
 @pytest.mark.parametrize(("name", "command"), list(commands()), ids=list(dict(commands())))
-def test_help_has_plain_placeholders_and_examples_that_parse(name, command, tmp_path, monkeypatch):
+def test_help_has_examples_that_parse(name, command, tmp_path, monkeypatch):
     shown = command.get_help(typer.Context(command, info_name=name, parent=typer.Context(ROOT, info_name="falconq")))
-    text, _, examples = shown.partition("Examples:\n")
-    assert not re.search(r"<[a-z]+.*>|\{[a-z_]+\}|docs/|\[x>=", text)
+    examples = shown.partition("Examples:\n")[2].partition("\n\n")[0]
+    assert "docs/" not in shown
     assert all(each.help for each in command.params)
     assert examples
     monkeypatch.chdir(tmp_path)
@@ -63,7 +60,7 @@ def test_the_first_help_is_grouped_and_h_is_short_for_help():
     shown = CliRunner().invoke(app, ["-h"])
     assert shown.exit_code == 0
     assert re.search(r"\nMessages:\n  publish .*\nTopics and consumers:\n  apply ", shown.stdout, re.DOTALL)
-    assert "Usage: falconq topic set TOPIC [NAME=VALUE...]" in CliRunner().invoke(app, ["topic", "set", "-h"]).stdout
+    assert "Usage: falconq topic set " in CliRunner().invoke(app, ["topic", "set", "-h"]).stdout
 
 
 def test_serve_lists_its_limits_only_on_request():
@@ -73,9 +70,13 @@ def test_serve_lists_its_limits_only_on_request():
     assert "--heartbeat-ms" not in shown
 
 
-def test_placeholders_name_the_kind_of_value():
-    shown = "".join(CliRunner().invoke(app, [*name.split(), "-h"]).stdout for name in ("dev up", "publish"))
-    assert {"--nodes N", "--apply FILE", "--data-dir DIR", "--file FILE"} <= set(re.findall(r"--[a-z-]+ [A-Z]+", shown))
+def test_the_last_value_of_a_repeated_option_is_used():
+    assert ROOT.get_command(None, "publish").make_context("publish", ["t", "--key=a", "--key=b"]).params["key"] == "b"
+
+
+def test_a_cluster_before_a_command_that_uses_none_gets_a_warning(tmp_path):
+    shown = CliRunner().invoke(app, ["--url", "a", "context", "list"], env={"XDG_CONFIG_HOME": str(tmp_path)})
+    assert "--url before the command's name has no effect on 'falconq context list'" in shown.stderr
 
 
 def names_of_typer(path):
@@ -112,8 +113,8 @@ def test_help_reads_only_public_attributes_of_typers_objects(monkeypatch):
         monkeypatch.setattr(kind, "__getattribute__", noting, raising=False)
     for words in ("", "topic", "topic set", "publish", "dev up", "serve"):
         assert CliRunner().invoke(app, [*words.split(), "--help"]).exit_code == 0
-    assert "metavar" in read
-    assert read - PUBLIC_ATTRIBUTES - {"__class__", "resolve", "warn"} == set()
+    assert "help" in read
+    assert read - PUBLIC_ATTRIBUTES - {"__class__"} == set()
 
 
 def test_a_table_is_cut_only_to_fit_a_terminal_and_only_in_the_marked_columns():

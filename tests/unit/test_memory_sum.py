@@ -8,7 +8,8 @@ from pathlib import Path
 
 import yaml
 
-from falconq_cluster.config.settings import MIB, Settings
+from falconq_cluster.config.settings import Settings
+from falconq_cluster.config.tuning import MIB
 from falconq_cluster.storage.leveldb import LevelStore
 
 ROOT = Path(__file__).parents[2]

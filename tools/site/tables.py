@@ -16,6 +16,7 @@ from pydantic import SecretStr
 from falconq_cluster.broker.api.response import JSON
 from falconq_cluster.config.settings import Settings
 from falconq_cluster.config.sources import unit_of
+from falconq_cluster.config.tuning import Tuning
 from falconq_cluster.errors import ERROR_CODES
 from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.routes.openapi import TAGS, each_operation
@@ -90,16 +91,20 @@ def shown_value(name: str, value: object) -> str:
 
 
 def settings() -> dict[str, str]:
-    """Returns the table of each group of settings, by the group's comment."""
-    groups: dict[str, list[tuple[str, ...]]] = {}
+    """Returns the table of each group of settings, by the group's comment, and that of the tuning values."""
+    groups: dict[str, list[str]] = {"tuning": list(Tuning.model_fields)}
     for group, name in GROUP_OR_SETTING.findall(inspect.getsource(Settings)):
         if group:
-            rows = groups[group] = []
+            names = groups[group] = []
         else:
-            field = Settings.model_fields[name]
-            default = field.get_default(call_default_factory=True, validated_data={})
-            rows.append((f"`{name}`", shown_value(name, default), str(field.description)))
-    return {group: table(("setting", "default", "meaning"), rows) for group, rows in groups.items()}
+            names.append(name)
+    return {group: table(("setting", "default", "meaning"), map(_setting, names)) for group, names in groups.items()}
+
+
+def _setting(name: str) -> tuple[str, ...]:
+    field = Settings.model_fields[name]
+    default = field.get_default(call_default_factory=True, validated_data={})
+    return f"`{name}`", shown_value(name, default), str(field.description)
 
 
 def fixed_limits(*, of_requests: bool) -> str:

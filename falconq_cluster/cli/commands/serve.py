@@ -15,18 +15,20 @@ from typing import Annotated, Any, get_args
 
 import typer
 from pydantic.fields import FieldInfo
+from typer.core import TyperOption
 
 from falconq_cluster import environment
-from falconq_cluster.cli.help import App, Command
+from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.output import EXIT_USAGE, stop
 from falconq_cluster.config.problems import SECRETS
 from falconq_cluster.config.settings import Settings, load_settings
 from falconq_cluster.config.sources import unit_of
+from falconq_cluster.config.tuning import Tuning
 from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError
 
 LAST_BASIC_SETTING = "log_format"
-"""The settings after this one are limits, which only `--help-all` lists."""
+"""The settings after this one are limits, which only `--help-all` lists. No help lists the tuning values."""
 
 
 def _refuse_start(reason: str, *, node: str, code: int = EXIT_CONFIGURATION) -> typer.Exit:
@@ -48,22 +50,10 @@ def _is_read_by_programs(log_format: object = None) -> bool:
     return chosen == "json" or (chosen == "auto" and not sys.stderr.isatty())
 
 
-class _ServeCommand(Command):
-    def warn(self, ctx: Any, text: str) -> None:
-        """Writes the warning as JSON if the node's log is JSON, so that every line of that log can be parsed."""
-        if not _is_read_by_programs(ctx.params["log_format"]):
-            super().warn(ctx, text)
-            return
-        from falconq_cluster.telemetry import json_log
-
-        node = _raw_setting("node_id", ctx.params["node_id"]) or "n1"
-        json_log(sys.stderr).warning("option_ignored", reason=text, node=node)
-
-
 def application() -> App:
     """Returns a `falconq` command that has only `serve`."""
     app = App(name="falconq", callback=lambda: None, add_completion=False)
-    app.command(cls=_ServeCommand)(serve)
+    app.command()(serve)
     return app
 
 
@@ -90,7 +80,6 @@ def _flag(name: str, field: FieldInfo, *, is_limit: bool) -> inspect.Parameter:
         f"{flag}/--no-{flag[2:]}" if is_switch else flag,
         help=f"{field.description} ({', '.join(notes)})" if notes else field.description,
         metavar=_placeholder(name, field),
-        rich_help_panel="Limits and timeouts" if is_limit else "Node options",
         hidden=is_limit,
     )
     kind: Any = bool | None if is_switch else str | None
@@ -107,7 +96,9 @@ def _placeholder(name: str, field: FieldInfo) -> str:
 
 def _show_all(ctx: typer.Context, is_wanted: bool) -> None:  # noqa: FBT001 (Typer passes it by position)
     if is_wanted:
-        ctx.meta["help_all"] = True
+        for option in ctx.command.params:
+            if isinstance(option, TyperOption):
+                option.hidden = option.name in Tuning.model_fields
         typer.echo(ctx.get_help())
         raise typer.Exit
 
@@ -117,7 +108,7 @@ def _with_settings_as_flags(command: Callable[..., None]) -> Callable[..., None]
     is_limit, parameters = False, []
     for name, field in Settings.model_fields.items():
         if name not in SECRETS:
-            parameters.append(_flag(name, field, is_limit=is_limit))
+            parameters.append(_flag(name, field, is_limit=is_limit or name in Tuning.model_fields))
         is_limit = is_limit or name == LAST_BASIC_SETTING
     option = typer.Option("--help-all", callback=_show_all, is_eager=True, help="Also list all limits and timeouts.")
     parameters.append(

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.broker.api.pulls import PullRequest
 from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.config.settings import MIB
+from falconq_cluster.config.tuning import MIB
 from falconq_cluster.errors import FalconQError
 from tests.unit.broker import service_rig
 from tests.unit.broker.topics_rig import Rig
