@@ -307,7 +307,9 @@ groups:
           description: >-
             In the last ten minutes, at least one message was rejected by a worker, or failed as often as its topic or
             SQS queue allows. Such a job does not run again until you retry it.
-          runbook: Read the reasons with falconq dlq list. After fixing the cause, run falconq job retry TOPIC --status dead, or for an SQS queue falconq dlq redrive TOPIC.
+          runbook: >-
+            Read the reasons with falconq job list TOPIC --status dead. After fixing the cause, run falconq job retry
+            TOPIC --status dead.
       - alert: FalconQDeadLettersExpire
         expr: min by (namespace, job, topic) (min_over_time(falconq_topic_dead_letter_expiry_seconds[1m])) < 3 * 86400
         for: 5m
@@ -319,9 +321,9 @@ groups:
             In less than three days, a dead letter that nobody has retried or deleted will reach the topic's age limit
             and be deleted. It may be the only copy of a failed job.
           runbook: >-
-            Read the dead letters with falconq dlq list, and retry or delete them. To keep them until then, set
-            overflow=reject on the topic that the alert names. For an SQS dead-letter queue, raise its
-            MessageRetentionPeriod instead.
+            List the dead jobs with falconq job list --status dead and the topic that they came from, and end them with
+            falconq job retry or falconq job delete. To keep them until then, set overflow=reject on the topic that the
+            alert names. For an SQS dead-letter queue, raise its MessageRetentionPeriod instead.
       - alert: FalconQDeadLettersNearlyFull
         expr: max by (namespace, job, topic) (max_over_time(falconq_topic_dead_letter_fill_ratio[1m])) >= 0.5
         labels:

@@ -158,6 +158,7 @@ CLOCK_READERS = (
     "celery",
     "cli/message_check",
     "cli/commands/data_check",
+    "cli/commands/jobs",
     "cli/commands/publish",
     "cli/commands/shard_move",
     "supervisor",

@@ -61,7 +61,8 @@ MESSAGES = [
     Panel(
         "Moved to dead letters",
         {"messages": total("falconq_dead_letters_total")},
-        "Workers failed at these as often as the topic allows, or rejected them. `falconq dlq list` has the reasons.",
+        "Workers failed at these as often as the topic allows, or rejected them. "
+        "`falconq job list TOPIC --status dead` has the reasons.",
         "ops",
         alerts=("FalconQLagGrows",),
     ),

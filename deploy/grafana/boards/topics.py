@@ -246,7 +246,8 @@ SETTLED = [
     Panel(
         "Moved to dead letters",
         {"{{topic}}": largest(rate("falconq_topic_dead_letters_total", "topic", CHOSEN))},
-        "Workers failed at these as often as the topic allows, or rejected them. `falconq dlq list` has the reasons.",
+        "Workers failed at these as often as the topic allows, or rejected them. "
+        "`falconq job list TOPIC --status dead` has the reasons.",
         "ops",
         alerts=("FalconQDeadLetters",),
     ),

@@ -7,6 +7,7 @@ import itertools
 import json
 import pickle
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -15,6 +16,7 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
+from falconq_cluster.cli.output import EXIT_NOTHING
 from falconq_cluster.client import (
     AsyncClient,
     Client,
@@ -345,6 +347,73 @@ def test_the_commands_redrive_and_delete_only_the_selected_dead_letters(client, 
     falconq("dlq", "delete", topic, "--key", "d", "--yes")
     assert [each.message for each in client.dead_letters(topic).dead_letters] == ["e"]
     assert falconq("dlq", "delete", topic, "--all", "--yes").stdout == "deleted 1 dead letter\n"
+
+
+def kill(client, topic, consumer, count=10):
+    for each in client.pull(topic, consumer, count=count):
+        each.reject(f"bad {each.message}")
+
+
+def dead(client, topic, consumer):
+    return [each.message for each in client.jobs(topic, consumer, "dead")]
+
+
+def test_job_delete_asks_first_and_deletes_only_the_selected_dead_jobs_of_its_consumer(client, topic, falconq):
+    ids = [client.publish(topic, key, partition_key=key).id for key in "abcd"]
+    for consumer in ("c", "other"):
+        kill(client, topic, consumer)
+    waiting = client.publish(topic, "waiting").id
+    for words in (("c", ids[0]), ("c", "--status", "dead"), ("--all",)):
+        assert "nothing was changed" in falconq("job", "delete", topic, *words, code=EXIT_NOTHING).stderr
+    for words in ((), ("c",), ("c", "--all"), ("c", "--status", "waiting"), ("--status", "dead"), (ids[0],)):
+        falconq("job", "delete", topic, *words, "--yes", code=2)
+    assert dead(client, topic, "c") == list("abcd")
+
+    done = falconq("job", "delete", topic, "c", ids[0], waiting, "--yes", code=65)
+    assert (done.stdout, f"{waiting} was not deleted" in done.stderr) == ("deleted 1 dead job\n", True)
+    falconq("job", "delete", topic, "c", "--status", "dead", "--key", "b", "--yes")
+    falconq("job", "delete", topic, "c", "--status", "dead", "--error", "bad c", "--yes")
+    assert (dead(client, topic, "c"), dead(client, topic, "other")) == (["d"], list("abcd"))
+
+    client.delete_consumer(topic, "other")
+    assert falconq("job", "delete", topic, "--all", "--yes").stdout == "deleted 5 dead jobs\n"
+    assert [each.message for each in client.pull(topic, "c")] == ["waiting"]
+
+
+def test_job_delete_takes_the_id_of_the_publish_after_a_retry(client, topic, falconq):
+    job_id = client.publish(topic, "again").id
+    kill(client, topic, "c")
+    falconq("job", "retry", topic, job_id)
+    kill(client, topic, "c")
+    assert falconq("job", "delete", topic, job_id, "--yes").stdout == "deleted 1 dead job\n"
+    assert client.dead_letters(topic).dead_letters == []
+
+
+def test_job_retry_keeps_its_rate_its_filter_and_the_order(client, topic, falconq):
+    client.publish(topic, "spared", partition_key="other")
+    client.publish_batch(topic, [NewMessage(number, partition_key="acme") for number in range(22)])
+    kill(client, topic, "c", count=100)
+    began_s = time.monotonic()
+    done = falconq("job", "retry", topic, "--status", "dead", "--key", "acme", "--rate", "20", "--yes")
+    assert time.monotonic() - began_s >= 1
+    assert done.stdout == "retried 22 jobs\n"
+    assert [each.message for each in client.pull(topic, "c", count=100)] == list(range(22))
+    assert dead(client, topic, "c") == ["spared"]
+
+
+def test_the_dead_jobs_of_a_topic_that_was_deleted_are_retried_and_deleted(client, topic, falconq):
+    ids = [client.publish(topic, key).id for key in "abcd"]
+    kill(client, topic, "c")
+    client.delete_topic(topic)
+    client.put_topic(topic, {})
+    for consumer in ("c", "other"):
+        client.put_consumer(topic, consumer)
+    done = falconq("job", "retry", topic, "c", ids[0], "1.999", code=65)
+    assert (done.stdout, "1.999 was not retried" in done.stderr) == ("retried 1 job\n", True)
+    falconq("job", "delete", topic, "c", ids[1], "--yes")
+    assert falconq("job", "retry", topic, "c", "--status", "dead", "--rate", "10", "-y").stdout == "retried 2 jobs\n"
+    assert [each.message for each in client.pull(topic, "c", count=10)] == list("acd")
+    assert (client.pull(topic, "other"), dead(client, topic, "c")) == ([], [])
 
 
 def test_the_id_of_a_publish_leads_to_the_dead_letter_also_after_a_redrive(client, topic, falconq):

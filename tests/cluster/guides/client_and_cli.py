@@ -89,7 +89,6 @@ async def follow_cli(cluster: Cluster, tmp_path: Path) -> None:
         "purchases +billing +0 +0 +0",
         "n3 +(follower|leader)",
         '1 +no such branch +{"build":2}',
-        "reason +no such branch",
         "retried 1 job",
         "printer +acked +1",
         r"~ topic images\n    partitions: 2 -> 4\n~ consumer images/builder\n    leaseMs: 60000 -> 120000\n",

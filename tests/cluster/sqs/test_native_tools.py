@@ -94,6 +94,25 @@ def test_the_settings_of_a_queue_as_an_older_client_reads_them_can_be_sent_back(
     assert admin.put_topic(topic.name, topic.settings | {"sqsQueue": topic.sqs_queue}).sqs_queue == topic.sqs_queue
 
 
+def test_the_job_commands_list_retry_and_delete_a_queues_own_dead_letters(falconq, sqs):
+    queue, parked = with_dead_letter_queue(sqs, "scans")
+    other = Queue(sqs, "faxes", RedrivePolicy=parked.as_target())
+    kill(queue, "a", "b", "c")
+    kill(other, "foreign")
+    jobs = map(json.loads, falconq("job list scans --status dead --json").stdout.splitlines())
+    ids = {job["message"]: job["id"] for job in jobs}
+    assert sorted(ids) == ["a", "b", "c"]
+    assert falconq(f"job delete scans {ids['a']} --yes").stdout == "deleted 1 dead job\n"
+    assert falconq("job retry scans --status dead --rate 100 --yes").stdout == "retried 2 jobs\n"
+    assert queue.counts() == (2, 0, 0)
+    kill(queue)
+    assert sorted(parked.bodies(10, VisibilityTimeout=1)) == ["b", "c", "foreign"]
+    assert falconq("job delete scans sqs --status dead --yes").stdout == "deleted 2 dead jobs\n"
+    assert parked.bodies(10, WaitTimeSeconds=20) == ["foreign"]
+    wait_for("the received ones end with their visibility timeout", lambda: parked.counts() == (0, 1, 0))
+    assert falconq("job list scans --status dead --json").stdout == ""
+
+
 def test_deleted_messages_are_not_dead_letters_although_an_earlier_one_keeps_them_stored(falconq, sqs, admin):
     queue, parked = with_dead_letter_queue(sqs, "straggling")
     kill(queue, "hidden")
