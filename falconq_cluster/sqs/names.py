@@ -54,14 +54,14 @@ def name_in_arn(arn: object) -> str | None:
     return None if found is None else found[1]
 
 
-def receipt_handle(topic_number: int, partition: int, offset: int, nonce: bytes, message_id: str = "") -> str:
-    """Encodes a receipt handle. `message_id` is the native id; releases before 0.5.0 refuse a handle that has one."""
+def receipt_handle(topic_number: int, partition: int, offset: int, nonce: bytes, message_id: str) -> str:
+    """Encodes a receipt handle. `message_id` is the native id."""
     fields = _RECEIPT.pack(_RECEIPT_FORMAT, topic_number, partition, offset, nonce) + message_id.encode()
     return b64encode(fields + crc32(fields).to_bytes(_CHECKSUM_BYTES), _URL_SAFE).decode()
 
 
 def read_receipt(handle: str, visibility_ms: int) -> tuple[Receipt, str]:
-    """Returns the receipt, and its message's id or "". Raises: AwsError.
+    """Returns the receipt, and its message's id. Raises: AwsError.
 
     The checksum keeps a damaged handle from deleting another message.
     """

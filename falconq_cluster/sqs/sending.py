@@ -224,7 +224,7 @@ class _Draft:
         if row.config.attributes["DeduplicationScope"] == "messageGroup":
             identifier = sha256(f"{group} {identifier}".encode()).hexdigest()
         # A message must not overtake earlier ones that were sent while the queue's delay was longer. This node may lag,
-        # so from cluster version 9 on the state machine corrects these times (machine/operations/sqs/fifo_delays.py).
+        # so the state machine corrects these times (machine/operations/sqs/fifo_delays.py).
         delay_ms, due_ms = row.config.delay_ms, 0
         if row.held_until_ms and self.queue.has_delayed:
             is_held = row.held_until_ms - self._queues.now_ms() > delay_ms

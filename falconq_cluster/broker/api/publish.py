@@ -86,7 +86,6 @@ class PublishBatch(msgspec.Struct):
     tracestate: str | None = None
     """The trace context is stored among each message's headers. A retry may have another one."""
     is_atomic: bool = False
-    has_binary: bool = False
     may_create: bool = True
     """Whether a missing topic is created, provided that the node's settings allow it."""
     wants_work_queue: bool = False

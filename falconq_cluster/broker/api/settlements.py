@@ -65,10 +65,7 @@ class SettleRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     has_details: bool = False
     """Whether any action has a result, a `result_error`, a traceback or progress."""
     has_later_kinds: bool = False
-    """Whether any action needs cluster version 12.
-
-    That is so for `ALONE` and the later kinds, and for a `RELEASE` with a reason.
-    """
+    """Whether any action is `ALONE` or a later kind, or a `RELEASE` with a reason, which need `SettleCrashes`."""
 
 
 class FailedAction(msgspec.Struct, frozen=True, gc=False):

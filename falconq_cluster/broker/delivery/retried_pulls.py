@@ -90,10 +90,8 @@ def _held(engine: BrokerEngine, request: PullRequest) -> list[InFlightMessage]:
     if topic is None or consumer is None:
         return []
     nonce, now_ms = nonce_of(request.pull_id), engine.raft.elapsed_ms()
-    # Also try the nonce without the worker's tag, because the first try may have gone to a node of an earlier release,
-    # which adds no tag.
-    nonces = [nonce] if request.worker_info is None else [request.worker_info.tagged(nonce), nonce]
-    nonce = next((each for each in nonces if any(consumer.in_flight.with_nonce(each))), nonce)
+    if request.worker_info is not None:
+        nonce = request.worker_info.tagged(nonce)
     held = [
         each
         for each in consumer.in_flight.with_nonce(nonce)

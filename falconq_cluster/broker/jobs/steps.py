@@ -303,7 +303,7 @@ class StepLookups:
         request = replace(request, is_only_kept=True, consumer=None)
         job = check_known(self._engine.views(), request, self._lookups.follow(request))
         if not job.facts.published_ms:
-            text = f"job {request.id} was published before all nodes had release 0.5.0, so its steps are not known"
+            text = f"job {request.id} was stored without a record of its steps, so they are not known"
             raise FalconQError("precondition_failed", text)
         return job
 
@@ -344,7 +344,7 @@ class _Page:
         return True
 
     def add_replaced(self, cause: JobStep) -> None:
-        """Lists the replaced step that gives the flow its status, because clients of 0.5.0 look for it there."""
+        """Lists the replaced step that gives the flow its status."""
         self._steps.append(replace(cause, parent=0, is_last=False))
 
     @property

@@ -104,7 +104,7 @@ class Coalescer:
         batch = pending.batch
         topic, terms = batch.topic, (pending.deadline_ms // DEADLINE_GRAIN_MS, batch.may_create)
         is_single = len(batch.records) == 1 and not (
-            batch.is_atomic or batch.errors or batch.has_binary or batch.idempotency_key or batch.uses_reserve
+            batch.is_atomic or batch.errors or batch.idempotency_key or batch.uses_reserve
         )
         group = self._open.get(topic) if is_single else None
         if group is None or group.terms != terms or (len(group.members) == 1 and not self._may_merge(topic)):

@@ -22,6 +22,7 @@ from falconq_cluster.broker.quotas.rate_limits import refusal
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.deliver import Settle
+from falconq_cluster.machine.delivery.retries import due_retry_count
 from falconq_cluster.machine.room.quota_refusals import IN_FLIGHT, REMEMBERED_KEYS
 from falconq_cluster.machine.room.rule import NEW_WORK, Claim, count_that_fits, leases_that_fit
 from falconq_cluster.machine.views.quota_usage import QuotaUsage
@@ -184,6 +185,10 @@ class _InFlightQuota(_SummedQuota):
         views = self._recount(topic)
         ready_count = views.ready_count(topic, consumer, level_min)
         new_count = sum(self._engine.views().pending(topic, consumer)[level_min:])
+        found = self._engine.views().state.topics.get(topic)
+        if found is not None and consumer in found.consumers:
+            # A retry that waits in the store is not in flight, so it needs room like a new message.
+            new_count += due_retry_count(found.consumers[consumer], level_min, views.elapsed_ms)
         # Reserve room only for messages that exist, so that the token's other pulls can use the rest.
         count = min(count, max(1, ready_count + new_count))
         if self._room < count:

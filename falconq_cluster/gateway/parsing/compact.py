@@ -41,7 +41,6 @@ async def read_compact(batch: PublishBatch, body: bytes, priority: Priority, *, 
         if reader.position == len(body):
             batch.records, batch.priorities = reader.records, [priority] * count
             batch.partition_keys = list(map(reader.keys.get, range(count)))
-            batch.has_binary = reader.json_count < count
             return
         await asyncio.sleep(0)
 
@@ -58,7 +57,7 @@ class _Records:
 
     def __init__(self, body: bytes) -> None:
         self._body = body
-        self.position = self.json_count = 0
+        self.position = 0
         self.records: list[bytes] = []
         self.keys: dict[int, str] = {}
         """The partition keys, by the index of their record."""
@@ -106,7 +105,6 @@ class _Records:
             why = f"the message is not JSON in UTF-8 ({error}); put a zero byte before other bytes"
             raise bad_field("message", why) from error
         self.position = position
-        self.json_count += len(texts)
         return texts
 
     def _read_with_key_and_headers(self, position: int, length: int, key_length: int, headers_length: int) -> int:

@@ -1,7 +1,4 @@
-"""Reads the header with which a worker names itself.
-
-The header's name does not begin with `FalconQ-`, because older nodes refuse unknown headers with that prefix.
-"""
+"""Reads the header with which a worker names itself."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ ATTRIBUTES = {
     "bytes": {"DataType": "Binary", "BinaryValue": "AAEC"},
 }
 MESSAGE = {"MessageBody": "a&b 😀", "MessageAttributes": ATTRIBUTES, "MessageGroupId": "g"}
-HANDLE = {"ReceiptHandle": receipt_handle(1, 0, 0, bytes(16)), "VisibilityTimeout": 5}
+HANDLE = {"ReceiptHandle": receipt_handle(1, 0, 0, bytes(16), "1.0"), "VisibilityTimeout": 5}
 SETTINGS = {
     "DelaySeconds": "0",
     "Policy": '{"Statement":[{"Sid":"old"}]}',
@@ -96,7 +96,6 @@ class _Node:
     def __init__(self):
         self._rig = Rig("n1")
         cluster = self._rig.cluster
-        cluster.raise_to_latest()
         self._engine = cluster["n1"].engine
         settings = SqsSettings(
             url="", has_tls=False, secrets=(), body_bytes_max=1 << 23, long_poll_ms_max=0, heavy_requests_max=8

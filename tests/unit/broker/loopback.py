@@ -28,7 +28,7 @@ from falconq_cluster.machine.commands.deliver import Pull
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.machine import NO_OP, Applied, Machine
 from falconq_cluster.machine.room.rule import Depth
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION
 from falconq_cluster.raft.frames import Frame, decode_frame, encode_frame
 from falconq_cluster.raft.leadership.read_index import Told
 from falconq_cluster.raft.progress import EntryProgress
@@ -205,7 +205,12 @@ class Loopback:
     """The cluster."""
 
     def __init__(
-        self, *names: str, limits: BrokerLimits | None = None, leader: str | None = None, clock: Any = None
+        self,
+        *names: str,
+        limits: BrokerLimits | None = None,
+        leader: str | None = None,
+        clock: Any = None,
+        version: int = LATEST_VERSION,
     ) -> None:
         self.clock = clock or ManualClock()
         self.ahead_ms = 0
@@ -224,7 +229,8 @@ class Loopback:
         self.links: dict[tuple[str, str], deque[bytes]] = {}
         self.cut: set[frozenset[str]] = set()
         self.nodes = {name: Member(self, name, limits or BrokerLimits()) for name in names or ("n1",)}
-        form = encode_command(Command("", 0, 0, [Form("c", dict.fromkeys(self.nodes, "d"))]))
+        rises = map(RaiseVersion, range(FIRST_VERSION + 1, version + 1))
+        form = encode_command(Command("", 0, 0, [Form("c", dict.fromkeys(self.nodes, "d")), *rises]))
         self.committed.append((0, encode_entry(form, START_MS, START_MS)))
         for node in self.nodes.values():
             node.engine.start()
@@ -317,15 +323,15 @@ class Loopback:
                 return
         raise AssertionError("the cluster does not come to rest")
 
+    def add_empty_entry(self) -> None:
+        """Takes up one log index, from which the ids of messages are made."""
+        self.raise_version(FIRST_VERSION)
+
     def raise_version(self, version: int) -> None:
         """All members know this version now."""
         command = encode_command(Command("", 0, 0, [RaiseVersion(version)]))
         self.tail.append((self.term, encode_entry(command, START_MS, START_MS)))
         self.settle()
-
-    def raise_to_latest(self, latest: int = LATEST_VERSION) -> None:
-        for version in range(self.lead.machine.cluster.version + 1, latest + 1):
-            self.raise_version(version)
 
     def advance(self, ms: int, *, grain_ms: int = 10) -> None:
         """Let time pass, and happen what happens."""
@@ -378,7 +384,7 @@ def error_of(ask: Ask) -> FalconQError:
     return ask.outcome.result
 
 
-def settled(*names: str, leader: str, limits: BrokerLimits | None = None) -> Loopback:
-    cluster = Loopback(*names, leader=leader, limits=limits)
+def settled(*names: str, leader: str, limits: BrokerLimits | None = None, version: int = LATEST_VERSION) -> Loopback:
+    cluster = Loopback(*names, leader=leader, limits=limits, version=version)
     cluster.settle()
     return cluster

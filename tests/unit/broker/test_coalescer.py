@@ -82,7 +82,6 @@ async def test_a_refusal_reaches_all_and_stores_nothing() -> None:
 
 async def test_publishes_do_not_pass_a_rate_quota_together() -> None:
     rig = Publishers()
-    rig.cluster.raise_version(2)
     quotas = Quotas(publishes_per_second=5)
     rig.cluster["n1"].submit(SetLimitedTopic(0, "t", 0, is_change=True, given=TopicSettings(), quotas=quotas))
     rig.cluster.settle()
@@ -99,7 +98,6 @@ def trace_of(number: int) -> str:
 @pytest.mark.parametrize("shape", ["headers", "trace", "key", "delay", "headers trace key", "key delay trace"])
 async def test_publishes_of_every_shape_share_one_operation(shape: str) -> None:
     rig = Publishers()
-    rig.cluster.raise_to_latest()
 
     def begin_all() -> None:
         for number in range(20):
@@ -130,7 +128,6 @@ async def test_publishes_of_every_shape_share_one_operation(shape: str) -> None:
 
 async def test_a_key_that_arrives_twice_in_one_iteration_is_stored_once() -> None:
     rig = Publishers()
-    rig.cluster.raise_to_latest()
     for number, key in enumerate("abab"):
         rig.begin(number, idempotency_key=key, message="1" if number < 3 else "2", partition_key=None)
     assert len(rig.stored()) == 2
@@ -148,7 +145,6 @@ async def test_a_publish_that_does_not_fit_the_topic_fails_alone() -> None:
 
 async def test_near_the_limit_of_delayed_messages_each_is_decided_alone() -> None:
     rig = Publishers(BrokerLimits(capacity=Capacity(delayed_per_topic_max=3)))
-    rig.cluster.raise_to_latest()
     for number in range(5):
         rig.begin(number, idempotency_key=f"k{number}", delay_ms=500)
     rig.cluster.settle()
@@ -157,7 +153,6 @@ async def test_near_the_limit_of_delayed_messages_each_is_decided_alone() -> Non
 
 async def test_a_retry_gets_its_first_result_when_new_messages_beside_it_have_expired() -> None:
     rig = Publishers()
-    rig.cluster.raise_to_latest()
     expires_ms = rig.cluster.lead.log_time_ms() + 100
     rig.begin(0, idempotency_key="a", expires_ms=expires_ms)
     rig.cluster.advance(200)

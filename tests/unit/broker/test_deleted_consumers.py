@@ -6,7 +6,6 @@ import pytest
 
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, DeleteConsumer, SetConsumer, Start, StartKind
 from falconq_cluster.machine.commands.deliver import Pull
-from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from tests.unit.broker.consume_rig import Consumer
 from tests.unit.broker.loopback import append
 from tests.unit.broker.topics_rig import Rig, Worker
@@ -18,11 +17,9 @@ POLLS = {
 }
 
 
-def race(kind, version):
+def race(kind):
     """Wakes a poll at the follower, and deletes its consumer at the leader before the poll's pull gets there."""
     rig = Rig()
-    for number in range(2, version + 1):
-        rig.cluster.raise_version(number)
     for topic in ("t", "u"):
         rig.put(topic, '"old"')
     Consumer(rig.pulls["n1"])
@@ -42,7 +39,7 @@ def race(kind, version):
 
 @pytest.mark.parametrize("kind", POLLS)
 def test_a_woken_poll_gets_nothing_if_its_consumer_is_deleted_first(kind):
-    rig, poll = race(kind, EXISTING_CONSUMER_VERSION)
+    rig, poll = race(kind)
     assert not rig.cluster["n1"].engine.views().consumer_exists("t", "c")
     rig.cluster.advance(5_100)
     assert poll.got == []
@@ -54,7 +51,7 @@ def test_a_woken_poll_gets_nothing_if_its_consumer_is_deleted_first(kind):
 
 @pytest.mark.parametrize("kind", POLLS)
 def test_a_waiting_poll_wakes_if_one_entry_deletes_its_consumer_and_creates_it_again(kind):
-    rig, _ = race(kind, EXISTING_CONSUMER_VERSION)
+    rig, _ = race(kind)
     leader = rig.cluster["n1"]
     leader.submit(SetConsumer(0, "t", "c", ConsumerSettings(Start(StartKind.LATEST))))
     rig.cluster.settle()
@@ -67,15 +64,8 @@ def test_a_waiting_poll_wakes_if_one_entry_deletes_its_consumer_and_creates_it_a
     assert poll.got
 
 
-@pytest.mark.parametrize("kind", POLLS)
-def test_until_all_members_are_upgraded_the_poll_proposes_the_pull_that_they_know(kind):
-    _, poll = race(kind, EXISTING_CONSUMER_VERSION - 1)
-    assert len(poll.got) == 1
-
-
 def test_a_pull_from_several_topics_does_not_bring_back_a_consumer_that_it_has_pulled_from():
     rig = Rig("t", "u")
-    rig.cluster.raise_to_latest()
     leader, follower = rig.cluster["n1"], rig.cluster["n2"]
     for topic in ("t", "u"):
         rig.put(topic, '"new"')

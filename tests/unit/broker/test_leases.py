@@ -152,7 +152,8 @@ def test_a_client_that_goes_before_its_pull_has_a_sequence_leases_nothing():
 
 def test_pulls_and_acks_of_one_moment_are_cut_into_commands_within_the_bound_of_keys():
     rig = Rig()
-    rig.publish(*["1"] * 4_000)
+    for _ in range(400):  # The leases of one batch would share a row.
+        rig.publish("1")
     node = rig.cluster["n1"]
     first = rig.pull(count=400)
     sizes: list[int] = []
@@ -286,7 +287,6 @@ def test_ids_of_very_many_leases_are_refused_before_they_are_all_read(*, is_name
 
 def test_polls_that_wait_for_room_try_one_at_a_time_and_are_refused_when_their_wait_is_over():
     rig = Rig()
-    rig.cluster.raise_to_latest()
     rig.cluster["n1"].submit(
         SetLimitedTopic(0, "t", 0, is_change=False, given=TopicSettings(), quotas=Quotas(in_flight=1))
     )

@@ -343,7 +343,6 @@ async def test_a_message_may_have_another_place_since_its_change_was_proposed():
 
 async def test_a_snapshot_wakes_the_lookups_whose_jobs_it_has_ended():
     rig = MessageRig("n1", "n2")
-    rig.cluster.raise_to_latest()
     message = id_of(await rig.publish(keep_outcome_ms=60_000))
     lookup = asyncio.create_task(rig.explaining(message, "n2", wait_ms=20_000))
     await asyncio.sleep(0)

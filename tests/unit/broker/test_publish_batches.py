@@ -129,14 +129,13 @@ async def test_a_keyed_batch_is_stored_once_whichever_operations_carry_its_retri
     rig.add_topic("t", TopicConfig(partitions=3))
     messages = [rig.request(str(n), priority=n % 2, partition_key=f"k{n % 5}") for n in range(80)]
     known: list[Any] = []
-    for version in range(2, LATEST_VERSION + 2):
+    for _ in range(3):
         for trace in (None, TRACE):
             sent = [replace(each, traceparent=trace) for each in messages[: len(known) + 5]]
             results = await rig.run(rig.send_all(sent, "n2", key="k"))
             assert results[:-5] == [replace(each, duplicate=True) for each in known]
             assert [each.duplicate for each in results[-5:]] == [False] * 5
             known = results
-        rig.cluster.raise_version(min(version, LATEST_VERSION))
         messages += messages[:10]
     assert len({each.id for each in known}) == len(known)
     kinds = {type(each).__name__ for command in commands_of(rig.cluster, "n2") for each in command.operations}
@@ -147,7 +146,6 @@ async def test_a_keyed_batch_is_stored_once_whichever_operations_carry_its_retri
 async def test_no_keyed_operation_writes_more_than_an_entry_may(options: dict[str, Any]) -> None:
     limits = BrokerLimits(merge_count_max=10_000)
     rig = Rig("n1", limits=limits)
-    rig.cluster.raise_to_latest()
     begin(rig, batch_of([rig.request(**options)] * 600, key="k"))
     rig.cluster.settle()
     operations = [each for command in commands_of(rig.cluster, "n1") for each in command.operations]
@@ -253,7 +251,6 @@ def test_these_tests_need_no_gateway() -> None:
 async def test_a_follower_that_lacks_a_new_topic_waits_for_its_default_priority_and_keeps_the_order() -> None:
     rig = Rig("n1", "n2")
     cluster, results = rig.cluster, []
-    cluster.raise_to_latest()
     operation = SetTopic(0, "t", 0, is_change=False, given=TopicSettings())
     cluster["n1"].submit(topic_operation(operation, LaterTopicSettings(default_priority="high"), LATEST_VERSION))
     cluster["n1"].step()

@@ -46,9 +46,6 @@ def test_a_large_batch_goes_through_and_is_waited_for():
 def test_a_topic_is_published_to_no_faster_than_its_quota():
     cluster = settled("n1", "n2", leader="n1")
     change = SetLimitedTopic(0, "t", 0, is_change=False, given=TopicSettings(), quotas=Quotas(publishes_per_second=2))
-    with pytest.raises(FalconQError, match="needs version 2"):
-        cluster["n2"].submit(change)
-    cluster.raise_version(2)
     cluster["n2"].submit(change)
     cluster.settle()
     for name in ("n1", "n2"):  # At each node.

@@ -12,7 +12,6 @@ from falconq_cluster.machine.commands.deliver import AckRanges, LeasePull, Lease
 from falconq_cluster.machine.commands.topics import ApplyRetention, Purge, Purged, SetTopic
 from falconq_cluster.machine.format.keys import BATCH, prefix_end
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
-from falconq_cluster.machine.versions import ERASURE_GAPS_VERSION
 from falconq_cluster.machine.views import retention_scan
 from tests.unit.broker.loopback import Loopback, Member, append, pull, settled
 
@@ -157,8 +156,6 @@ def test_more_topics_than_one_look_takes_are_all_looked_at():
 
 def test_a_purge_frees_every_batch_but_the_one_that_an_attempt_needs():
     cluster = settled("n1", "n2", leader="n1")
-    for version in range(2, ERASURE_GAPS_VERSION + 1):
-        cluster.raise_version(version)
     publish(cluster, *"abcdef")
     cluster["n2"].submit(pull(1, attempt="first"))
     cluster.settle()
@@ -172,7 +169,6 @@ def test_a_purge_frees_every_batch_but_the_one_that_an_attempt_needs():
 
 def test_the_settled_messages_of_hundreds_of_topics_are_removed_within_two_seconds():
     cluster, names = settled("n1", leader="n1"), [f"t{number}" for number in range(400)]
-    cluster.raise_to_latest()
     for name in names:
         keep(cluster, Retention(acked=True), name)
         cluster["n1"].submit(append("slow", topic=name))

@@ -34,7 +34,6 @@ class Rig:
 
     def __init__(self, **limits):
         self.cluster = settled("n1", leader="n1", limits=BrokerLimits(**limits))
-        self.cluster.raise_to_latest()
         self.node = self.cluster["n1"]
         self.apply(SetTopic(0, "t", ANY_VERSION, False, TopicSettings(retention=Retention())))
 

@@ -8,7 +8,7 @@ from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Sett
 from falconq_cluster.broker.delivery.planned_pulls import POLLS_MAX
 from falconq_cluster.broker.proposals.gathering import PAUSE_MS, PAUSES_MAX, SERVED_MIN
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
-from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseEach, LeasePull
+from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeasePull
 from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, QueueConfig, Receipt, SetQueue
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
@@ -16,10 +16,8 @@ from tests.unit.broker.lease_rig import Rig, Worker
 from tests.unit.broker.loopback import commands_of
 
 
-def rig_with(count, version=LeaseEach.since):
+def rig_with(count):
     rig = Rig()
-    for number in range(2, version + 1):
-        rig.cluster.raise_version(number)
     rig.publish(*map(str, range(count)))
     return rig
 
@@ -48,12 +46,11 @@ def last_command(rig):
     return [type(operation).__name__ for operation in commands_of(rig.cluster, "n2")[-1].operations]
 
 
-@pytest.mark.parametrize(("version", "operations"), [(7, ["LeasePull"] * 5), (8, ["LeaseEach"])])
-def test_each_worker_gets_the_next_message_under_a_lease_that_only_it_knows(version, operations):
-    rig = rig_with(2, version)
+def test_each_worker_gets_the_next_message_under_a_lease_that_only_it_knows():
+    rig = rig_with(2)
     rig.publish('"urgent"', level=1)
     workers = pull_together(rig, 5)
-    assert last_command(rig) == operations
+    assert last_command(rig) == ["LeaseEach"]
     assert [worker.got for worker in workers] == [['"urgent"'], ["0"], ["1"], [], []]
     assert len({worker.answer.slices[0].nonce for worker in workers[:3]}) == 3
     assert workers[4].answer.reason == "empty"
@@ -120,19 +117,21 @@ def test_pulls_with_other_options_stay_apart():
 
 
 def test_each_worker_gets_what_a_pull_of_its_own_would_have_read():
-    def read(version):
-        rig = rig_with(3, version)
+    def read(*group_sizes):
+        rig = rig_with(3)
         rig.publish('"a"', '"longer"')
         rig.publish('"urgent"', level=1)
         rig.pull(count=2, lease_ms=100)
         rig.cluster.advance(2_000)
-        found = [message for worker in pull_together(rig, 6) for message in worker.answer.messages]
+        found = [
+            message for size in group_sizes for worker in pull_together(rig, size) for message in worker.answer.messages
+        ]
         return [
             (each.id.split(".")[1], each.message, each.priority, each.offset, each.delivery_count) for each in found
         ]
 
-    assert read(LeaseEach.since) == read(LeaseEach.since - 1)
-    assert len(read(LeaseEach.since)) == 6
+    assert read(6) == read(1, 1, 1, 1, 1, 1)
+    assert len(read(6)) == 6
 
 
 @pytest.mark.parametrize("gone", [{0}, {1}, {0, 2}, {0, 1, 2}])
@@ -223,7 +222,6 @@ def test_another_operation_ends_the_wait_for_workers():
 
 def test_sqs_deletions_share_an_operation_and_each_gets_its_own_failures():
     rig = Rig()
-    rig.cluster.raise_to_latest()
     rig.cluster["n1"].submit(SetQueue(0, "t", 0, QueueConfig(30_000, 0, 60_000, "", 0, {}, {})))
     rig.publish("0", "1", "2")
     rig.cluster["n1"].submit(LeasePull(0, "t", SQS_CONSUMER, 3, 1000, 0, 0, bytes(16), 0))

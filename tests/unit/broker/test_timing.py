@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo, available_timezones
 import pytest
 
 from falconq_cluster.broker.schedules import timing as timing_module
-from falconq_cluster.broker.schedules.cron import has_later_syntax, warnings_of
+from falconq_cluster.broker.schedules.cron import warnings_of
 from falconq_cluster.broker.schedules.timing import first_run_ms, runs_after
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.schedules import Timing
@@ -125,7 +125,6 @@ def test_a_bad_timing_is_refused_with_the_cause(cron, zone, field, cause):
 )
 def test_common_spellings_mean_what_they_mean_elsewhere(cron, same):
     assert runs_of_the_year(cron, "UTC") == runs_of_the_year(same, "UTC")
-    assert (has_later_syntax(cron), has_later_syntax(same)) == (True, False)
 
 
 @pytest.mark.parametrize(

@@ -60,18 +60,19 @@ def test_an_operation_that_the_leader_does_not_know_is_refused_and_those_beside_
 
 
 def test_an_operation_of_a_later_version_waits_until_the_cluster_has_that_version(
-    cluster: Loopback, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Purge, "since", 2)
+    cluster = settled("n1", "n2", leader="n1", version=13)
+    monkeypatch.setattr(Purge, "since", 14)
     with pytest.raises(
-        FalconQError, match="at version 1, but this request needs version 2; it is waiting for n1"
+        FalconQError, match="at version 13, but this request needs version 14; it is waiting for n1"
     ) as caught:
         cluster["n2"].submit(Purge(0, "t"))
     assert caught.value.code.code == "operation_unknown"
-    cluster.raise_version(3)  # It rises by one at a time.
+    cluster.raise_version(15)  # It rises by one at a time.
     with pytest.raises(FalconQError):
         cluster["n2"].submit(Purge(0, "t"))
-    cluster.raise_version(2)
+    cluster.raise_version(14)
     cluster["n2"].submit(append('"0"'))
     purge = cluster["n2"].submit(Purge(0, "t"))
     cluster.settle()

@@ -46,9 +46,8 @@ async def _prepare(rig: Rig, target: str, headers: dict[str, str]) -> None:
     cluster.lead.engine.random_bytes = lambda count: NONCE[:count]
     broker.add_topic("orders", levels=("low", "normal", "high"))
     while broker.next_index < 9:
-        cluster.raise_version(cluster.lead.machine.cluster.version + 1)
+        cluster.add_empty_entry()
     assert (await send("POST", f"{ORDERS}/messages", {"message": 1, "delayMs": 60_000}))["id"] == "9.0"
-    cluster.raise_to_latest()
     broker.add_topic("urgent")
     await send("PUT", BILLING, {"start": "latest"})
     await send("PUT", f"{ORDERS}/schedules/nightly", {"cron": "@daily", "message": 1})

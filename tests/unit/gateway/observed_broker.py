@@ -52,7 +52,6 @@ class ObservedBroker(Broker):
         """Each request fails with this."""
         self.on_read: Callable[[], object] = lambda: None
         self.use(settled("n1", leader="n1", limits=BrokerLimits(**limits)))
-        self.cluster.raise_to_latest()
         for name in ("a", "b", "orders"):
             self.add_topic(name)
         for name in OBSERVED:

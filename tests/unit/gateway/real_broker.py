@@ -23,7 +23,6 @@ from falconq_cluster.gateway.http.lane import LaneRequest
 from falconq_cluster.gateway.http.routing import Route
 from falconq_cluster.gateway.limits import GatewayLimits
 from falconq_cluster.gateway.server import Gateway
-from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.sqs.native import NativeQueues
 from falconq_cluster.telemetry import Metrics
 from tests.unit.broker.service_rig import Rig
@@ -67,11 +66,6 @@ class Http:
             )
             for name, service in self._rig.services.items()
         ]
-
-    def upgrade(self, latest: int = LATEST_VERSION) -> None:
-        """Raises the cluster's version to that of this release, or to an earlier one."""
-        for version in range(2, latest + 1):
-            self._rig.cluster.raise_version(version)
 
     def routes(self) -> tuple[Route, ...]:
         return tuple(self._gateways[0].router.routes)

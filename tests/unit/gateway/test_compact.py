@@ -53,7 +53,6 @@ MIXED = b"".join(
 
 async def with_batch(body: bytes, query: str = "") -> tuple[Http, list[Any]]:
     http = Http()
-    http.upgrade()
     return http, (await http.ask(Sent("POST", BATCH + query, body, SENDS)))["results"]
 
 
@@ -115,7 +114,6 @@ async def test_json_that_is_joined_from_stored_bytes_is_that_of_its_declared_sha
 
 async def test_a_repeat_with_its_key_stores_nothing_and_keys_choose_partitions_as_in_json() -> None:
     http = Http()
-    http.upgrade()
     await http.ask(Sent("PUT", "/v1/topics/t", {"partitions": 5}))
     sent = Sent("POST", BATCH, b"".join(pack_record(b"\0", key) for key in "abcdef"), SENDS | {"Idempotency-Key": "k"})
     first, again = (await http.ask(sent))["results"], (await http.ask(sent, node=1))["results"]
@@ -128,7 +126,6 @@ async def test_a_repeat_with_its_key_stores_nothing_and_keys_choose_partitions_a
 @pytest.mark.parametrize("is_vector_first", [False, True])
 async def test_a_batch_is_the_same_whether_it_is_read_at_once_or_one_by_one(query: str, is_vector_first: bool) -> None:
     http = Http()
-    http.upgrade()
     await http.ask(Sent("PUT", "/v1/topics/t", {"partitions": 3}))
     beside: list[dict[str, Any]] = [{}, {"headers": {}}, {"headers": {"a": "b"}}]
     plain = [{"message": n, "priority": n % 2, "partitionKey": f"k{n % 5}", **beside[n % 3]} for n in range(20)]
@@ -142,12 +139,6 @@ async def test_a_batch_is_the_same_whether_it_is_read_at_once_or_one_by_one(quer
     assert ([stored[each["id"]]["message"] for each in results], short["count"]) == (list(range(20)), 20)
     for each in results + short["ranges"]:
         assert all(stored[each["id"]][name] == each[name] for name in ("partitionID", "offset", "priority"))
-
-
-async def test_binary_messages_wait_until_all_members_can_show_them() -> None:
-    http = Http()
-    assert await http.ask(Sent("POST", BATCH, MIXED, SENDS)) == "operation_unknown"
-    assert len((await http.ask(Sent("POST", BATCH, pack_record(b"1"), SENDS)))["results"]) == 1
 
 
 WRONG = {

@@ -61,9 +61,7 @@ class Shop(Http):
 
 @pytest.fixture
 async def shop() -> Shop:
-    shop = Shop()
-    shop.upgrade()
-    return shop
+    return Shop()
 
 
 def codes(result: Any) -> tuple[int, dict[str, str]]:
@@ -321,22 +319,6 @@ async def test_dead_jobs_of_an_sqs_queue_are_listed_and_retried_but_not_deleted(
     assert await shop.send("POST", f"{T}/dead-letters/delete", {"all": True}) == "precondition_failed"
     assert codes(await shop.send("POST", f"{queue}/jobs/retry", {"ids": ids})) == (1, {})
     assert (len(await shop.pull(9, queue)), await shop.letters()) == (1, [])
-
-
-async def test_a_cluster_that_is_not_upgraded_lists_jobs_and_refuses_the_new_actions() -> None:
-    shop = Shop()
-    shop.upgrade(9)
-    await shop.open()
-    failing, dead = await shop.publish(*[{"message": 1}] * 2)
-    leases = await shop.pull(2, **ANNA)
-    assert [(job["worker"]["id"], job["runningMs"]) for job in await shop.jobs("running")] == [("a1", None)] * 2
-    await shop.settle("nack", [leases[failing]], delayMs=HOUR_MS)
-    await shop.settle("reject", [leases[dead]])
-    assert (await shop.ids("retrying"), await shop.ids("dead")) == ([failing], [dead])
-    assert await shop.send("POST", f"{C}/jobs/retry", {"ids": [failing]}) == "operation_unknown"
-    ids = [each["id"] for each in await shop.letters()]
-    assert await shop.send("POST", f"{T}/dead-letters:redrive", {"ids": ids, "to": "failed"}) == "operation_unknown"
-    assert codes(await shop.send("POST", f"{T}/dead-letters/delete", {"ids": ids})) == (1, {})
 
 
 async def test_a_lease_leads_to_its_worker_also_after_a_retried_pull(shop: Shop) -> None:

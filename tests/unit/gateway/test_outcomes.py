@@ -14,7 +14,6 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.stored_settings import Quotas
 from falconq_cluster.machine.views.jobs import JobViews
 from tests.publishing import SentMessage, batch_of
-from tests.unit.broker.loopback import settled
 from tests.unit.gateway.rig import Rig, ask, running_gateway, until
 from tests.unit.gateway.token_requests import ADMIN, SECRET, asked
 
@@ -113,18 +112,6 @@ async def test_a_longer_time_than_the_setting_is_refused(rig: Rig) -> None:
     status, shown, _ = await ask(rig, "POST", f"{TOPIC}/messages", KEPT | {"keepOutcomeMs": 31 * 24 * HOUR})
     assert (status, shown["details"]["field"]) == (400, "keepOutcomeMs")
     assert "keep_outcome_ms_max" in shown["detail"]
-
-
-async def test_an_older_cluster_refuses_to_keep_outcomes_and_settles_without_details(rig: Rig) -> None:
-    rig.service.use(settled("n1", leader="n1"))
-    for version in range(2, 10):
-        rig.service.cluster.raise_version(version)
-    has((await ask(rig, "POST", f"{TOPIC}/messages", KEPT))[1], code="operation_unknown")
-    name = await publish(rig, keepOutcomeMs=0)
-    await settle(rig, "nack", error="boom", traceback="line 1", delayMs=0)
-    has(await job(rig, name), error="boom", traceback=None)
-    await settle(rig, "complete", result=1)
-    has(await job(rig, name), state="acked", result="absent")
 
 
 async def test_an_id_follows_its_job_through_a_retry_a_death_and_a_redrive(rig: Rig) -> None:

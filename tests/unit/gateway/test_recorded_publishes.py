@@ -26,6 +26,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import DedupeRow, DelayedRow, decode_row
 from falconq_cluster.machine.stored_settings import TopicSettings
+from falconq_cluster.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
 from tests.unit.broker.loopback import settled
 from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.rig import make_gateway
@@ -112,8 +113,8 @@ REORDERED = {"atomic, options", "forward"}
 class Node:
     """A gateway over the real broker of a follower."""
 
-    def __init__(self, session: ClientSession) -> None:
-        self.cluster = settled("n1", "n2", leader="n1")
+    def __init__(self, session: ClientSession, version: int) -> None:
+        self.cluster = settled("n1", "n2", leader="n1", version=version)
         self.session = session
         self.url = ""
         self.leases: list[str] = []
@@ -186,11 +187,9 @@ def without_order(observation: dict[str, Any]) -> dict[str, Any]:
 @asynccontextmanager
 async def running(case: Case, version: int) -> AsyncIterator[Node]:
     async with ClientSession() as session, asyncio.timeout(60):
-        node = Node(session)
-        for step in range(2, 8):
-            node.cluster.raise_version(min(step, version))
-        node.cluster.raise_version(version)
-        assert node.cluster["n2"].machine.cluster.version == version
+        node = Node(session, version)
+        for _ in range(7):  # The recorded cluster had this many more entries.
+            node.cluster.add_empty_entry()
         if case.partitions:
             given = TopicSettings(partitions=case.partitions)
             node.cluster["n1"].submit(SetTopic(0, "t", 0, is_change=False, given=given))
@@ -224,15 +223,13 @@ def recorded() -> dict[str, Any]:
 async def test_a_publish_and_its_retry_have_the_results_of_the_first_release(name: str, recorded: dict[str, Any]):
     case = CASES[name]
     compared: Any = without_log_positions if name in IN_FEWER_ENTRIES else without_order if name in REORDERED else dict
-    assert compared(await observed(case, 1)) == compared(recorded[f"{name}; version 1"])
-    expected = compared(recorded[f"{name}; version 7"])
-    assert compared(await observed(case, 7)) == expected
-    assert compared(await observed(case, 7, upgrade_to=8)) == expected
-    assert compared(await observed(case, 8)) == expected
+    expected = compared(recorded[name])
+    assert compared(await observed(case, OLDEST_SERVED_VERSION, upgrade_to=LATEST_VERSION)) == expected
+    assert compared(await observed(case, LATEST_VERSION)) == expected
 
 
 @pytest.mark.parametrize("name", sorted(REORDERED))
 async def test_a_batch_that_the_first_release_reordered_is_stored_in_order(name: str):
-    found = await observed(CASES[name], 8)
+    found = await observed(CASES[name], LATEST_VERSION)
     for response in (found["response"], found["retry"]):
         assert [each["offset"] for each in response["body"]["results"]] == [0, 1, 2, None, 3, 4]

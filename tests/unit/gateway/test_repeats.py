@@ -81,7 +81,6 @@ OTHER_EACH_TIME = {("POST", "/v1/pull")}
 async def prepared() -> tuple[Http, dict[str, str]]:
     """A topic with messages, one of them in flight and one a dead letter; what requests need to know of them."""
     http = Http()
-    http.upgrade()
     ids = [(await http.ask(Sent("POST", f"{TOPIC}/messages", {"message": number})))["id"] for number in range(4)]
     first, second = (await http.ask(Sent("POST", PULL, {"max": 2})))["deliveries"]
     rejected = await http.ask(Sent("POST", f"{TOPIC}/consumers/c/ack", {"reject": [{"id": first["lease"]["id"]}]}))

@@ -312,9 +312,9 @@ async def test_head_has_the_headers_of_get_and_no_body(rig: Rig, path: str) -> N
 )
 async def test_min_index_is_waited_for_before_anything_is_done(rig: Rig, method: str, path: str) -> None:
     body: dict[str, Any] = {"json": {"message": 1}} if "publish" in path else {}
-    async with rig.session.request(method, rig.url + path, headers={"FalconQ-Min-Index": "12"}, **body) as response:
+    async with rig.session.request(method, rig.url + path, headers={"FalconQ-Min-Index": "5"}, **body) as response:
         assert response.status == 200
-    assert rig.service.waited_for == [12]
+    assert rig.service.waited_for == [5]
     rig.service.requests.clear()
     async with rig.session.request(method, rig.url + path, headers={"FalconQ-Min-Index": "5000"}, **body) as response:
         assert response.status == 503

@@ -17,7 +17,6 @@ from falconq_cluster.broker.quotas.token_holdings import SUM_MS
 from falconq_cluster.config.addresses import Address
 from falconq_cluster.machine.commands.capacity import Capacity
 from falconq_cluster.machine.stored_settings import Quotas
-from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
 from tests.unit.broker.loopback import Loopback
 from tests.unit.gateway.node_status import SetStatus
 from tests.unit.gateway.rig import make_gateway, until
@@ -37,7 +36,6 @@ class Tenants:
         capacity = Capacity(held_max=20, held_per_consumer_max=EXCESS_MAX, dedupe_max=12)
         self.cluster = Loopback("n1", "n2", leader="n1", limits=BrokerLimits(capacity=capacity))
         self.cluster.settle()
-        self.cluster.raise_version(LEASE_RUNS_VERSION)
         self.brokers = [Broker(node.engine, asyncio.get_running_loop()) for node in self.cluster.nodes.values()]
         self.tokens = SetTokens()
         self.tokens.give("shop", "publish:shop.*", "consume:shop.*")
@@ -215,8 +213,8 @@ async def test_a_worker_at_its_quota_goes_on_right_after_it_acknowledges(tenants
 async def test_expired_leases_are_redelivered_at_the_quota(tenants: Tenants) -> None:
     await tenants.fill("shop.0", "shop.1", count=QUOTA)
     await tenants.pull("shop.0", leaseMs=1000)
-    tenants.advance(10_000)
     assert is_refused(await tenants.pull("shop.1"), "inFlight")
+    tenants.advance(10_000)
     assert [each["deliveryCount"] for each in (await tenants.pull("shop.0"))[1]["deliveries"]] == [2] * QUOTA
 
 

@@ -5,7 +5,6 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.unit.broker.loopback import settled
 from tests.unit.gateway.rig import ask, running_gateway, until
 
 pytestmark = pytest.mark.rule("P28")
@@ -19,15 +18,6 @@ HOUR = 3_600_000
 async def rig():
     async with running_gateway() as running:
         yield running
-
-
-@pytest.fixture
-async def rig_of_11(rig):
-    """A cluster that has not risen to version 12."""
-    rig.service.use(cluster := settled("n1", leader="n1"))
-    cluster.raise_to_latest(11)
-    rig.service.add_topic("orders")
-    return rig
 
 
 async def publish(rig, message, key=None, **fields):
@@ -139,14 +129,6 @@ async def publish_two_that_wait(rig):
     return first, second[1]
 
 
-async def test_version_11_cancels_the_job_that_was_left_to_run_when_content_overtakes_it(rig_of_11):
-    first, second = await publish_two_that_wait(rig := rig_of_11)
-    assert (await ask(rig, "GET", f"{TOPIC}/messages/{first}"))[1]["status"] == "delayed"
-    assert await publish(rig, 4, ifWaiting="replace") == ("replaced", second)
-    assert await messages(rig) == [4]
-    assert (await ask(rig, "GET", TOPIC))[1]["stored"]["delayed"] == 0
-
-
 async def test_both_waiting_jobs_of_a_key_are_cancelled(rig):
     _, second = await publish_two_that_wait(rig)
     assert (await ask(rig, "DELETE", BY_KEY))[1]["id"] == second
@@ -158,18 +140,6 @@ async def test_a_second_cancellation_names_the_key(rig):
     await publish(rig, 1, keepOutcomeMs=HOUR)
     await ask(rig, "DELETE", BY_KEY)
     assert (await ask(rig, "DELETE", BY_KEY))[1]["detail"] == f"no job with the key {KEY!r} waits in topic 'orders'"
-
-
-@pytest.mark.parametrize("change", [{"delayMs": 0}, {"priority": "high"}, None])
-async def test_version_11_cancels_the_earlier_job_as_soon_as_the_later_one_may_overtake_it(rig_of_11, change):
-    first, second = jobs = await publish_two_that_wait(rig := rig_of_11)
-    await ask(rig, "PATCH", f"{TOPIC}/messages/{second}", {"delayMs": 2 * HOUR})
-    assert (await ask(rig, "GET", f"{TOPIC}/messages/{first}"))[1]["status"] == "delayed"
-    if change is None:
-        await publish(rig, 4, ifWaiting="replace", delayMs=2 * HOUR, priority="high")
-    else:
-        assert (await ask(rig, "PATCH", f"{TOPIC}/messages/{second}", change))[0] == 200
-    assert [(await ask(rig, "GET", f"{TOPIC}/messages/{job}"))[0] for job in jobs] == [404, 200]
 
 
 @pytest.mark.parametrize("is_by_change", [False, True])

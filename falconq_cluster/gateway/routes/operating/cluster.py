@@ -211,7 +211,7 @@ CHECK = HttpOperation(
     role=Role.ADMIN,
     text=(
         "Each connected member reads its store and journal in the background, and repairs a damaged store. "
-        "`report.check` of each member in `/v1/cluster` shows the progress. Releases before 0.5.0 don't take part."
+        "`report.check` of each member in `/v1/cluster` shows the progress."
     ),
     replies=(HttpReply(text="The checks are starting; the cluster as seen by this node.", body=ClusterAnswer),),
     problems=("bad_request", "request_timeout", "body_too_large"),
