@@ -6,7 +6,14 @@ from collections.abc import Mapping
 
 from falconq_cluster.broker.api.access import Token, TokenRequest
 from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken, SetToken
+from falconq_cluster.machine.commands.access import (
+    CreateLimitedToken,
+    CreateToken,
+    DeclareToken,
+    RevokeToken,
+    SetToken,
+    WithdrawToken,
+)
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.format.rows import TokenRow
 from falconq_cluster.machine.stored_settings import NO_QUOTAS
@@ -36,6 +43,7 @@ class AccessTokens(AsyncEngine):
                     created_ms=row.created_ms,
                     expires_ms=row.expires_ms,
                     quotas=row.quotas,
+                    token_set=row.token_set,
                 )
                 for name, row in rows.items()
             }
@@ -61,7 +69,15 @@ class AccessTokens(AsyncEngine):
         expires_ms = now_ms + request.ttl_ms if request.ttl_ms else 0
         fields = NO_DEADLINE, request.name, request.digest, request.roles, expires_ms
         operation = CreateToken(*fields)
-        if request.may_replace or request.may_reinstate:
+        if request.token_set:
+            operation = DeclareToken(
+                *fields,
+                quotas=request.quotas,
+                may_replace=request.may_replace,
+                may_reinstate=request.may_reinstate,
+                token_set=request.token_set,
+            )
+        elif request.may_replace or request.may_reinstate:
             operation = SetToken(
                 *fields, quotas=request.quotas, may_replace=request.may_replace, may_reinstate=request.may_reinstate
             )
@@ -75,9 +91,14 @@ class AccessTokens(AsyncEngine):
             created_ms=now_ms,
             expires_ms=expires_ms,
             quotas=request.quotas,
+            token_set=request.token_set,
         )
         return self.tokens().get(request.name, token), index
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
         """Revokes a token, and returns the log index of the revocation. Raises: token_not_found."""
         return await self.apply(RevokeToken(NO_DEADLINE, name), deadline_ms)
+
+    async def withdraw_token(self, name: str, *, deadline_ms: int) -> int:
+        """Works like `revoke_token`, but the token's secret may be used again."""
+        return await self.apply(WithdrawToken(NO_DEADLINE, name), deadline_ms)

@@ -68,6 +68,9 @@ class TokenService(Protocol):
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
         """Revokes the token, and returns the log index of the revocation. Raises: token_not_found."""
 
+    async def withdraw_token(self, name: str, *, deadline_ms: int) -> int:
+        """Works like `revoke_token`, but the token's secret may be used again."""
+
 
 class ClusterEvent(msgspec.Struct, frozen=True, order=True, gc=False):
     """Something that happened to the cluster. Its fields are equal on all nodes, so all sort events alike."""

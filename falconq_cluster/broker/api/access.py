@@ -18,6 +18,8 @@ class Token(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     expires_ms: int
     """The log time at which the token expires, or 0 if it never does."""
     quotas: Quotas = NO_QUOTAS
+    token_set: str = ""
+    """The set of declared tokens to which it belongs, if any. Only shard 0 knows it."""
 
 
 class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -32,4 +34,6 @@ class TokenRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     may_replace: bool = False
     may_reinstate: bool = False
     """`may_replace` lets the token replace one of the same name. `may_reinstate` allows a secret that was revoked."""
+    token_set: str = ""
+    """The set that the token joins. Without one, a replaced token stays in its set."""
     deadline_ms: int

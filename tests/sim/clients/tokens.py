@@ -1,4 +1,4 @@
-"""An administrator who creates, replaces and revokes access tokens, and declares revoked ones again."""
+"""An administrator who creates, replaces, withdraws and revokes access tokens, and declares ended ones again."""
 
 from __future__ import annotations
 
@@ -8,10 +8,17 @@ from random import Random
 
 from msgspec.structs import asdict
 
-from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, RevokeToken, SetToken
+from falconq_cluster.machine.commands.access import (
+    CreateLimitedToken,
+    CreateToken,
+    DeclareToken,
+    RevokeToken,
+    SetToken,
+    WithdrawToken,
+)
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.stored_settings import Quotas
-from falconq_cluster.machine.versions import REVOKED_SECRETS_VERSION
+from falconq_cluster.machine.versions import REVOKED_SECRETS_VERSION, TOKEN_SETS_VERSION
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
@@ -37,15 +44,39 @@ class TokenAdmin(Workload):
             operation = CreateLimitedToken.of(operation, Quotas(in_flight=10))
         if draw < 0.2:
             operation = SetToken(**asdict(operation), may_replace=True, may_reinstate=False)
+        if draw < 0.1 and self._cluster.version >= TOKEN_SETS_VERSION:
+            operation = DeclareToken(**asdict(operation), token_set="release")
 
         def then(request: Request) -> None:
             if request.state in (DONE, REFUSED):
                 self._exists[name] = request.state == DONE
             if request.state == DONE and self._random.random() < 0.6:
-                self._soon(partial(self._revoke, operation), REVOKE_MS)
+                end = self._withdraw if isinstance(operation, DeclareToken) else self._revoke
+                self._soon(partial(end, operation), REVOKE_MS)
             self._soon(self.start, CREATE_MS)
 
         self._submit(operation, then)
+
+    def _withdraw(self, declaration: CreateToken) -> None:
+        """Withdraws the token, brings it back as a rollback does, and then revokes it."""
+        name = declaration.name
+
+        def declared_again(request: Request) -> None:
+            if request.code == "secret_revoked":
+                raise Violation(f"{name} was only withdrawn, and its secret counts as revoked")
+            if request.state in (DONE, REFUSED):
+                self._exists[name] = request.state == DONE
+            if request.state == DONE:
+                self._soon(partial(self._revoke, declaration), REVOKE_MS)
+
+        def withdrawn(request: Request) -> None:
+            if request.code == "token_not_found":
+                raise Violation(f"{name} was declared, and its withdrawal does not find it")
+            if request.state == DONE:
+                self._submit(declaration, declared_again)
+
+        del self._exists[name]
+        self._submit(WithdrawToken(0, name), withdrawn)
 
     def _revoke(self, creation: CreateToken) -> None:
         name, is_remembered = creation.name, self._cluster.version >= REVOKED_SECRETS_VERSION

@@ -71,6 +71,7 @@ class SetTokens:
             created_ms=self.time_ms,
             expires_ms=expires_ms,
             quotas=request.quotas,
+            token_set=request.token_set,
         )
         self._tokens = self._tokens | {token.name: token}
         return token, 9
@@ -81,3 +82,5 @@ class SetTokens:
             raise FalconQError("token_not_found", f"there is no token '{name}'")
         self._tokens = {known: token for known, token in self._tokens.items() if known != name}
         return 10
+
+    withdraw_token = revoke_token

@@ -28,6 +28,7 @@ from falconq_cluster.gateway.declarations import (
     PROBLEMS_OF_READS,
     PROBLEMS_OF_WRITES,
     Body,
+    Choice,
     HttpOperation,
     HttpReply,
     Scope,
@@ -57,7 +58,7 @@ ROLE_SCHEMA = {
     "type": "string",
     "pattern": rf"^(publish|consume|track|manage)(:({NAME_PATTERN.pattern})?\*?)?$|^(metrics|admin)$",
 }
-REVOKED = "token revoked"
+REVOKED, WITHDRAWN = "token revoked", "token withdrawn"
 _EXAMPLE = {"name": "billing", "roles": ["consume:orders.*", "publish:invoices"]}
 _EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
 
@@ -93,6 +94,13 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=
         describe("Whether to replace a token with this name in one step. If the secret changes, the old is revoked."),
     ] = False
     reinstate: Annotated[bool, describe("Whether `secret` may be one that was revoked.")] = False
+    token_set: Annotated[
+        str | None,
+        describe(
+            "Name of a set that the token joins, by which a deployment finds the tokens that it has declared; "
+            "default: a new token has none, and a replaced one keeps its own."
+        ),
+    ] = None
 
 
 class TokenAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -103,6 +111,7 @@ class TokenAnswer(msgspec.Struct, frozen=True, rename="camel"):
     created_at: Annotated[str, describe("Time of creation.", format="date-time")]
     expires_at: Annotated[str | None, describe("When it expires; null means never.", format="date-time")]
     quotas: Annotated[TokenQuotas, describe("The token's quotas.")]
+    token_set: Annotated[str | None, describe("The set of declared tokens to which it belongs; null means none.")]
 
 
 class KeyPair(msgspec.Struct, frozen=True, rename="camel"):
@@ -128,7 +137,7 @@ class TokensAnswer(msgspec.Struct, frozen=True):
 class TokenRevokedAnswer(msgspec.Struct, frozen=True):
     """The token is refused from now on."""
 
-    status: Annotated[str, describe("Outcome of the request.", const=REVOKED)]
+    status: Annotated[str, describe("Outcome of the request.", enum=[REVOKED, WITHDRAWN])]
     name: Annotated[str, describe("Name of the token.")]
 
 
@@ -179,15 +188,21 @@ TOKENS: dict[str, HttpOperation] = {
         problems=("already_exists", "secret_revoked", "precondition_failed", *PROBLEMS_OF_WRITES),
     ),
 }
+MODE = Choice(
+    name="mode",
+    text="A revoked token's secret is refused for new tokens. That of a withdrawn token may be used again.",
+    choices=("revoke", "withdraw"),
+)
 TOKEN: dict[str, HttpOperation] = {
     "DELETE": HttpOperation(
         id="revokeToken",
         scope=Scope.DIRECTORY,
-        summary="Revoke an access token",
+        summary="Revoke or withdraw an access token",
         on_retry="`token_not_found`",
         text="The schedules that it has set go on, within the quotas that it had.",
         tag="Access",
         role=Role.ADMIN,
+        parameters=(MODE,),
         headers=(MIN_INDEX,),
         replies=(
             HttpReply(
@@ -260,6 +275,7 @@ class TokenRoutes(Routes):
             text = f"'roles' has {len(body.roles)} entries; it must have 1 to {ROLES_MAX}, such as {_EXAMPLE_TEXT}"
             raise bad_field("roles", text)
         roles = read_roles(body.roles, field="roles")
+        token_set = "" if body.token_set is None else read_name(body.token_set, "tokenSet")
         if body.secret is not None and not SECRET_PATTERN.fullmatch(body.secret):
             raise bad_field("secret", f"a token's secret must have {SECRET_RULE}")
         if body.reinstate and body.secret is None:
@@ -276,6 +292,7 @@ class TokenRoutes(Routes):
             quotas=quotas_in(body.quotas),
             may_replace=body.replace,
             may_reinstate=body.reinstate,
+            token_set=token_set,
             deadline_ms=request.deadline_ms,
         )
         if body.secret is not None:
@@ -287,7 +304,7 @@ class TokenRoutes(Routes):
         return Response(encode(response), status=201, index=index, headers=headers)
 
     def _check_own_secret(self, asked: TokenRequest) -> None:
-        """Refuses a secret that another token has, and a repeated creation with other roles, quotas or expiry.
+        """Refuses a secret that another token has, and a repeated creation with other roles, quotas, expiry or set.
 
         The state machine would report success for such a repeat, and change nothing.
         """
@@ -296,10 +313,13 @@ class TokenRoutes(Routes):
             if self._is_known(asked.digest):
                 raise bad_field("secret", "another token has this secret; give each token its own")
         elif not asked.may_replace and (
-            asked.ttl_ms or known.expires_ms or (set(known.roles), known.quotas) != (set(asked.roles), asked.quotas)
+            asked.ttl_ms
+            or known.expires_ms
+            or (set(known.roles), known.quotas) != (set(asked.roles), asked.quotas)
+            or asked.token_set not in ("", known.token_set)
         ):
             text = (
-                f"token {asked.name!r} already exists with other roles, quotas or expiry; pass 'replace' to change them"
+                f"token {asked.name!r} already exists with other roles, quotas, expiry or set; pass 'replace' instead"
             )
             raise FalconQError("already_exists", text)
 
@@ -329,7 +349,8 @@ class TokenRoutes(Routes):
         return Response(body, headers=next_page(request, limit, following))
 
     async def revoke(self, request: Request) -> Response:
-        """Revokes one token."""
+        """Revokes or withdraws one token."""
+        is_withdrawal = request.parameters.choice(MODE) == "withdraw"
         name = request.variable("token")
         await refuse_body(request)
         await self._wait_min_index(request)
@@ -338,12 +359,13 @@ class TokenRoutes(Routes):
             raise FalconQError("token_not_found", "this looks like a token's secret: revoke a token by its name")
         if name in self._tokens.tokens():  # Log only known names, as any other may be a secret sent by mistake.
             acts_on(token_name=name)
-        index = await self._tokens.revoke_token(name, deadline_ms=request.deadline_ms)
+        end = self._tokens.withdraw_token if is_withdrawal else self._tokens.revoke_token
+        index = await end(name, deadline_ms=request.deadline_ms)
         acts_on(token_name=name)  # The revocation succeeded, so this is a token's name and safe to log.
-        return Response(encode(TokenRevokedAnswer(REVOKED, name)), index=index)
+        return Response(encode(TokenRevokedAnswer(WITHDRAWN if is_withdrawal else REVOKED, name)), index=index)
 
 
-def _fields(token: Token) -> tuple[str, list[str], str, str | None, TokenQuotas]:
+def _fields(token: Token) -> tuple[str, list[str], str, str | None, TokenQuotas, str | None]:
     expires = rfc3339(token.expires_ms) if token.expires_ms else None
     quotas = shown_quotas(token.quotas, TokenQuotas)
-    return token.name, list(token.roles), rfc3339(token.created_ms), expires, quotas
+    return token.name, list(token.roles), rfc3339(token.created_ms), expires, quotas, token.token_set or None

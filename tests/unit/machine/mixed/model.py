@@ -29,7 +29,7 @@ from functools import partial
 
 from msgspec.structs import replace as replace_struct
 
-from falconq_cluster.machine.commands.access import CreateToken
+from falconq_cluster.machine.commands.access import CreateToken, DeclareToken, WithdrawToken
 from falconq_cluster.machine.commands.append import (
     Append,
     AppendEach,
@@ -375,7 +375,13 @@ class Model:
             new = self._tokens[operation.name]
             is_changed = (set(old.roles), old.quotas) != (set(new.roles), new.quotas)
             assert is_changed or operation.may_reinstate, f"{operation} has repeated a revoked token"
-        for name, old in before.items() if self._version >= REVOKED_SECRETS_VERSION else ():
+        for name, new in self._tokens.items():
+            expected_set = before[name].token_set if name in before else ""
+            if isinstance(operation, DeclareToken) and name == operation.name:
+                expected_set = operation.token_set
+            assert new.token_set == expected_set, f"{operation} has put the token {name} into another set"
+        is_remembered = self._version >= REVOKED_SECRETS_VERSION and not isinstance(operation, WithdrawToken)
+        for name, old in before.items() if is_remembered else ():
             if name not in self._tokens or self._tokens[name].digest != old.digest:
                 self._revoked[old.digest] = old
         for token in operation.tokens.values() if isinstance(operation, CopyDirectory) else ():
