@@ -8,6 +8,7 @@ import ssl
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -26,7 +27,8 @@ class Credentials:
     file has two admin tokens during a rotation. While the file is empty or missing, the last token is used.
     A function is called for each request."""
     ca_file: str | None = None
-    """A file of PEM certificates. None trusts the system's authorities."""
+    """A file of PEM certificates. None trusts the system's authorities. New connections use a changed file, and the
+    last certificates while the file is empty or missing."""
     _last_read: dict[str, str] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -80,11 +82,39 @@ class Credentials:
     def _fixed(self) -> Mapping[str, str]:
         return _header(self.token) if isinstance(self.token, str) else {}
 
-    @cached_property
+    @property
     def tls(self) -> ssl.SSLContext:
-        """The context for https addresses. Raises: OSError if `ca_file` can't be read."""
-        with loading_pem_files(self.ca_file):
-            return ssl.create_default_context(cafile=self.ca_file)
+        """The context for a new connection to an https address. Raises: OSError if `ca_file` was never readable."""
+        return self._authorities.context()
+
+    @cached_property
+    def _authorities(self) -> _Authorities:
+        return _Authorities(self.ca_file)
+
+
+class _Authorities:
+    """Builds a TLS context again only when its file has changed, because that takes milliseconds."""
+
+    def __init__(self, ca_file: str | None) -> None:
+        self._ca_file = ca_file
+        self._loaded = self._version(), self._load()
+
+    def context(self) -> ssl.SSLContext:
+        with suppress(OSError):
+            if (version := self._version()) not in (None, self._loaded[0]):
+                self._loaded = version, self._load()
+        return self._loaded[1]
+
+    def _version(self) -> tuple[int, int, int] | None:
+        """It is None without a regular file, because a pipe can be read only once."""
+        if not self._ca_file or not (path := Path(self._ca_file)).is_file():
+            return None
+        status = path.stat()
+        return status.st_mtime_ns, status.st_size, status.st_ino
+
+    def _load(self) -> ssl.SSLContext:
+        with loading_pem_files(self._ca_file):
+            return ssl.create_default_context(cafile=self._ca_file)
 
 
 def headers_of(called: Future[Mapping[str, str] | OSError]) -> Mapping[str, str]:
