@@ -28,12 +28,17 @@ _COLUMNS = """(
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     error text
 )"""
-_INDEX = f"falconq_outbox_waiting ON {TABLE} (topic, id) WHERE error IS NULL"
 
-CREATE_SCHEMA = f"CREATE SCHEMA {SCHEMA}\nCREATE TABLE {TABLE} {_COLUMNS}\nCREATE INDEX {_INDEX};\n"
-"""The SQL that creates the schema `falconq` with the table. It is one statement, so that every driver can run it."""
 
-CREATE_TABLE = f"CREATE TABLE IF NOT EXISTS {TABLE} {_COLUMNS};\nCREATE INDEX IF NOT EXISTS {_INDEX};\n"
+def _create_table(name: str) -> str:
+    index = f"CREATE INDEX IF NOT EXISTS falconq_outbox_waiting ON {name} (topic, id) WHERE error IS NULL"
+    return f"CREATE TABLE IF NOT EXISTS {name} {_COLUMNS};\n{index};\n"
+
+
+CREATE_SCHEMA = f"DO $$ BEGIN\nCREATE SCHEMA IF NOT EXISTS {SCHEMA};\n{_create_table(f'{SCHEMA}.{TABLE}')}END $$;\n"
+"""The SQL that creates the schema `falconq` and its table if they are missing, in one statement for every driver."""
+
+CREATE_TABLE = _create_table(TABLE)
 """The SQL that creates the table among the application's own, where `INSERT` and `insert(schema=None)` find it."""
 
 INSERT = "INSERT INTO falconq_outbox (topic, body) VALUES (%s, %s)"

@@ -5,17 +5,19 @@ import { messageFields, segment } from "./encoding.js";
 import { toJson } from "./json.js";
 import type { MessageOptions } from "./types.js";
 
-/** The statement that creates the schema `falconq` with the outbox's table. Run it once, in a migration. */
-export const CREATE_OUTBOX_SCHEMA: string = `CREATE SCHEMA falconq
-CREATE TABLE falconq_outbox (
+/** The statement that creates the schema `falconq` with the outbox's table, unless they exist. Run it in a migration. */
+export const CREATE_OUTBOX_SCHEMA: string = `DO $$ BEGIN
+CREATE SCHEMA IF NOT EXISTS falconq;
+CREATE TABLE IF NOT EXISTS falconq.falconq_outbox (
     id bigint GENERATED ALWAYS AS IDENTITY,
     key uuid PRIMARY KEY DEFAULT gen_random_uuid(),
     topic text NOT NULL,
     body text NOT NULL,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     error text
-)
-CREATE INDEX falconq_outbox_waiting ON falconq_outbox (topic, id) WHERE error IS NULL;
+);
+CREATE INDEX IF NOT EXISTS falconq_outbox_waiting ON falconq.falconq_outbox (topic, id) WHERE error IS NULL;
+END $$;
 `;
 
 /** The columns that an application fills when it inserts a row into the outbox. */

@@ -39,6 +39,15 @@ def engine(empty_database, url):
     return engine
 
 
+def test_the_migration_runs_again_after_a_reset_that_has_left_the_schema(empty_database):
+    empty_database.execute("CREATE SCHEMA falconq")
+    empty_database.execute(outbox.CREATE_SCHEMA)
+    empty_database.execute("INSERT INTO falconq.falconq_outbox (topic, body) VALUES ('jobs', '{}')")
+    empty_database.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    empty_database.execute(outbox.CREATE_SCHEMA, prepare=True)
+    assert empty_database.execute("SELECT topic FROM falconq.falconq_outbox").fetchall() == [("jobs",)]
+
+
 def inserted_tables(engine):
     """Returns a list, which gets the table of each INSERT."""
     tables = []
