@@ -1,4 +1,4 @@
-# The outbox's relays and their scrape job, for a namespace that connect.sh has prepared.
+# The outbox's relays, their scrape job and an alert, for a namespace that connect.sh has prepared.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -25,9 +25,7 @@ spec:
           env:
             - {name: FALCONQ_URL, value: "https://falconq.falconq:8080"}
             - {name: FALCONQ_CA_FILE, value: /etc/falconq/ca.crt}
-            - name: FALCONQ_TOKEN
-              valueFrom:
-                secretKeyRef: {name: falconq-relay-token, key: token}
+            - {name: FALCONQ_TOKEN_FILE, value: /run/secrets/falconq/token}
             - name: DATABASE_URL
               valueFrom:
                 secretKeyRef: {name: database, key: url}
@@ -48,9 +46,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: ca, mountPath: /etc/falconq, readOnly: true}
+            - {name: token, mountPath: /run/secrets/falconq, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: ca, configMap: {name: falconq-ca}}
+        - {name: token, secret: {secretName: falconq-relay-token}}
         - {name: tmp, emptyDir: {}}
 ---
 apiVersion: v1
@@ -78,3 +78,20 @@ spec:
       relabelings:
         # The alerts ask for a job with this name.
         - {targetLabel: job, replacement: falconq-outbox}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: relay # Add the labels by which your Prometheus selects its rules.
+spec:
+  groups:
+    - name: falconq-relay
+      rules:
+        # The chart's alert of this name knows only relays that Prometheus has seen within a day.
+        - alert: FalconQOutboxStalled
+          expr: absent_over_time(up{job="falconq-outbox"}[1d])
+          for: 5m
+          labels: {severity: critical}
+          annotations:
+            summary: Prometheus finds no relay of the outbox.
+            runbook: Start the relays. If they run, give their ServiceMonitor the labels by which Prometheus selects it.

@@ -941,6 +941,46 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQOutboxStalled"}', value: 1}
 
+  - name: One of five members has no pod
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: falconq_raft_is_leader{job="falconq", instance="a"}
+        values: 1x200
+      - series: falconq_raft_configured_members{job="falconq", instance="a"}
+        values: 5x200
+      - series: falconq_raft_connected_peers{job="falconq", instance="a"}
+        values: 4x10 3x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="FalconQMemberMissing"}', value: 1}
+
+  - name: The relays have no pods
+    interval: 1m
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x200
+      - series: up{job="falconq-outbox", instance="r"}
+        values: 1x10 stale
+      - series: falconq_outbox_oldest_age_seconds{job="falconq-outbox", instance="r"}
+        values: 0x10 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+      - expr: *firing
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="FalconQOutboxStalled"}', value: 1}
+      - expr: *firing
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="FalconQOutboxStalled"}', value: 1}
+
   - name: A row of the outbox is refused
     interval: 1m
     input_series:

@@ -45,6 +45,7 @@ def test_kubernetes_and_keda_take_the_example(tmp_path: Path) -> None:
     known.write_text(yaml.safe_dump_all(each for each in resources if "." not in each["apiVersion"]))
     run(tool("kubernetes-validate"), "--strict", "-k", "1.32", known)
     assert crds.mistakes(only(resources, "ServiceMonitor", "relay")) == []
+    assert crds.mistakes(only(resources, "PrometheusRule", "relay")) == []
     for scaled in (each for each in resources if each["kind"] == "ScaledObject"):
         judge(scaled)
         only(resources, "Deployment", scaled["spec"]["scaleTargetRef"]["name"])
@@ -76,6 +77,23 @@ def test_scaling_by_age_asks_for_no_more_workers_at_a_rate_or_while_forwards_wai
     file = tmp_path / "cases.yaml"
     file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": given, "promql_expr_test": cases}]}))
     run(tool("promtool"), "test", "rules", file)
+
+
+@pytest.mark.parametrize(
+    ("up", "firing"), [("_", [1, 1, 1]), ("1x5", [0, 0, 1]), ("1x1600", [0, 0, 0])], ids=["never", "gone", "running"]
+)
+def test_the_relays_own_alert_fires_where_the_charts_knows_no_relay(tmp_path: Path, up: str, firing: list[int]) -> None:
+    rules = only(manifests(FILES / "relay.yaml"), "PrometheusRule", "relay")["spec"]
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules))
+    query = 'count(ALERTS{alertstate="firing"}) or vector(0)'
+    cases = [
+        {"expr": query, "eval_time": time, "exp_samples": [{"labels": "{}", "value": count}]}
+        for time, count in zip(("10m", "23h", "25h"), firing, strict=True)
+    ]
+    given = [{"series": 'up{job="falconq-outbox"}', "values": up}]
+    test = {"interval": "1m", "input_series": given, "promql_expr_test": cases}
+    (tmp_path / "cases.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
+    run(tool("promtool"), "test", "rules", tmp_path / "cases.yaml")
 
 
 def test_the_autoscaler_of_kubernetes_divides_the_jobs_among_workers() -> None:
