@@ -1,6 +1,7 @@
 #!/bin/sh
 # Creates the tokens of tokens.yaml and one for backups, and saves each as NAME.token in the current directory.
 # It needs the admin token. A token whose file exists keeps its secret, so you can edit the roles and run this again.
+# A token that you remove from tokens.yaml ends.
 set -eu
 umask 077
 
@@ -9,15 +10,20 @@ token() {
   shift
   [ -s "$name.token" ] || head -c 32 /dev/urandom | base64 >"$name.token"
   # With --json, the token's keys for SQS are not printed either.
-  falconq token create "$name" --secret-file "$name.token" --replace --json "$@" >/dev/null
+  falconq token create "$name" --secret-file "$name.token" --replace --set tokens.sh --json "$@" >/dev/null
 }
 
-declared=$(python3 -c '
-import shlex, sys, yaml
-for name, token in yaml.safe_load(sys.stdin)["tokens"]["declared"].items():
+existing=$(falconq token list --json)
+declared=$(printf %s "$existing" | python3 -c '
+import json, shlex, sys, yaml
+declared = yaml.safe_load(open(sys.argv[1], "rb"))["tokens"]["declared"] or {}
+for token in json.load(sys.stdin):
+    if token.get("tokenSet") == "tokens.sh" and token["name"] not in (*declared, "backup"):
+        print(shlex.join(["falconq", "token", "withdraw", token["name"]]))
+for name, token in declared.items():
     if token.keys() != {"roles"}:
         sys.exit(f"tokens.sh sets only roles; create the token {name} with falconq token create")
     print(shlex.join(["token", name, *(f"--role={role}" for role in token["roles"])]))
-' <"$(dirname "$0")/tokens.yaml")
+' "$(dirname "$0")/tokens.yaml")
 eval "$declared"
 token backup --role admin

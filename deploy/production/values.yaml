@@ -3,7 +3,9 @@ image:
   repository: registry.example/team/falconq-cluster
 
 tls: {enabled: true}
-backup: {enabled: true}
+# Without a storage class, the volumes get the cluster's default one. A new EKS cluster has none.
+volume: {storageClass: ""}
+backup: {enabled: true, storageClass: ""}
 # This needs the Prometheus Operator. Add the labels by which your Prometheus selects its rules and monitors.
 monitoring: {enabled: true}
 
@@ -15,11 +17,3 @@ settings:
     levels: [low, normal, high]
     defaultPriority: normal
     keepOutcomeMs: 1d
-
-# Prometheus, the workers and their autoscaler need these tokens. The roles in tokens.yaml take precedence.
-tokens:
-  declared:
-    web: {roles: ["publish:apps"]}
-    builder: {roles: ["consume:apps"]}
-    autoscaler: {roles: [metrics]}
-    metrics: {roles: [metrics]}

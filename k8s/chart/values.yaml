@@ -143,10 +143,11 @@ networkPolicy:
   # Further egress rules of the nodes, such as one for a trace collector.
   extraEgress: []
 
-# Topics with their consumers and schedules, and SQS queues, as in the file of "falconq apply". They are never deleted.
+# Topics with their consumers and schedules, and SQS queues, as in the file of "falconq apply". A schedule that you
+# remove is deleted, and everything else stays.
 topics: {}
 queues: {}
-# With a name, such as that of the application, a schedule that you remove from topics is deleted.
+# The name of the set to which those schedules belong. It defaults to "helm".
 scheduleSet: ""
 
 # The jobs that check the values, add shards, declare all this, and send a test message.

@@ -30,7 +30,7 @@ from tests.deploy import crds
 from tests.deploy.chart import CHART, RefusedError, template, text, write_job
 from tests.deploy.podspec import VARIABLE
 from tests.deploy.tools import ROOT, only, render, run, tool
-from tests.history import RELEASE_0_3_0, export
+from tests.history import RELEASE_0_3_0, RELEASE_0_8_0, export
 from tools import kubernetes_files
 
 EVERYTHING = {
@@ -559,10 +559,13 @@ def check_job(values, directory, source=ROOT):
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("release", [None, RELEASE_0_3_0], ids=["this image", "the previous image"])
-def test_the_job_that_checks_refuses_what_only_the_product_can_judge(release, tmp_path):
-    source = export(release, tmp_path / "image", "falconq_cluster") if release else ROOT
-    check = partial(check_job, directory=tmp_path, source=source)
+def test_the_job_that_checks_refuses_an_image_that_is_older_than_the_chart(tmp_path):
+    code, output = check_job({}, tmp_path, export(RELEASE_0_8_0, tmp_path / "image", "falconq_cluster"))
+    assert (code, "image.tag" in output) == (1, True), output
+
+
+def test_the_job_that_checks_refuses_what_only_the_product_can_judge(tmp_path):
+    check = partial(check_job, directory=tmp_path)
 
     code, output = check({
         "settings": {"heartbeat_ms": 500},
@@ -670,8 +673,13 @@ def test_no_job_requests_more_cpu_time_than_the_limit_that_it_inherits(limit, re
 
 def test_a_set_of_schedules_is_declared_even_without_topics():
     files = only(template({"scheduleSet": "shop"}), "ConfigMap", "falconq-setup")["data"]
-    assert json.loads(files["plan.json"])["hasTopics"]
     assert read_topic_file(files["topics.json"], "values", pytest.fail)[0].schedule_set == "shop"
+
+
+def test_a_revision_that_declares_nothing_has_a_job_so_that_a_rollback_to_it_ends_what_was_declared():
+    resources = template({"setup": {"checkValues": False, "testMessage": False}}, existing=[])
+    (job,) = of_kind(resources, "Job").values()
+    assert "apply" in job["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
 def test_everything_that_the_jobs_import_exists():

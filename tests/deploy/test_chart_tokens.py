@@ -1,32 +1,37 @@
-"""The chart's job declares tokens at a real node."""
+"""The chart's jobs declare and end tokens and schedules at real nodes."""
 
+import shutil
 import subprocess
-import sys
 
 import pytest
 
 from falconq_cluster.client import Client, ProblemError
+from falconq_cluster.client.errors import Unauthenticated
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 from tests.deploy.chart import write_job
-from tests.history import RELEASE_0_4_0
+from tests.history import RELEASE_0_8_0, ROOT
 
 ADMIN = "the-admin-token-of-these-tests"
 SECRETS = {"billing": "the-secret-of-billing", "mail": "the-secret-of-the-mail"}
+HOURLY = {"everyMs": "1h", "message": "report"}
+
+
+def declaring(*tokens, roles=("consume",), schedules=()):
+    values = {"tokens": {"declared": {name: {"roles": list(roles)} for name in tokens}}}
+    return values | ({"topics": {"apps": {"schedules": dict.fromkeys(schedules, HOURLY)}}} if schedules else {})
 
 
 class Release:
-    """A node with tokens, and the job of a release of the chart."""
+    """A node with tokens, and the jobs of a release of the chart."""
 
-    def __init__(self, directory, node_commit=None, job_commit=None):
-        def environment_of(commit):
-            return earlier_release(commit, directory).environment if commit else {}
-
-        self.directory, self._job_environment = directory, environment_of(job_commit)
+    def __init__(self, directory, **environment):
+        self.directory = directory
         self.node = Node("n1", directory, *free_ports(1), 0, settings={"admin_token": ADMIN})
-        self.node.start(**environment_of(node_commit))
+        self.node.start(**environment)
         self.admin = Client(self.node.url, token=ADMIN, timeout_s=DEADLINE_SECONDS)
+        self.admin.topics(fresh=True)
         for name, secret in {**SECRETS, "admin": ADMIN}.items():
             (directory / name).write_text(secret)
 
@@ -37,55 +42,119 @@ class Release:
         self.admin.close()
         self.node.kill()
 
-    def upgrade(self, *roles):
-        """Runs the job with these roles for each token, and returns its exit code and its output."""
-        values = {"tokens": {"declared": {name: {"roles": list(roles)} for name in SECRETS}}}
+    def start_job(self, values, step="apply"):
         command, script = write_job(values, self.directory), self.directory / "prepare.py"
         script.write_text(script.read_text().replace("/run/secrets/falconq-tokens", str(self.directory)))
         environment = {"FALCONQ_URL": self.node.url, "FALCONQ_TOKEN_FILE": str(self.directory / "admin")}
-        done = subprocess.run(
-            [*command, "apply", "--seconds=120"],
-            env=environment | self._job_environment,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=300,
-        )
-        return done.returncode, done.stdout + done.stderr
+        environment |= {"127.0.0.1_SERVICE_HOST": "127.0.0.1", "PYTHONPATH": ROOT}
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.Popen([*command, step, "--seconds=120"], env=environment, **output)
+
+    def run_job(self, values, step="apply", *, code=0):
+        """Returns the job's log."""
+        with self.start_job(values, step) as job:
+            try:
+                output, _ = job.communicate(timeout=300)
+            finally:
+                job.kill()
+        assert job.returncode == code, output
+        return output
 
     def roles(self):
         return {token.name: token.roles for token in self.admin.tokens()}
+
+    def schedules(self):
+        return {each.schedule for each in self.admin.schedules("apps")}
+
+    def accepts(self, secret):
+        with Client(self.node.url, token=secret) as client:
+            try:
+                client.topics()
+            except Unauthenticated:
+                return False
+        return True
 
 
 @pytest.mark.parametrize("roles", [["consume"], ["consume", "publish"]], ids=["the same roles", "other roles"])
 def test_a_revoked_token_stays_revoked_until_it_has_a_new_secret(tmp_path, roles):
     with Release(tmp_path) as release, Client(release.node.url, token=SECRETS["billing"]) as thief:
-        assert release.upgrade("consume")[0] == 0
+        release.run_job(declaring(*SECRETS))
         release.admin.revoke_token("billing")
-        code, output = release.upgrade(*roles)
-        assert (code, "falconq-billing-token" in output) == (1, True), output
+        assert "falconq-billing-token" in release.run_job(declaring(*SECRETS, roles=roles), code=1)
         assert release.roles() == {"mail": roles}
         (tmp_path / "billing").write_text("a-new-secret-of-billing")
-        assert release.upgrade(*roles)[0] == 0
+        release.run_job(declaring(*SECRETS, roles=roles))
         assert release.roles() == {"billing": roles, "mail": roles}
         with pytest.raises(ProblemError, match="revoked"):
             thief.topics()
 
 
-@pytest.mark.parametrize("older", ["node_commit", "job_commit"])
-def test_roles_change_beside_the_previous_release(tmp_path, older):
-    with Release(tmp_path, **{older: RELEASE_0_4_0}) as release:
-        for role in ("consume", "publish"):
-            code, output = release.upgrade(role)
-            assert code == 0, output
-            assert release.roles() == {"billing": [role], "mail": [role]}
+def test_what_is_no_longer_declared_ends_and_a_rollback_brings_it_back_unless_it_was_revoked(tmp_path):
+    first = declaring(*SECRETS, schedules=["report"])
+    with Release(tmp_path) as release:
+        release.run_job(first)
+        release.admin.create_token("own", ["publish"])
+        release.admin.create_token("of-a-script", ["publish"], token_set="script")
+        release.admin.put_schedule("apps", "own", "report", every_ms="1h")
+        release.admin.revoke_token("mail")
+
+        release.run_job({})
+        assert (release.roles().keys(), release.schedules()) == ({"own", "of-a-script"}, {"own"})
+        assert not release.accepts(SECRETS["billing"])
+
+        assert "falconq-mail-token" in release.run_job(first, code=1)
+        assert (release.accepts(SECRETS["billing"]), release.accepts(SECRETS["mail"])) == (True, False)
+        assert release.schedules() == {"own", "report"}
 
 
-@pytest.mark.parametrize("node_commit", [None, RELEASE_0_4_0])
-def test_a_revocation_warns_if_the_cluster_will_not_remember_it(tmp_path, node_commit):
-    with Release(tmp_path, node_commit) as release:
-        release.admin.topics(fresh=True)
-        release.admin.create_token("billing", ["consume"])
-        command = [sys.executable, "-m", "falconq_cluster", "token", "revoke", "billing", "--url", release.node.url]
-        done = subprocess.run(command, env={"FALCONQ_TOKEN": ADMIN}, capture_output=True, text=True, check=True)
-        assert ("does not remember" in done.stderr) == bool(node_commit)
+def test_a_renamed_token_keeps_its_secret(tmp_path):
+    with Release(tmp_path) as release:
+        release.run_job(declaring("billing"))
+        shutil.copy(tmp_path / "billing", tmp_path / "invoices")
+        release.run_job(declaring("invoices"))
+        assert (release.roles(), release.accepts(SECRETS["billing"])) == ({"invoices": ["consume"]}, True)
+
+
+def test_the_hooks_print_the_changes_that_the_job_beside_the_rollout_makes(tmp_path):
+    def changes(log):
+        return {line for line in log.splitlines() if line.startswith(("+", "-", "~", " "))}
+
+    second = declaring("billing", roles=["publish"], schedules=["kept"])
+    with Release(tmp_path) as release:
+        release.run_job(declaring(*SECRETS, schedules=["kept", "report"]))
+        (tmp_path / "billing").write_text("a-new-secret-of-billing")
+        announced = changes(release.run_job(second, "check"))
+        assert release.roles().keys() == SECRETS.keys()
+        assert announced == changes(release.run_job(second))
+        assert announced == {
+            "- token mail",
+            "~ token billing",
+            '    roles: ["consume"] -> ["publish"]',
+            "    secret: replaced",
+            "- schedule apps/report",
+        }
+        assert "no changes" not in release.run_job(second)
+        assert "change no topic" in release.run_job(second, "check")
+
+
+def test_the_first_upgrade_adopts_what_is_still_declared_once_the_cluster_version_has_risen(tmp_path):
+    values = declaring(*SECRETS, schedules=["report"])
+    with Release(tmp_path, **earlier_release(RELEASE_0_8_0, tmp_path).environment) as release:
+        release.admin.apply({"topics": values["topics"]})
+        release.admin.create_token("billing", ["consume"], secret=SECRETS["billing"])
+        release.admin.create_token("own", ["publish"])
+        assert "Warning" in release.run_job(values | {"heldPods": 1})
+        assert release.accepts(SECRETS["mail"])
+
+        with release.start_job(values) as job:
+            try:
+                assert "The values are applied.\n" in iter(job.stdout.readline, "")
+                release.node.kill()
+                release.node.start()
+                output, _ = job.communicate(timeout=300)
+            finally:
+                job.kill()
+        assert (job.returncode, output) == (0, "")
+
+        release.run_job({})
+        assert (release.roles().keys(), release.schedules()) == ({"own"}, set())

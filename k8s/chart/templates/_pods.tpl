@@ -132,6 +132,9 @@ volumes:
         - secret:
             name: {{ quote $declared.secret }}
             items: [{key: token, path: {{ quote $token }}}]
+            {{- if $.isEarly }}
+            optional: true
+            {{- end }}
         {{- end }}
   {{- end }}
 {{- end -}}

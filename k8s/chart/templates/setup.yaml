@@ -1,9 +1,10 @@
 {{- /*
 One program, files/prepare.py, runs in up to four pods:
 
-  check   before anything changes, refuses wrong values
-  apply   beside the nodes, adds shards and declares topics, queues and tokens. It is no hook, because "helm --wait" runs
-          hooks only once all pods are ready, and those of a shard or of a parent chart may wait for this job.
+  check   before anything changes, refuses wrong values, and prints what the values will change
+  apply   beside the nodes, adds shards, declares topics, queues and tokens, and ends the schedules and tokens that only
+          other revisions declare. It is no hook, because "helm --wait" runs hooks only once all pods are ready, and
+          those of a shard or of a parent chart may wait for this job.
   wait    afterwards, does the same so that Helm or Argo CD has a result to report, and sends the test message
   test    for "helm test"
 
@@ -15,10 +16,10 @@ starts no sync while it waits for one, not even the sync that would correct the 
 {{- $values := .Values }}
 {{- $isOnline := include "falconq.isOnline" . }}
 {{- $labels := dict "app.kubernetes.io/name" $name }}
-{{- $topics := dict }}
+{{- $topics := dict "scheduleSet" "helm" }}
 {{- range $key, $value := pick $values "topics" "queues" "scheduleSet" }}{{ if $value }}{{ $_ := set $topics $key $value }}{{ end }}{{ end }}
 {{- $tokens := include "falconq.declaredTokens" . | fromJson }}
-{{- $plan := merge (dict "shards" $values.shards "tokens" $tokens "hasTopics" (not (empty $topics)) "hasCertManager" $values.tls.certManager.enabled) (include "falconq.checkedSettings" . | fromJson) }}
+{{- $plan := merge (dict "shards" $values.shards "tokens" $tokens "release" .Chart.AppVersion "hasTokens" $values.tokens.enabled "holdsPods" (gt (int $values.heldPods) 0) "hasCertManager" $values.tls.certManager.enabled) (include "falconq.checkedSettings" . | fromJson) }}
 {{- with include "falconq.exposureWarning" . }}{{ $_ := set $plan "warning" . }}{{ end }}
 {{- $_ := set $plan "id" (toJson (list $plan $topics) | sha256sum | trunc 12) }}
 {{- /* Before an install, the pod could not start if it needs an object that a parent chart creates. */}}
@@ -44,9 +45,14 @@ data:
   plan.json: {{ toJson $plan | toJson }}
   topics.json: {{ toJson $topics | toJson }}
   defaults.toml: {{ print "topic_defaults = " (get $plan.settings "FALCONQ_TOPIC_DEFAULTS" | toJson) | toJson }}
+  {{- /* Scripts look up here which Kubernetes secret has a token. */}}
+  {{- range $token, $declared := $tokens }}
+  {{ print "secret-of-" $token | quote }}: {{ quote $declared.secret }}
+  {{- end }}
 {{- end }}
 
-{{- $hasWork := or $topics $tokens (gt (int $values.shards.count) 1) }}
+{{- /* Values that declare nothing may still end something. Only those that also turn the other jobs off get no hook. */}}
+{{- $hasWork := or $values.topics $values.queues $values.scheduleSet $tokens (gt (int $values.shards.count) 1) $hasCheck }}
 {{- $test := ternary (list "test") list $values.setup.testMessage }}
 {{- $logs := dict "helm.sh/hook-output-log-policy" "hook-succeeded,hook-failed" }}
 {{- $once := dict "backoffLimit" 0 "ttlSecondsAfterFinished" 86400 }}
@@ -59,9 +65,7 @@ data:
 {{- $jobs = list (dict "name" "check" "args" (list "check") "annotations" (merge (dict "helm.sh/hook-weight" "1") $before $logs) "spec" (merge (dict "activeDeadlineSeconds" $values.setup.timeoutSeconds) $once)) }}
 {{- end }}
 {{- if $isOnline }}
-{{- if $hasWork }}
 {{- $jobs = append $jobs (dict "name" "apply" "args" (list "apply" "--may-be-replaced") "spec" $untilDone) }}
-{{- end }}
 {{- if or $hasWork $test }}
 {{- /* It does not follow a rollback, because Helm leaves the release pending if a hook of a rollback fails. */}}
 {{- $after := merge (dict "helm.sh/hook" "post-install,post-upgrade") $before $logs }}
@@ -82,7 +86,7 @@ data:
 {{- $arguments := concat .args (list "--plan" $plan.id "--seconds" (toString (int $values.setup.timeoutSeconds))) }}
 {{- $container := dict "name" "setup" "command" (list "python" "/setup/prepare.py") "args" $arguments }}
 {{- $volume := dict "name" "setup" "configMap" (dict "name" (ternary (print $name "-check") $name $isCheck)) }}
-{{- $options := dict "root" $ "container" $container "volume" $volume "mountPath" "/setup" "isEarly" $isCheck "tokens" (ternary $tokens dict (has "apply" .args)) "isRetried" (eq .name "apply") }}
+{{- $options := dict "root" $ "container" $container "volume" $volume "mountPath" "/setup" "isEarly" $isCheck "tokens" (ternary dict $tokens (eq .name "test")) "isRetried" (eq .name "apply") }}
 {{- $pod := include "falconq.clientPod" $options }}
 {{- $own := merge (dict "app.kubernetes.io/component" .name) $labels }}
 ---

@@ -62,6 +62,19 @@ spec:
               Read the node's last log lines, which name the cause, and its exit code. Code 70 means a bug, or that the
               node's data differs from that of the majority. Code 74 means a disk error, and 78 means that the node can't
               start with its settings or data. If the node is running, check the scrape job and the network.
+        - alert: FalconQMemberMissing
+          expr: (falconq_raft_is_leader == 1) and (falconq_raft_connected_peers + 1 < falconq_raft_configured_members) and (falconq_raft_connected_peers + 1 > floor(falconq_raft_configured_members / 2) + 1) unless on (namespace, job) up{job="falconq"} == 0
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: A member of {{ $labels.shard }} is not connected to the leader.
+            description: >-
+              The shard can survive one failure fewer. Prometheus has no target for a pod that is pending or deleted, so
+              FalconQNodeDown does not fire for it.
+            runbook: >-
+              Run falconq cluster status to see which member is missing. On Kubernetes, kubectl describe pod says why its
+              pod does not run.
         - alert: FalconQNodeNotReady
           expr: falconq_node_is_ready == 0
           for: 5m
@@ -555,15 +568,17 @@ spec:
               the backups.
             runbook: >-
               Read the log of the backup's job, or run journalctl -u falconq-backup. Fix the cause, and run the backup again.
+        # Kubernetes lists no target for relays without pods, so their series `up` ends instead of becoming 0.
         - alert: FalconQOutboxStalled
-          expr: max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}) > 60 or (max by (namespace, job) (up{job="falconq-outbox"}) unless max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}))
+          expr: max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}) > 60 or (max by (namespace, job) (max_over_time(up{job="falconq-outbox"}[1d])) unless max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}))
           for: 2m
           labels:
             severity: critical
           annotations:
             summary: The rows of the outbox are not being published.
             description: >-
-              A row has waited for more than a minute, or no relay can read the table. The rows are not lost.
+              A row has waited for more than a minute, or no relay can read the table. The rows are not lost. If you
+              have removed the relays for good, this alert ends a day later.
             runbook: Start the relays if they are down. Otherwise their logs say why they can't publish.
         - alert: FalconQOutboxRowsRefused
           expr: max by (namespace, job) (falconq_outbox_refused_rows{job="falconq-outbox"}) > 0
