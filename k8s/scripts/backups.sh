@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Works with the newest backup of each shard on the volume of the component backup. The cluster keeps serving.
+# Works with the newest backup of each shard on the volume that the CronJob writes to. The cluster keeps serving.
 #
 #   k8s/scripts/backups.sh drill               restores each into a scratch directory on that volume, and verifies it
 #   k8s/scripts/backups.sh fetch DIRECTORY     copies each to DIRECTORY/SHARD.backup on this machine
@@ -27,14 +27,21 @@ drill() {
 fetch() {
   local copy=$directory/$1.backup size
   size=$(k exec "$pod" -- stat -c %s "$2")
-  (umask 077 && mkdir -p "$directory" && k exec "$pod" -- cat "$2" > "$copy.part")
+  # A backup has every message, unencrypted, so a new directory keeps its files out of any Git repository around it.
+  [ -d "$directory" ] || (umask 077 && mkdir -p "$directory" && echo '*' > "$directory/.gitignore")
+  (umask 077 && k exec "$pod" -- cat "$2" > "$copy.part")
   (($(wc -c < "$copy.part") == size)) || fail "The copy of $2 broke off. Run this again."
   mv "$copy.part" "$copy"
   say "copied $2 to $copy"
 }
 
 find_cluster
-start_helper "$pod" "$name-backup"
+volume='.spec.jobTemplate.spec.template.spec.volumes[?(@.name=="backups")]'
+claim=$(k get "cronjob/$name-backup" --ignore-not-found -o "jsonpath={$volume.persistentVolumeClaim.claimName}")
+[ -n "$claim" ] || fail "No CronJob $name-backup writes backups to a volume claim. Set the chart's value backup.enabled." \
+  "To read a claim that earlier backups were written to, run: $(dirname "$0")/on-volume.sh CLAIM ls"
+say "reading the claim $claim"
+start_helper "$pod" "$claim"
 await_helpers
 files=$(k exec "$pod" -- ls)
 missing=
@@ -46,4 +53,4 @@ while read -r shard _; do
   [[ $file != *.incomplete.backup ]] || say "$file is from a failed run, so the other shards' files may be older"
   [ -z "$file" ] || "$action" "$shard" "$file" < /dev/null
 done <<< "$shards"
-[ -z "$missing" ] || fail "The volume $name-backup has no backup of:$missing"
+[ -z "$missing" ] || fail "The claim $claim has no backup of:$missing"

@@ -52,14 +52,14 @@ find_cluster() {
 }
 
 # Usage: start_helper POD [CLAIM]
-# Starts an idle pod with the nodes' image and placement, and with the claim or an empty directory at /var/lib/falconq.
+# Starts an idle pod with the nodes' image, user and placement, and with the claim or an empty directory at /var/lib/falconq.
 start_helper() {
-  local volume='"emptyDir": {}' spec='.spec.template.spec' image account secrets tolerations machines found
+  local volume='"emptyDir": {}' spec='.spec.template.spec' image account secrets tolerations machines security found
   [ -z "${2:-}" ] || k get "pvc/$2" -o name > /dev/null
   [ -z "${2:-}" ] || volume="\"persistentVolumeClaim\": {\"claimName\": \"$2\"}"
   found=$(k get "statefulset/$name" -o \
-    "jsonpath={$spec.containers[0].image}|{$spec.serviceAccountName}|{$spec.imagePullSecrets}|{$spec.tolerations}|{$spec.nodeSelector}")
-  IFS='|' read -r image account secrets tolerations machines <<< "$found"
+    "jsonpath={$spec.containers[0].image}|{$spec.serviceAccountName}|{$spec.imagePullSecrets}|{$spec.tolerations}|{$spec.nodeSelector}|{$spec.securityContext}")
+  IFS='|' read -r image account secrets tolerations machines security <<< "$found"
   helpers+=" pod/$1"
   trap stop_helpers EXIT
   delete "pod/$1" --ignore-not-found > /dev/null
@@ -71,6 +71,7 @@ start_helper() {
     {"op": "add", "path": "/spec/imagePullSecrets", "value": '"${secrets:-null}"'},
     {"op": "add", "path": "/spec/tolerations", "value": '"${tolerations:-null}"'},
     {"op": "add", "path": "/spec/nodeSelector", "value": '"${machines:-null}"'},
+    {"op": "add", "path": "/spec/securityContext", "value": '"${security:-null}"'},
     {"op": "add", "path": "/spec/volumes", "value": [{"name": "data", '"$volume"'}]}]' | k apply -f - > /dev/null
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 import yaml
@@ -59,6 +60,52 @@ def test_one_command_gives_a_first_message_and_only_the_script_changes_the_membe
     assert secrets_of(reader) == before
 
 
+def test_what_a_release_no_longer_declares_ends_and_a_rollback_brings_it_back(reader):
+    def names():
+        tokens = json.loads(reader.falconq("token", "list", "--json"))
+        has_schedule = "hourly" in reader.falconq("schedule", "list", "apps")
+        return {token["name"] for token in tokens} | ({"hourly"} if has_schedule else set())
+
+    topics = {"apps": {"schedules": {"hourly": {"everyMs": "1h", "message": "report"}}}}
+    reader.write_values("all.yaml", members=1, topics=topics, tokens={"declared": {"deploy": {"roles": ["manage"]}}})
+    reader.write_values("none.yaml", members=1)
+    reader.run("helm install falconq k8s/chart -n falconq --create-namespace -f all.yaml --wait")
+    reader.falconq("token", "create", "own", "--role", "publish")
+
+    output = reader.run("helm upgrade falconq k8s/chart -n falconq -f none.yaml --wait")
+    assert ("- token deploy" in output, "- schedule apps/hourly" in output, "no changes" in output) == (
+        True,
+        True,
+        False,
+    )
+    assert names() == {"own"}
+    assert "+ token deploy" in reader.run("helm rollback falconq -n falconq --wait --wait-for-jobs")
+    assert names() == {"own", "deploy", "hourly"}
+
+
+def test_the_scripts_read_the_claim_that_the_backups_have_moved_to_as_the_nodes_user(reader):
+    def back_up(name):
+        reader.falconq("publish", "orders", name)
+        reader.k("create", "job", "--from=cronjob/falconq-backup", name)
+        reader.k("wait", "--for=condition=complete", f"job/{name}", "--timeout=10m")
+
+    user = {"runAsUser": 20002, "runAsGroup": 20002, "fsGroup": 20002}
+    reader.write_values("values.yaml", members=1, backup={"enabled": True}, podSecurityContext=user)
+    reader.run("helm install falconq k8s/chart -n falconq --create-namespace -f values.yaml")
+    back_up("old")
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "larger"}, "spec": spec}
+    reader.k("create", "-f", "-", stdin=json.dumps(claim))
+    reader.run("helm upgrade falconq k8s/chart -n falconq -f values.yaml --set backup.existingClaim=larger")
+    back_up("new")
+
+    newest = re.search(r"falconq-\d{8}T\d{6}Z", reader.k("logs", "job/new"))[0]
+    assert newest in reader.run("k8s/scripts/backups.sh drill")
+    assert newest in reader.run("git init --quiet; k8s/scripts/backups.sh fetch copies")
+    assert (reader.directory / "copies/shard-0.backup").exists()
+    assert "copies" not in reader.run("git status --porcelain")
+
+
 def test_two_releases_and_a_subchart_share_a_namespace_and_nothing_else(reader):
     topics = {"orders": {"consumers": {"billing": {"leaseMs": "2m"}}}}
     reader.write_values("one.yaml", members=1, topics=topics, tls={"enabled": True}, shards={"count": 2})
@@ -88,7 +135,7 @@ def test_a_parent_charts_worker_handles_a_message_with_its_own_token_after_one_i
     limits = {"limits": {"cpu": 1}}
     values |= reader.write_values("values.yaml", members=1, resources=limits)
     values["topics"]["orders"]["schedules"] = {"often": {"everyMs": "2s", "message": "scheduled"}}
-    parent = write_parent(reader, values | {"scheduleSet": "shop"})
+    parent = write_parent(reader, values)
     container = yaml.safe_load(block(GUIDE, "secretKeyRef")) | {
         "name": "worker",
         "image": image(),
