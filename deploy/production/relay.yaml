@@ -20,7 +20,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: relay
-          image: registry.example/team/builder:1 # It has the client with the extra `outbox`.
+          image: registry.example/team/builder:1 # It is built from the folder worker.
           command: [falconq, outbox, --health-address, "0.0.0.0:8000"]
           env:
             - {name: FALCONQ_URL, value: "https://falconq.falconq:8080"}

@@ -20,14 +20,12 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: builder
-          image: registry.example/team/builder:1 # It has builder.py in its working directory.
+          image: registry.example/team/builder:1 # It is built from the folder worker.
           command: [falconq, worker, "builder:handlers", --health-address, "0.0.0.0:8000"]
           env:
             - {name: FALCONQ_URL, value: "https://falconq.falconq:8080"}
             - {name: FALCONQ_CA_FILE, value: /etc/falconq/ca.crt}
-            - name: FALCONQ_TOKEN
-              valueFrom:
-                secretKeyRef: {name: falconq-builder-token, key: token}
+            - {name: FALCONQ_TOKEN_FILE, value: /run/secrets/falconq/token}
           ports:
             - {name: health, containerPort: 8000}
           readinessProbe:
@@ -45,7 +43,9 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: ca, mountPath: /etc/falconq, readOnly: true}
+            - {name: token, mountPath: /run/secrets/falconq, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: ca, configMap: {name: falconq-ca}}
+        - {name: token, secret: {secretName: falconq-builder-token}}
         - {name: tmp, emptyDir: {}}

@@ -71,18 +71,16 @@ def test_the_chart_s_check_takes_the_files_and_refuses_wrong_topic_defaults(tmp_
 
 @pytest.mark.parametrize("tokens", ["tokens.yaml", "shop/tokens.yaml"])
 def test_the_manifests_use_secrets_that_the_chart_creates_and_the_page_copies(tokens):
-    text = "".join((FILES / name).read_text() for name in ("workers.yaml", "relay.yaml", "autoscaler.yaml"))
-    copied = block("operate/production.md", "./connect.sh shop").splitlines()[0].split()[2:]
-    assert set(re.findall(r"falconq-(\w+)-token", text)) == {*copied} - {"web"}
+    text = "".join(
+        (FILES / name).read_text() for name in ("workers.yaml", "first-job.yaml", "relay.yaml", "autoscaler.yaml")
+    )
+    copied = block("operate/production.md", "workers.yaml").splitlines()[0].split()[2:]
+    assert set(re.findall(r"falconq-(\w+)-token", text)) == {*copied}
     values = VALUES | yaml.safe_load((FILES / tokens).read_text())
     resources = template(values | {"monitoring": {"enabled": False}}, existing=[])  # The stand-in has no operator.
     for name in copied:
-        only(resources, "Secret", f"falconq-{name}-token")
+        only(resources, "Secret", only(resources, "ConfigMap", "falconq-setup")["data"][f"secret-of-{name}"])
 
 
-def test_an_install_without_the_file_of_tokens_still_creates_those_of_the_workers_and_prometheus():
-    values = yaml.safe_load((FILES / "values.yaml").read_text())
-    resources = template(values | {"monitoring": {"enabled": False}}, existing=[])
-    for name in ("web", "builder", "autoscaler", "metrics"):
-        only(resources, "Secret", f"falconq-{name}-token")
-        assert values["tokens"]["declared"][name] == VALUES["tokens"]["declared"][name]
+def test_only_the_file_of_tokens_declares_tokens_so_that_removing_one_there_ends_it():
+    assert "tokens" not in yaml.safe_load((FILES / "values.yaml").read_text())

@@ -11,7 +11,16 @@ from tests.kube.guides import block
 
 
 @pytest.mark.parametrize(
-    "name", ["installation", "test_chaos", "test_helm", "test_helm_changes", "test_installing", "test_procedures"]
+    "name",
+    [
+        "installation",
+        "test_chaos",
+        "test_helm",
+        "test_helm_changes",
+        "test_installing",
+        "test_procedures",
+        "test_production",
+    ],
 )
 def test_each_wanted_block_occurs_once_in_its_guide(name, tmp_path):
     nodes = list(ast.walk(ast.parse((ROOT / f"tests/kube/{name}.py").read_text())))

@@ -37,7 +37,7 @@ def move_to_production(reader, **values):
     shutil.copytree(ROOT / "deploy/production", reader.directory / "deploy/production")
     reader.run(block(PAGE, "cp -R"))
     files = reader.directory / "falconq-production"
-    for file in (files / name for name in ("connect.sh", "workers.yaml", "relay.yaml")):
+    for file in (files / name for name in ("connect.sh", "workers.yaml", "first-job.yaml", "relay.yaml")):
         text = reader.adapted(file.read_text()).replace("falconq.falconq:", f"falconq.{reader.namespace}:")
         file.write_text(text.replace("registry.example/team/builder:1", image("APP_IMAGE")))
     reader.write_values(
@@ -51,6 +51,20 @@ def move_to_production(reader, **values):
     settings = settings.get("settings", settings)
     assert (settings["workQueue"], settings["retention"]["bytes"]) == (True, 256 * 2**20)
     assert (settings["levels"], settings["defaultPriority"]) == (["low", "normal", "high"], "normal")
+
+
+def run_in_copy(reader, commands, **options):
+    return reader.run(IN_COPY + commands.replace("connect.sh shop", f"connect.sh {reader.clients}"), **options)
+
+
+def await_results(reader, *expected):
+    def finished():
+        lines = reader.falconq("job", "list", "apps", "--status", "acked", "--json").splitlines()
+        return len(lines) >= len(expected) and lines
+
+    jobs = map(json.loads, until("the worker has finished the jobs", finished))
+    results = "".join(reader.falconq("wait", "apps", job["id"]) for job in jobs)
+    assert sorted(re.findall(r"app-\d+\.tar\.gz", results)) == [*expected]
 
 
 def start_database(reader):
@@ -76,14 +90,13 @@ def run_the_application(reader):
     sql(outbox.CREATE_TABLE)
     kubectl("create", "namespace", shop := reader.clients)
     kubectl("label", "namespace", shop, "pod-security.kubernetes.io/enforce=restricted")
-    commands = block(PAGE, "./connect.sh shop").replace("connect.sh shop", f"connect.sh {shop}")
-    reader.run(IN_COPY + commands + block(PAGE, "relay.yaml"), DATABASE_URL=url)
+    assert "app-18.tar.gz" in run_in_copy(reader, block(PAGE, "workers.yaml"))
+    kubectl("-n", shop, "delete", "job/first-job", "--cascade=foreground")
+    run_in_copy(reader, block(PAGE, "relay.yaml"), DATABASE_URL=url)
     for name in ("builder", "relay"):
         kubectl("-n", shop, "rollout", "status", f"deployment/{name}", "--timeout=10m")
-    sql("""INSERT INTO falconq_outbox (topic, body) VALUES ('apps', '{"message": {"build": 18}}')""")
-    finished = ("job", "list", "apps", "--status", "acked", "--json")
-    job = json.loads(until("the worker has finished the job", lambda: reader.falconq(*finished)))
-    assert "app-18.tar.gz" in reader.falconq("wait", "apps", job["id"])
+    sql("""INSERT INTO falconq_outbox (topic, body) VALUES ('apps', '{"message": {"build": 19}}')""")
+    await_results(reader, "app-18.tar.gz", "app-19.tar.gz")
     assert {key for secret in items(shop, "secrets") for key in secret["data"]} == {"token", "url"}
 
 
@@ -121,6 +134,22 @@ def test_a_default_release_moves_to_the_production_files_and_the_judge_finds_onl
     assert re.search(r"(?ms)^invalid: .*lost", output)
     statuses = [pod["status"]["containerStatuses"][0] for pod in items(reader.clients, "pods")]
     assert {status["restartCount"] for status in statuses} == {0}
+
+
+def test_running_workers_go_on_after_a_restore_into_a_new_installation(reader):
+    move_to_production(reader, members=1)
+    assert "app-18.tar.gz" in run_in_copy(reader, block(PAGE, "workers.yaml"))
+    reader.falconq("consumer", "pause", "apps")
+    reader.falconq("publish", "apps", '{"build": 19}')
+    run_in_copy(reader, block(PAGE, "backups.sh"))
+
+    kubectl("delete", "namespace", reader.namespace)
+    run_in_copy(reader, block(PAGE, "helm upgrade --install"))
+    run_in_copy(reader, block(PAGE, "restore.sh"), typed="restore\n")
+    reader.falconq("consumer", "resume", "apps")
+    await_results(reader, "app-18.tar.gz", "app-19.tar.gz")
+    (worker,) = items(reader.clients, "pods", "-l", "app.kubernetes.io/name=builder")
+    assert worker["status"]["containerStatuses"][0]["restartCount"] == 0
 
 
 def test_an_upgrade_gives_its_topics_its_own_defaults_while_the_old_pods_still_serve(reader):

@@ -3,7 +3,7 @@
 #
 #   build.sh node TAG [SOURCE]      builds localhost/falconq-cluster:TAG from the directory SOURCE, or from this repository
 #   build.sh judge TAG [SOURCE]     builds localhost/falconq-judge:TAG on the node image with that tag
-#   build.sh app TAG SOURCE         builds localhost/falconq-app:TAG likewise, with the builder.py in SOURCE
+#   build.sh app TAG SOURCE         builds localhost/falconq-app:TAG on the production files' image, with the builder.py in SOURCE
 #
 # If no cluster runs, the next one loads the image when it starts.
 set -euo pipefail
@@ -26,7 +26,10 @@ case $1 in
     ;;
   app)
     image=localhost/falconq-app:$tag
-    build_image "$image" --layers -v "$certificates:$certificates:ro" --build-arg "NODE=$node" -f "$here/app.Dockerfile" "$source"
+    worker=localhost/falconq-worker:$tag
+    python3 -m pip wheel --quiet --no-deps --wheel-dir "$source" "$repository/clients/python"
+    build_image "$worker" -v "$certificates:$certificates:ro" -f "$repository/deploy/production/worker/Dockerfile" "$source"
+    build_image "$image" -v "$certificates:$certificates:ro" --build-arg "WORKER=$worker" -f "$here/app.Dockerfile" "$source"
     ;;
   *) sed -n '2,8p' "$0" >&2; exit 2 ;;
 esac
