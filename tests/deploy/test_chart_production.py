@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -84,3 +85,24 @@ def test_the_manifests_use_secrets_that_the_chart_creates_and_the_page_copies(to
 
 def test_only_the_file_of_tokens_declares_tokens_so_that_removing_one_there_ends_it():
     assert "tokens" not in yaml.safe_load((FILES / "values.yaml").read_text())
+
+
+def test_the_script_for_systemd_ends_a_token_that_the_file_has_lost_and_brings_it_back(tmp_path):
+    script, admin = shutil.copy(FILES / "tokens.sh", tmp_path), "the-admin-token-of-this-test"
+
+    def declare(*names):
+        declared = {name: VALUES["tokens"]["declared"][name] for name in names}
+        (tmp_path / "tokens.yaml").write_text(yaml.safe_dump({"tokens": {"declared": declared}}))
+        environment = {"FALCONQ_URL": node.url, "FALCONQ_TOKEN": admin, "PYTHONPATH": ROOT}
+        environment["PATH"] = f"{Path(sys.executable).parent}:{os.defpath}"
+        subprocess.run([script], cwd=tmp_path, env=environment, check=True)
+        return {token.name for token in client.tokens()}
+
+    with single_node(tmp_path, token=admin, admin_token=admin) as node, Client(node.url, token=admin) as client:
+        client.create_token("own", ["publish"])
+        assert declare("web", "deploy") == {"own", "backup", "web", "deploy"}
+        secret = (tmp_path / "deploy.token").read_text().strip()
+        assert declare("web") == {"own", "backup", "web"}
+        assert declare("deploy") == {"own", "backup", "deploy"}
+        with Client(node.url, token=secret) as deployer:
+            deployer.apply(FILES / "topics.yaml")

@@ -286,3 +286,18 @@ def test_a_token_is_replaced_in_one_step_and_its_revoked_secret_stays_refused(tm
         changes = CliRunner().invoke(app, words, env={"FALCONQ_TOKEN": SECRET}).stderr.splitlines()
         assert changes == [f'    expires: "{old.expires_at}" -> "never"', '    quotas: {"requests":5} -> {}']
         assert len(billing.topics()) == 1
+
+
+def test_a_token_joins_a_set_only_by_its_creation_or_replacement_and_may_return_after_a_withdrawal(tmp_path):
+    with single_node(tmp_path, token=SECRET, admin_token=SECRET) as node, Client(node.url, token=SECRET) as admin:
+        create = partial(admin.create_token, "billing", ["consume"], secret="the-secret-of-billing")
+        assert create().token_set is None
+        assert code_of(partial(create, token_set="shop")) == "already_exists"
+        for wrong in ("", "a b", "x" * 201):
+            assert code_of(partial(create, token_set=wrong, replace=True)) == "bad_request"
+        assert create(token_set="shop", replace=True).token_set == create(replace=True).token_set == "shop"
+        admin.withdraw_token("billing")
+        assert (admin.tokens(), code_of(partial(admin.withdraw_token, "billing"))) == ([], "token_not_found")
+        assert create(token_set="shop").token_set == "shop"
+        admin.revoke_token("billing")
+        assert code_of(partial(create, token_set="shop")) == "secret_revoked"
