@@ -257,7 +257,7 @@ def test_values_reach_every_pod():
     owners = [each["spec"].get("jobTemplate", each)["spec"] for each in resources if "spec" in each]
     pods = [owner["template"]["spec"] for owner in owners if "template" in owner]
     pods += [pod["spec"] for pod in of_kind(resources, "Pod").values()]
-    assert len(pods) == 5
+    assert len(pods) == 6
     for pod in pods:
         assert pod.items() >= (placement | {"imagePullSecrets": [{"name": "pull"}]}).items()
         assert pod["containers"][0]["image"] == "registry.example:5000/queue:20270101"
