@@ -27,7 +27,7 @@ from falconq_cluster.broker.api.reading import PeekRequest, ReplayRequest
 from falconq_cluster.broker.api.settlements import Settled, SettleRequest
 from falconq_cluster.broker.api.streams import StreamPart, StreamRequest
 from falconq_cluster.broker.api.token_quota import TokenLimits, TokenQuota
-from falconq_cluster.broker.api.topics import PartitionInfo, TopicBefore, TopicInfo, TopicPurge, TopicRequest
+from falconq_cluster.broker.api.topics import PartitionInfo, Removal, TopicBefore, TopicInfo, TopicPurge, TopicRequest
 from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.consumers import (
@@ -39,7 +39,7 @@ from falconq_cluster.broker.consumers import (
     topic_workload,
 )
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
-from falconq_cluster.broker.dead_letters import dead_letter_page, redrive_operation
+from falconq_cluster.broker.dead_letters import check_none_hidden, dead_letter_page, redrive_operation
 from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.forwards import Forwarding
@@ -48,6 +48,7 @@ from falconq_cluster.broker.delivery.results import known_topic, partition_statu
 from falconq_cluster.broker.delivery.settling import Settler
 from falconq_cluster.broker.delivery.streams import Stream
 from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.broker.dry_runs import removal_by, skipped_by, try_settings
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lists import JobLists
 from falconq_cluster.broker.jobs.lookups import Lookups
@@ -58,7 +59,7 @@ from falconq_cluster.broker.jobs.waits import JobWaits
 from falconq_cluster.broker.limits import keeps_too_long
 from falconq_cluster.broker.listings import present_end
 from falconq_cluster.broker.messages import Messages
-from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted
+from falconq_cluster.broker.proposals.waiters import Cancellable, ProposalResult, accepted, error_of
 from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.broker.publish.publisher import Publisher
 from falconq_cluster.broker.publish.submission import Wrap
@@ -69,7 +70,7 @@ from falconq_cluster.broker.room.holders import with_holders
 from falconq_cluster.broker.schedules.management import Schedules
 from falconq_cluster.broker.settings_operations import topic_operation
 from falconq_cluster.errors import FalconQError, bad_field, copied, detached
-from falconq_cluster.machine.commands.base import NO_DEADLINE
+from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.machine.commands.consumers import (
     ConsumerOperation,
     ConsumerSet,
@@ -376,13 +377,36 @@ class Broker:
                         raise
         return await self._set_topic(request)
 
-    async def _set_topic(self, request: TopicRequest) -> TopicInfo:
+    async def try_topic(self, request: TopicRequest) -> tuple[TopicInfo, Removal]:
+        """Returns the topic as `set_topic` would leave it, and the messages that it would lose. Nothing is changed."""
+        await self.confirm_read(request.deadline_ms)
+        engine, defaults = self._engine, self._engine.limits.topic_defaults
+        if defaults is not None and not request.topic.endswith(DEAD_SUFFIX) and engine.topic_row(request.topic) is None:
+            given, later = defaults.fill(request.given, request.later)
+            request = replace(request, given=given, later=later)
+        operation = await self._topic_operation(request)
+        changed = try_settings(engine.views().state, operation)
+        if isinstance(changed, Refused):
+            raise error_of(changed)
+        removal = await removal_by(engine, self._waits, changed)
+        info = topic_info(changed, engine.raft.applied_index)
+        if not changed.is_new:
+            info = replace(await self.topic(request.topic), config=info.config, later=info.later)
+        return info, removal
+
+    async def _topic_operation(self, request: TopicRequest) -> SetTopic:
+        """Returns the request's operation, after the checks that the state machine can't make."""
         operation = SetTopic(
             NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
         )
         if (keep_ms := request.later.keep_outcome_ms or 0) > self._engine.limits.keep_outcome_ms_max:
             raise keeps_too_long(keep_ms, self._engine.limits)
-        operation = topic_operation(operation, request.later, self._engine.views().version)
+        if (target := request.given.dead_letter_topic) is not None:
+            await check_none_hidden(self._engine, self._waits, request.topic, target)
+        return topic_operation(operation, request.later, self._engine.views().version)
+
+    async def _set_topic(self, request: TopicRequest) -> TopicInfo:
+        operation = await self._topic_operation(request)
         homes, named = self._engine.homes, request.given.dead_letter_topic or ""
         # Refuse an unsuitable dead-letter topic of another shard here. The state machine would refuse it too, but only
         # after a family had been moved to bring the two topics into one shard.
@@ -493,6 +517,11 @@ class Broker:
         offsets = await offsets_at(self._engine.views, request.topic, request.to)
         operation = Seek(NO_DEADLINE, request.topic, request.consumer, request.to, offsets)
         return await self._consumer_set(operation, request.deadline_ms)
+
+    async def try_seek(self, request: SeekRequest) -> int:
+        """Returns how many unfinished messages the seek would skip. Nothing is changed."""
+        await self.confirm_read(request.deadline_ms)
+        return await skipped_by(self._engine, self._waits, request)
 
     async def pause_consumer(self, topic: str, consumer: str, *, is_paused: bool, deadline_ms: int) -> ConsumerInfo:
         """Pauses or resumes delivery to the consumer."""

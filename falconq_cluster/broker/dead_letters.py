@@ -23,11 +23,12 @@ from falconq_cluster.broker.dead_letter_queues import (
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.listings import is_beyond
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import NOTHING, Redrive, RedriveToFailed
 from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks
+from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
 from falconq_cluster.machine.views.reading import DeliveredMessage, ReadUnfinishedError
@@ -88,6 +89,22 @@ async def letter_origins(engine: BrokerEngine, waits: AsyncEngine, topic: str, d
         await waits.rest(0)
     if not is_default:
         raise FalconQError("overloaded", "the dead letters were not checked in time; redrive some by their ids first")
+
+
+async def check_none_hidden(engine: BrokerEngine, waits: AsyncEngine, name: str, new_target: str) -> None:
+    """Refuses another dead-letter topic while the current one has dead jobs of the topic, which no list would show.
+
+    `new_target` is empty for the default. Raises: bad_request.
+    """
+    topic = engine.views().state.topics.get(name)
+    if topic is None or (target := dead_letter_topic(name, topic.config)) == (new_target or name + DEAD_SUFFIX):
+        return
+    page = await dead_letter_page(engine, waits, DeadLettersRequest(topic=name, after=_START, limit=1, origin=name))
+    is_unfinished = page.following is not None and not page.follows_in_queue
+    if is_unfinished or any(not each.is_in_queue for each in page.letters):
+        count = dead_letter_count(engine.views().state, topic)
+        text = f"a new 'deadLetterTopic' would hide the dead jobs in {target!r}, which holds {count}"
+        raise bad_field("deadLetterTopic", f"{text}; retry or delete those of {name!r} first")
 
 
 def dead_letter_step(views: Views, request: DeadLettersRequest, *, bytes_max: int, index: int) -> DeadLetterPage:

@@ -97,6 +97,7 @@ async def test_the_settings_form_stores_what_it_shows_of_a_work_queue(page, clus
     await opened(page, cluster["n1"].url, "#/topics/jobs/settings")
     work_queue, keep = page.get_by_label("workQueue"), page.get_by_label("keepOutcomeMs")
     await work_queue.check()
+    await expect(page.locator("[name='retention.ms']")).to_have_value("")
     await page.fill("[name='retention.bytes']", "2000000")
     await keep.fill("1h")
     assert await saved() == (True, {"messages": 9, "bytes": 2_000_000, "acked": True}, "reject", 3_600_000)

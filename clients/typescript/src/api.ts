@@ -199,6 +199,11 @@ export interface components {
             workload?: number;
             /**
              * Format: int64
+             * @description Only for a seek with `dryRun`: the unfinished messages that it would skip. It may be too high.
+             */
+            wouldSkip?: number;
+            /**
+             * Format: int64
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
              */
             messagesPerKey: number;
@@ -1306,6 +1311,22 @@ export interface components {
             traceback?: string | null;
         };
         /**
+         * RemovalAnswer
+         * @description The stored messages that a change of settings would remove. Both numbers may be too high.
+         */
+        RemovalAnswer: {
+            /**
+             * Format: int64
+             * @description Number of messages.
+             */
+            messages: number;
+            /**
+             * Format: int64
+             * @description Number of those that a consumer has not finished, which would be lost.
+             */
+            unfinished: number;
+        };
+        /**
          * RetentionAnswer
          * @description The retention limits of a topic. A missing limit means no limit.
          */
@@ -1835,6 +1856,8 @@ export interface components {
             sqsQueue?: components["schemas"]["QueueSummaryAnswer"];
             /** @description What in this change is valid, but hardly means what was wanted. */
             warnings?: string[];
+            /** @description Only with `dryRun`: what these settings would remove at once. */
+            wouldRemove?: components["schemas"]["RemovalAnswer"];
         };
         /**
          * TopicQuotas

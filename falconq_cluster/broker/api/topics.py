@@ -61,6 +61,14 @@ class TopicBefore(msgspec.Struct, frozen=True, gc=False):
     has_ordered_consumer: bool = False
 
 
+class Removal(msgspec.Struct, frozen=True, gc=False):
+    """Upper bounds of the stored messages that new settings would remove at once."""
+
+    messages: int = 0
+    unfinished: int = 0
+    """Those among them that some consumer has not finished."""
+
+
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):
     """The result of emptying a topic."""
 

@@ -11,6 +11,7 @@ import typer
 
 from falconq_cluster.cli.commands.topic_export import export_topic
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
+from falconq_cluster.cli.dry_runs import dry_run, is_interactive
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson, ShardName, Yes
 from falconq_cluster.cli.output import (
@@ -45,6 +46,8 @@ QUEUE_ATTRIBUTES = {
     "deadLetterTopic": "RedrivePolicy",
 }
 """Maps each topic setting that SQS clients ignore to the SQS queue attribute that applies to them instead."""
+LIMITS = frozenset({"retention", "overflow", "workQueue"})
+"""These settings decide which messages a topic removes."""
 HIDDEN_DEFAULTS = {"defaultPriority": "", "workQueue": False, "keepOutcomeMs": 0}
 """A node leaves out these settings while they have these values."""
 
@@ -213,11 +216,14 @@ def _show_queue(topic: TopicAnswer, queue: dict[str, Any]) -> None:
 
 @app.command("set")
 @with_connection
-def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = False, connection: Connection) -> None:
+def set_topic(
+    topic: Topic, settings: Settings = None, *, yes: Yes = False, as_json: AsJson = False, connection: Connection
+) -> None:
     """Create a topic, or change some of its settings.
 
     'falconq topic show' lists all settings. Durations and sizes take units, such as 30s, 7d or 10GB. Levels are listed
-    from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole.
+    from the least to the most urgent. A setting with several parts, such as retention, is replaced as a whole. On a
+    terminal, it asks before new limits remove stored messages.
 
     Examples:
         falconq topic set orders partitions=4 levels=low,normal,high defaultPriority=normal
@@ -233,6 +239,8 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
         if given and not as_json:
             with contextlib.suppress(TopicNotFound):
                 before = client.topic(topic).settings
+        if not yes and is_interactive() and given.keys() & LIMITS:
+            _confirm_removal(topic, **dry_run(client, topics.put_topic(topic, given))["wouldRemove"])
         found, verb = client.ask(with_verb(topics.put_topic(topic, given)))
     show(found, as_json=as_json, text=f"{verb} topic {found.name}")
     if before:
@@ -240,6 +248,12 @@ def set_topic(topic: Topic, settings: Settings = None, *, as_json: AsJson = Fals
     for name in given if found.sqs_queue is not None else ():
         if name in QUEUE_ATTRIBUTES:
             warn(f"{name} does not apply to the clients of this SQS queue; they follow its {QUEUE_ATTRIBUTES[name]}")
+
+
+def _confirm_removal(topic: str, messages: int, unfinished: int) -> None:
+    if messages:
+        lost = f"{unfinished} of them may be unfinished" if unfinished else "every consumer has finished them"
+        confirm(f"This removes up to {counted(messages, 'message')} from topic {topic}; {lost}. Go on?", yes=False)
 
 
 app.command("export")(export_topic)
@@ -254,7 +268,10 @@ def delete_topic(topic: Topic, *, yes: Yes = False, as_json: AsJson = False, con
         falconq topic delete orders --yes
     """
     with connection.client() as client:
-        confirm(f"Delete topic {topic} with all its messages and consumers?", yes=yes)
+        if not yes:
+            found = client.topic(topic)
+            messages = counted(found.stored_count + found.delayed_count, "message")
+            confirm(f"Delete topic {topic} with its {messages} and all its consumers?", yes=False)
         client.delete_topic(topic)
     show({"deleted": topic}, as_json=as_json, text=f"deleted topic {topic}")
 
@@ -296,6 +313,10 @@ def purge_topic(
         falconq topic purge orders --delayed --yes
     """
     with connection.client() as client:
-        confirm(f"Delete the messages of topic {topic}, {'including' if delayed else 'except'} delayed ones?", yes=yes)
+        if not yes:
+            found = client.topic(topic)
+            messages = counted(found.stored_count + (found.delayed_count if delayed else 0), "message")
+            which = "including" if delayed else "except"
+            confirm(f"Delete {messages} of topic {topic}, {which} delayed ones?", yes=False)
         count = client.purge_topic(topic, delayed=delayed)
     show({"count": count}, as_json=as_json, text=f"purged {counted(count, 'message')} from topic {topic}")

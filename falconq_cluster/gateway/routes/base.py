@@ -20,7 +20,8 @@ import msgspec
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD, Parameter
+from falconq_cluster.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD, Choice, Parameter
+from falconq_cluster.gateway.http.audit import acts_on
 from falconq_cluster.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.limits import GatewayLimits
@@ -34,6 +35,11 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSIO
 
 _NO_BODY = re.compile(rb"(\s*\{\s*\}\s*)?")
 READ = ("GET", "HEAD")
+DRY_RUN = Choice(
+    name="dryRun",
+    text="`true` changes nothing, and responds with what the request would do.",
+    choices=("false", "true"),
+)
 Shape = TypeVar("Shape", bound=msgspec.Struct)
 
 
@@ -121,6 +127,13 @@ class Routes(ABC):
         if request.caller.is_revoked is not None:
             await self._service.confirm_read(request.deadline_ms)
             check_token(request)
+
+
+def is_dry_run(request: Request) -> bool:
+    """Whether the request has `dryRun`, which its line in the audit log then says too."""
+    is_dry = request.parameters.choice(DRY_RUN) == "true"
+    acts_on(dry_run="true" if is_dry else None)
+    return is_dry
 
 
 async def read_json(request: Request, shape: type[Shape], depth_max: int) -> Shape:

@@ -46,7 +46,7 @@ ALSO_HEAD = "x-also-head"
 ROLE = "x-role"
 """Names the role that a token needs for an operation."""
 DEFAULT = "x-default"
-"""Holds the default of a field, with which the dashboard fills its forms."""
+"""Holds the default of a field, under a name that generators ignore."""
 LICENSE = {"name": "Apache License 2.0", "identifier": "Apache-2.0"}
 CONTACT = {"name": "The FalconQ Cluster authors"}
 TOKENS = "An access token. None is needed while access control is off."

@@ -49,7 +49,7 @@ from falconq_cluster.gateway.parsing.topic_settings import (
 from falconq_cluster.gateway.parsing.topic_warnings import warnings_of
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
-from falconq_cluster.gateway.routes.base import READ, Routes, condition_of, next_page, refuse_body
+from falconq_cluster.gateway.routes.base import DRY_RUN, READ, Routes, condition_of, is_dry_run, next_page, refuse_body
 from falconq_cluster.gateway.routes.sqs_queues import QueueSummaryAnswer
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EXISTING_VERSION
 from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
@@ -87,6 +87,13 @@ class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ] = msgspec.UNSET
 
 
+class RemovalAnswer(msgspec.Struct, frozen=True):
+    """The stored messages that a change of settings would remove. Both numbers may be too high."""
+
+    messages: Annotated[int, describe("Number of messages.")]
+    unfinished: Annotated[int, describe("Number of those that a consumer has not finished, which would be lost.")]
+
+
 class OutcomesDeletedAnswer(msgspec.Struct, frozen=True):
     """The outcomes are being deleted, as the topic's `stored.outcomeBytes` shows."""
 
@@ -113,6 +120,9 @@ class TopicAnswer(NamedSettings, frozen=True, kw_only=True):  # type: ignore[mis
     warnings: Annotated[
         list[str] | msgspec.UnsetType, describe("What in this change is valid, but hardly means what was wanted.")
     ] = msgspec.UNSET
+    removal: Annotated[
+        RemovalAnswer | msgspec.UnsetType, describe("Only with `dryRun`: what these settings would remove at once.")
+    ] = msgspec.field(name="wouldRemove", default=msgspec.UNSET)
 
 
 class TopicPageAnswer(msgspec.Struct, frozen=True):
@@ -175,6 +185,7 @@ TOPIC: dict[str, HttpOperation] = {
         tag="Topics",
         role=Role.MANAGE,
         text=f"Omitted settings stay unchanged; a new topic gets their defaults. {UNITS_TEXT}",
+        parameters=(DRY_RUN,),
         headers=(IF_MATCH, IF_NONE_MATCH, MIN_INDEX),
         body=Body(content={JSON: SETTINGS_SCHEMA}, is_required=False, examples={JSON: SETTINGS_EXAMPLE}),
         replies=(
@@ -189,6 +200,7 @@ TOPIC: dict[str, HttpOperation] = {
         tag="Topics",
         role=Role.MANAGE,
         text="Omitted settings stay unchanged.",
+        parameters=(DRY_RUN,),
         headers=(IF_MATCH, MIN_INDEX),
         refused_headers=(IF_NONE_MATCH.name,),
         body=Body(content={JSON: SETTINGS_SCHEMA}, is_required=False, examples={JSON: {"partitions": 8}}),
@@ -298,7 +310,7 @@ class TopicRoutes(Routes):
         return Response(encode(OutcomesDeletedAnswer(OUTCOMES_DELETED, request.topic)), index=index)
 
     async def _set(self, request: Request, topic: str, *, is_change: bool) -> Response:
-        if_version = condition_of(request)
+        if_version, is_dry = condition_of(request), is_dry_run(request)
         body = await request.body()
         if body:
             check_content_type(request.header("Content-Type"), request.header("Content-Encoding"))
@@ -322,6 +334,10 @@ class TopicRoutes(Routes):
             later=later,
             deadline_ms=request.deadline_ms,
         )
+        if is_dry:
+            info, removal = await self._service.try_topic(asked)
+            shown = replace(shown_topic(info), removal=RemovalAnswer(removal.messages, removal.unfinished))
+            return Response(encode(shown), index=info.index)
         info = await self._service.set_topic(asked)
         return _shown(info, warnings_of(asked, before, info))
 

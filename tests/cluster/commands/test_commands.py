@@ -454,7 +454,7 @@ def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):
     for verb in ("show", "keys", "workers", "pause", "resume"):
         assert "using consumer c" in falconq(f"consumer {verb} sole").stderr
     assert "moved consumer sole/c" in falconq("consumer seek sole latest").stdout
-    assert "Delete consumer sole/c and" in falconq("consumer delete sole", stdin="n\n", code=1).stderr
+    assert "Delete consumer sole/c, which" in falconq("consumer delete sole", stdin="n\n", code=1).stderr
     assert "with --yes, name the consumer" in falconq("consumer delete sole --yes", code=2).stderr
     for verb in ("cancel", "give-up"):
         assert "with --yes, name the consumer" in falconq(f"job {verb} sole --status waiting --yes", code=2).stderr

@@ -3,15 +3,16 @@
 
 import { NoResponse, explain, request, topicPath } from "./api.js";
 import { make, toast } from "./dom.js";
-import { count } from "./format.js";
-import { NAME, checkbox, exactDuration, field, fieldRow, input, onConflict, post, randomKey, readDuration, remove, textOf } from "./forms.js";
+import { count, exact } from "./format.js";
+import { NAME, checkbox, exactDuration, field, fieldRow, input, post, randomKey, readDuration, remove, textOf } from "./forms.js";
 import { JOB_ACTIONS } from "./job_actions.js";
 import { href, nameOf } from "./route.js";
 import { SCHEDULE_ACTIONS } from "./schedule_actions.js";
-import { changedSettings, loadSchema, settingsFields } from "./settings.js";
+import { loadSchema, newTopic, onTopicConflict, plan, settingsFields, tryTopic } from "./settings.js";
 import { store } from "./store.js";
 import { select, userText } from "./widgets.js";
 
+const NO_CHANGE = "Nothing was changed.";
 const BASIC_SETTINGS = ["partitions", "levels", "defaultPriority", "workQueue"];
 
 const consumerPath = ({ topic, consumer }, ...more) => topicPath(topic, "consumers", consumer, ...more);
@@ -37,8 +38,33 @@ function readRate(name, values) {
 
 const withWarnings = (done, warnings) => (warnings ? { title: `${done}, with a warning`, content: warnings.map((text) => make("p", {}, text)) } : `${done}.`);
 
+async function saveSettings({ topic, version, body }) {
+  const options = { method: "PATCH", body, headers: { "If-Match": `"${version}"` } };
+  const { warnings } = await request(topicPath(topic), options).catch(onTopicConflict({ topic, version }));
+  return withWarnings(`Saved the settings of ${topic}`, warnings);
+}
+
+async function seek(target) {
+  await post(consumerPath(target, "seek"), { to: target.position });
+  return `Moved ${nameOf(target)} to the new position.`;
+}
+
+// Resolves to the number of unfinished jobs that the consumer would pass, and to whether its topic then deletes them.
+async function trySeek(target, position) {
+  const [{ wouldSkip }, info] = await Promise.all([post(`${consumerPath(target, "seek")}?dryRun=true`, { to: position }), request(topicPath(target.topic))]);
+  return { skippedCount: wouldSkip, deletesFinished: Boolean(info.retention.acked), hasOthers: info.stored.consumers > 1 };
+}
+
+function fateOfSkipped({ deletesFinished, hasOthers }) {
+  if (!deletesFinished) return "They count as finished for it, so the topic's limits may remove them.";
+  return `The queue deletes them${hasOthers ? " once its other consumers have finished them" : ""}. It can't be undone.`;
+}
+
+const readStored = async ({ topic }) => ({ stored: (await request(topicPath(topic))).stored });
+
 // `prepare(target)` adds to the target before the dialog opens. `run(target, values, form)` sends the request, and returns
-// a confirmation, or a report { title, content } that the user must read. `needsName` makes the user type the topic.
+// a confirmation, a report { title, content } that the user must read, or { next } with the target of an action that asks
+// again. `needsName` makes the user type the topic. An action with `isEditor` is not run if no field has changed.
 const ACTIONS = {
   ...JOB_ACTIONS,
   ...SCHEDULE_ACTIONS,
@@ -51,24 +77,33 @@ const ACTIONS = {
     async fields() {
       const { schema, error } = await loadSchema();
       if (error) throw new Error(error);
-      const part = (isBasic) => settingsFields(schema, null, { isShown: (name) => BASIC_SETTINGS.includes(name) === isBasic });
+      const defaults = await tryTopic(newTopic(), {});
+      const part = (isBasic) => settingsFields(schema, defaults, { isShown: (name) => BASIC_SETTINGS.includes(name) === isBasic });
       return [input("topic", "Name", NAME), part(true), make("details", {}, make("summary", {}, "More settings"), part(false))];
     },
     async run(_target, { topic }, form) {
-      const options = { method: "PUT", body: changedSettings(form), headers: { "If-None-Match": "*" } };
-      const { warnings } = await request(topicPath(topic), options).catch(onConflict(`The topic ${topic} already exists`));
+      const options = { method: "PUT", body: (await plan(form, { topic })).body, headers: { "If-None-Match": "*" } };
+      const { warnings } = await request(topicPath(topic), options).catch(onTopicConflict({ topic }));
       location.hash = href("topics", topic);
       return withWarnings(`Created topic ${topic}`, warnings);
     },
   },
   saveSettings: {
     async run({ topic, version }, _values, form) {
-      const body = changedSettings(form);
-      if (!Object.keys(body).length) return "Nothing was changed.";
-      const options = { method: "PATCH", body, headers: { "If-Match": `"${version}"` } };
-      const { warnings } = await request(topicPath(topic), options).catch(onConflict("Somebody else has changed the settings. Reload the page to see them"));
-      return withWarnings(`Saved the settings of ${topic}`, warnings);
+      const { body, result } = await plan(form, { topic, version });
+      if (!Object.keys(body).length) return NO_CHANGE;
+      const planned = { topic, version, body, removal: result.wouldRemove };
+      return planned.removal.messages ? { next: { ...planned, action: "removeMessages" } } : saveSettings(planned);
     },
+  },
+  removeMessages: {
+    confirmation: "Save and remove",
+    tone: "danger",
+    needsName: ({ removal }) => removal.unfinished > 0,
+    title: ({ topic, removal }) => `Remove up to ${count(removal.messages, "message")} from ${topic}?`,
+    text: ({ removal: { unfinished } }) =>
+      `The new settings remove them at once. ${unfinished ? `Up to ${exact(unfinished)} of them are unfinished, and would be lost.` : "Every consumer has finished them."} It can't be undone.`,
+    run: saveSettings,
   },
   publish: {
     label: "Publish",
@@ -99,8 +134,9 @@ const ACTIONS = {
     tone: "danger",
     needsName: true,
     title: ({ topic }) => `Purge ${topic}?`,
-    text: "This deletes all stored messages, for every consumer. The topic, its settings, its consumers and the outcomes of its jobs stay.",
-    fields: () => checkbox("delayed", "Also delete delayed messages"),
+    prepare: readStored,
+    text: ({ stored }) => `This deletes ${count(stored.messages, "stored message")}, for every consumer. The topic, its settings, its consumers and the outcomes of its jobs stay.`,
+    fields: ({ stored }) => checkbox("delayed", `Also delete ${count(stored.delayed, "delayed message")}`),
     async run({ topic }, { delayed }) {
       const purged = await post(topicPath(topic, "purge") + (delayed ? "?delayed=true" : ""));
       return `Purged ${count(purged.count, "message")} from ${topic}.`;
@@ -121,7 +157,8 @@ const ACTIONS = {
     tone: "danger",
     needsName: true,
     title: ({ topic }) => `Delete ${topic}?`,
-    text: "This deletes the topic with its messages, settings and consumers. It can't be undone.",
+    prepare: readStored,
+    text: ({ stored }) => `This deletes the topic with ${count(stored.messages + stored.delayed, "message")}, its settings and its consumers. It can't be undone.`,
     async run({ topic }) {
       await remove(topicPath(topic));
       location.hash = href("topics");
@@ -133,13 +170,13 @@ const ACTIONS = {
     confirmation: "Save",
     role: "manage",
     title: (target) => `Rates of ${nameOf(target)}`,
+    isEditor: true,
     text: "A rate limits all its workers together, and counts retries too.",
     prepare: async (target) => ({ known: await request(consumerPath(target)) }),
     fields: ({ known }) => Object.keys(RATES).map((name) => rateFields(name, known[name])),
     async run(target, values) {
-      const rates = Object.keys(RATES).map((name) => [name, readRate(name, values)]);
-      const changed = rates.filter(([name, rate]) => JSON.stringify(rate) !== JSON.stringify(target.known[name]));
-      if (!changed.length) return "Nothing was changed.";
+      const isChanged = (name) => JSON.stringify(readRate(name, values)) !== JSON.stringify(readRate(name, target.initial));
+      const changed = Object.keys(RATES).filter(isChanged).map((name) => [name, readRate(name, values)]);
       await request(consumerPath(target), { method: "PATCH", body: Object.fromEntries(changed) });
       return `Saved the rates of ${nameOf(target)}.`;
     },
@@ -150,15 +187,15 @@ const ACTIONS = {
     title: (target) => `Pause ${nameOf(target)}?`,
     text: "Its workers receive no messages until you resume it, or until the time is over. They can still acknowledge what they hold.",
     fields: () => [input("forMs", "Length, if it should end by itself", { placeholder: "1h" })],
-    run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs } : undefined).then(() => `Paused ${nameOf(target)}.`),
+    run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs: readDuration(forMs, "The length") } : undefined).then(() => `Paused ${nameOf(target)}.`),
   },
   pauseKey: {
     label: "Pause",
     role: "manage",
     title: ({ key }) => ["Pause the key ", userText(key), "?"],
     text: "The workers receive no messages of this key until the pause ends. Other keys go on.",
-    fields: () => [input("forMs", "Length, at most 7d", { value: "1h", required: true }), input("reason", "Reason", { maxlength: 200 })],
-    run: (target, { forMs, reason }) => post(consumerPath(target, "pause"), { partitionKey: target.key, forMs, reason }).then(() => "Paused the key."),
+    fields: () => [input("forMs", "Length", { value: "1h", required: true }), input("reason", "Reason", { maxlength: 200 })],
+    run: (target, { forMs, reason }) => post(consumerPath(target, "pause"), { partitionKey: target.key, forMs: readDuration(forMs, "The length"), reason }).then(() => "Paused the key."),
   },
   resumeKey: {
     label: "Resume",
@@ -187,16 +224,30 @@ const ACTIONS = {
     async run(target, { to, time, offset }) {
       if ({ time, offset }[to] === "") throw new Error(`Enter the ${to}`);
       const position = { time: { time: new Date(time).toJSON() }, offset: { offset: Number(offset) } }[to] ?? to;
-      await post(consumerPath(target, "seek"), { to: position });
-      return `Moved ${nameOf(target)} to the new position.`;
+      const planned = { ...target, position, ...(await trySeek(target, position)) };
+      return planned.skippedCount ? { next: { ...planned, action: "skipJobs" } } : seek(planned);
     },
+  },
+  skipJobs: {
+    confirmation: "Skip the jobs",
+    tone: "danger",
+    needsName: true,
+    title: ({ position, skippedCount }) => `Skip ${position === "latest" ? "" : "up to "}${count(skippedCount, "unfinished job")}?`,
+    text: (target) => `The workers of ${nameOf(target)} will not receive them. ${fateOfSkipped(target)}`,
+    run: seek,
   },
   deleteConsumer: {
     label: "Delete consumer",
     role: "manage",
     tone: "danger",
     title: ({ topic, consumer, sole }) => (sole ? `Delete the consumer of ${topic}?` : `Delete ${consumer}?`),
-    text: "Its position and its leases are lost. A worker that pulls again may create it anew.",
+    prepare: (target) => trySeek(target, "latest"),
+    needsName: ({ skippedCount, hasOthers }) => skippedCount > 0 && hasOthers,
+    text(target) {
+      const fate = target.hasOthers ? fateOfSkipped(target) : "They stay in the topic for its next consumer.";
+      const jobs = `It has ${count(target.skippedCount, "unfinished job")}.${target.skippedCount ? ` ${fate}` : ""}`;
+      return `${jobs} Its position, its settings and its leases are lost. A worker that pulls again may create it anew.`;
+    },
     async run(target) {
       await remove(consumerPath(target));
       location.hash = href("topics", target.topic);
@@ -265,9 +316,17 @@ function show(content, { isWide } = {}) {
   dialog.showModal();
 }
 
-export async function openDialog(button) {
-  const target = { ...button.dataset };
-  const { title, text, prepare, fields, tone, needsName, isWide, confirmation, dismissal = "Cancel" } = ACTIONS[target.action];
+const valuesOf = (form) => Object.fromEntries(new FormData(form));
+
+function needsName(target) {
+  const { needsName: needs } = ACTIONS[target.action];
+  return typeof needs === "function" ? needs(target) : needs;
+}
+
+export const openDialog = (button) => ask({ ...button.dataset });
+
+async function ask(target) {
+  const { title, text, prepare, fields, tone, isWide, confirmation, dismissal = "Cancel" } = ACTIONS[target.action];
   let controls;
   try {
     Object.assign(target, await prepare?.(target));
@@ -281,7 +340,7 @@ export async function openDialog(button) {
     heading(title(target)),
     text && make("p", {}, textOf(text, target)),
     controls,
-    needsName && input("confirmation", `Type ${target.topic} to confirm`, { required: true }),
+    Boolean(needsName(target)) && input("confirmation", `Type ${target.topic} to confirm`, { required: true }),
     make("p", { class: "error", role: "alert" }),
     make(
       "div",
@@ -290,23 +349,28 @@ export async function openDialog(button) {
       make("button", { class: tone === "danger" ? "primary danger" : "primary" }, confirmation ?? labelOf(target.action, target)),
     ),
   );
-  targets.set(form, target);
+  targets.set(form, { ...target, initial: valuesOf(form) });
   show(form, { isWide });
 }
 
 export const closeDialog = () => dialog.close();
 
-// Runs the form's action, and returns whether it succeeded.
+// Runs the form's action, and returns whether it has been carried out.
 export async function submit(form) {
   const target = targets.get(form) ?? form.dataset;
-  const { run, needsName } = ACTIONS[target.action];
-  const values = Object.fromEntries(new FormData(form));
+  const { run, isEditor } = ACTIONS[target.action];
+  const values = valuesOf(form);
   const [message, button] = [form.querySelector(".error"), form.querySelector("button.primary")];
   button.disabled = true;
   message.textContent = "";
   try {
-    if (needsName && values.confirmation !== target.topic) throw new Error("The name does not match, so nothing was changed");
-    const outcome = await run(target, values, form);
+    if (needsName(target) && values.confirmation !== target.topic) throw new Error("The name does not match, so nothing was changed");
+    const isUnchanged = isEditor && JSON.stringify(values) === JSON.stringify(target.initial);
+    const outcome = isUnchanged ? NO_CHANGE : await run(target, values, form);
+    if (outcome.next) {
+      await ask(outcome.next);
+      return false;
+    }
     if (typeof outcome !== "string") show(make("div", {}, heading(outcome.title), outcome.content, make("div", { class: "buttons" }, closeButton("Close"))));
     else {
       toast(outcome);

@@ -44,6 +44,8 @@ export const IN_LIST = { raw: { 3: ["message", "progress"] } };
 // Returns the response's JSON. `raw` maps a depth to the names of fields that become strings with their stored bytes.
 export async function request(path, { method = "GET", body, headers = {}, raw, timeoutMs = TIMEOUT_MS } = {}) {
   const options = { method, headers: { ...headers }, cache: "no-store", signal: AbortSignal.timeout(timeoutMs) };
+  // The browser would not send such a header, and that would look like a node that does not respond.
+  if (/[^ -~]/.test(token.value ?? "")) throw new Problem(401, { detail: "the token has a character that no token has" });
   if (token.value) options.headers.Authorization = `Bearer ${token.value}`;
   if (body !== undefined) {
     options.headers["Content-Type"] = "application/json";

@@ -4,7 +4,7 @@ import { NoResponse, Problem, explain, request, search, topicPath } from "./api.
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
 import { field, input, post, remove, textOf } from "./forms.js";
-import { selection } from "./listing.js";
+import { afterAction, selection } from "./listing.js";
 import { select } from "./widgets.js";
 
 const IDS_PER_REQUEST = 400;
@@ -66,6 +66,7 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
         [bar.value, text.textContent] = [sentCount, `${exact(sentCount)} of ${exact(ids.length)}`];
         if (result.failed?.some((each) => each.endsRun)) break;
       }
+      afterAction(target.chosen);
       const verb = textOf(done, target);
       if (doneCount === ids.length) return `${verb} ${subject(target)}.`;
       const named = failed.map((each) => ({ ...each, id: target.chosen.get(each.id) }));
@@ -180,6 +181,7 @@ export const JOB_ACTIONS = {
     ],
     async run({ topic, sole }, { to = "failed", max, rate }) {
       const moved = await post(redrivePath(topic), { to, max: Number(max) || undefined, rate: Number(rate) || undefined });
+      afterAction();
       return `Retrying ${count(moved.count, "job")}.${to === "failed" && !sole ? " Any whose consumer is deleted will stay dead." : ""}`;
     },
   },
@@ -192,6 +194,7 @@ export const JOB_ACTIONS = {
     text: "The topic's other jobs stay. It can't be undone.",
     async run({ topic }) {
       const { count: deletedCount, failed } = await post(topicPath(topic, "dead-letters", "delete"), { all: true });
+      afterAction();
       const summary = `Deleted ${count(deletedCount, "dead job")}`;
       return failed.length ? report(summary, failed, 0) : `${summary}.`;
     },

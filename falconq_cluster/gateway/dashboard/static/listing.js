@@ -5,6 +5,7 @@
 
 import { IN_LIST, get } from "./api.js";
 import { redraw } from "./dom.js";
+import { hrefWith } from "./route.js";
 import { PAGE_SIZE } from "./widgets.js";
 
 const SELECTING_PAGE_SIZE = 400;
@@ -63,7 +64,9 @@ export class Listing {
   // `source` is { path, parameters, field, isWanted }. `field` names the rows in a response, and `isWanted` is an
   // optional filter that the node does not offer.
   static async read(source, after) {
-    return Object.assign(new Listing(), { source, after, page: await new Search(source, { after, wanted: PAGE_SIZE }).step() });
+    const listing = Object.assign(new Listing(), { source, after, page: await new Search(source, { after, wanted: PAGE_SIZE }).step() });
+    const isOtherPage = drawn && drawn.after !== after && JSON.stringify(drawn.source) === JSON.stringify(source);
+    return isOtherPage ? Object.assign(listing, { selected: drawn.selected, selecting: drawn.selecting }) : listing;
   }
 
   // Reads the page again, unless that is costly or the user is working with its rows.
@@ -99,6 +102,13 @@ export class Listing {
 
 export const selection = () => new Map(drawn.selected);
 
+// Ends the selection after an action on `ids`, or on all jobs. If that has emptied the page, the list returns to its first.
+export function afterAction(ids) {
+  if (!drawn) return;
+  Object.assign(drawn, { selected: new Map(), selecting: null });
+  if (drawn.page.rows.every((row) => !ids || ids.has(row.id))) history.replaceState(null, "", hrefWith({ pages: "" }));
+}
+
 const changing = (change) => (control) => {
   change(control);
   redraw();
@@ -112,7 +122,7 @@ export const LISTING_HANDLERS = {
   }),
   selectPage: changing(({ checked }) => {
     drawn.selecting = null;
-    drawn.selected = new Map(checked ? drawn.page.rows.map(idsOf) : []);
+    drawn.selected = new Map(checked ? [...drawn.selected, ...drawn.page.rows.map(idsOf)] : []);
   }),
   selectAll: changing(() => {
     drawn.selected = new Map();

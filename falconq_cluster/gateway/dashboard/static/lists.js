@@ -32,8 +32,14 @@ export function statusBadges({ status, backlog, attention, waitingForRoom }) {
   return [badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more];
 }
 
+// An estimate is rounded up to seconds, to ten seconds or to minutes, so that it does not change with every poll.
+function roughly(ms) {
+  const unit = ms < 6e4 ? 1e3 : ms < 3e5 ? 1e4 : 6e4;
+  return Math.max(Math.ceil(ms / unit), 1) * unit;
+}
+
 export function catchUp({ status, backlog, deliverable, catchUpMs }, never = "not at this rate") {
-  if (catchUpMs !== null) return `in ${duration(Math.max(catchUpMs, 1000), catchUpMs < 36e5 ? 1 : 2)}`;
+  if (catchUpMs !== null) return `in ${duration(roughly(catchUpMs))}`;
   if (backlog && status !== "keeping_up") return never;
   return backlog > deliverable ? "not yet" : "now"; // Workers keep up also while retries, rates or keys hold the rest back.
 }

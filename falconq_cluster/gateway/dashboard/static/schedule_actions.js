@@ -69,6 +69,7 @@ export const SCHEDULE_ACTIONS = {
     label: "Edit",
     confirmation: "Save",
     role: [...PUBLISHING, "consume"],
+    isEditor: true,
     title: ({ schedule }) => `Edit ${schedule}`,
     text: ({ known }) => (known.owner ? `Its runs count toward the quotas of ${known.owner}. Once you save, they count toward those of your token.` : "Its next run stays as it is, unless you change when it runs."),
     prepare: async (target) => ({ known: await request(schedulePath(target), { raw: { 1: ["message"] } }) }),

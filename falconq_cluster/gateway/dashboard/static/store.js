@@ -3,6 +3,7 @@
 import { NoResponse, Problem, explain, get, request, shard } from "./api.js";
 
 const STATUS_TIMEOUT_MS = 4000; // Even an overloaded node reports its status at once.
+const ROLES_MS = 10_000; // An admin can change a token's roles, so they are read again after this time.
 const EVENTS_FIRST = 500;
 const EVENTS_LATER = 50;
 
@@ -10,6 +11,7 @@ export const store = {
   cluster: null,
   events: [], // The newest comes first.
   roles: null, // Role -> patterns of topics.
+  rolesReadAt: 0,
   needsToken: false,
   silentSince: null,
   error: "",
@@ -24,7 +26,8 @@ export const store = {
       this.cluster = await request("v1/cluster", { timeoutMs: STATUS_TIMEOUT_MS });
       if (!shard.shown) shard.chosen = null;
       this.silentSince = null;
-      this.roles ??= (await request("v1/cluster/activity")).roles;
+      if (!this.roles || Date.now() - this.rolesReadAt > ROLES_MS)
+        Object.assign(this, { roles: (await request("v1/cluster/activity")).roles, rolesReadAt: Date.now() });
       const { events } = await request(`v1/cluster/events?max=${this.events.length ? EVENTS_LATER : EVENTS_FIRST}`);
       const byId = new Map([...events, ...this.events].map((event) => [event.id, event]));
       this.events = [...byId.values()].sort((a, b) => Date.parse(b.at) - Date.parse(a.at)).slice(0, EVENTS_FIRST);

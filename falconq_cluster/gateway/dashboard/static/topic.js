@@ -52,7 +52,7 @@ const settingsTab = {
     const mayEdit = store.may("manage", info.topic);
     const form = make(
       "form",
-      { class: "settings", "data-do": "submit", "data-action": "saveSettings", "data-topic": info.topic, "data-version": info.version, "data-keep": true, "data-key": info.version },
+      { class: "settings", "data-do": "submit", "data-action": "saveSettings", "data-topic": info.topic, "data-version": info.version, "data-keep": true, "data-key": `${info.version} ${mayEdit}` },
       settingsFields(schema, info, { mayEdit }),
       make("div", { class: "buttons" }, make("p", { class: "error", role: "alert" }), mayEdit && make("button", { class: "primary" }, "Save changes")),
     );

@@ -44,7 +44,7 @@ from falconq_cluster.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
 from falconq_cluster.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
-from falconq_cluster.gateway.routes.base import READ, Routes, next_page, refuse_body
+from falconq_cluster.gateway.routes.base import DRY_RUN, READ, Routes, is_dry_run, next_page, refuse_body
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, PauseFor, Start, StartKind
 from falconq_cluster.machine.delivery.failures import ERRORS_MAX
@@ -156,6 +156,10 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
         int | msgspec.UnsetType,
         describe("For autoscalers, the number of jobs of all priorities that are running or due; absent in a list."),
     ] = msgspec.UNSET
+    skipped_count: Annotated[
+        int | msgspec.UnsetType,
+        describe("Only for a seek with `dryRun`: the unfinished messages that it would skip. It may be too high."),
+    ] = msgspec.field(name="wouldSkip", default=msgspec.UNSET)
 
 
 class ConsumerPageAnswer(msgspec.Struct, frozen=True):
@@ -248,6 +252,7 @@ SEEK = HttpOperation(
     tag="Consumers",
     role=Role.MANAGE,
     text="All leases of the consumer end, and its messages in flight count as undelivered.",
+    parameters=(DRY_RUN,),
     headers=(MIN_INDEX,),
     body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}, hint=_SEEK_HINT),
     replies=(_SHOWN,),
@@ -338,6 +343,9 @@ class ConsumerRoutes(Routes):
         to = read_position((await self._read_body(request, SeekBody)).to, "to")
         await self._wait_min_index(request)
         asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
+        if is_dry_run(request):
+            skipped_count = await self._service.try_seek(asked)
+            return _response(request, await self._service.consumer(topic, consumer), skipped_count)
         return _response(request, await self._service.seek_consumer(asked))
 
     async def _pause(self, request: Request) -> Response:
@@ -363,8 +371,8 @@ class ConsumerRoutes(Routes):
         return _response(request, info)
 
 
-def _response(request: Request, info: ConsumerInfo) -> Response:
-    shown = shown_consumer(info)
+def _response(request: Request, info: ConsumerInfo, skipped_count: int | msgspec.UnsetType = msgspec.UNSET) -> Response:
+    shown = replace(shown_consumer(info), skipped_count=skipped_count)
     if not request.caller.may(Role.CONSUME, request.topic):  # Hide errors and reasons, which often quote messages.
         shown = replace(shown, errors=[], pause=shown.pause and replace(shown.pause, reason=None))
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}

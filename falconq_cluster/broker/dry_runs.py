@@ -1,0 +1,156 @@
+"""Works out what a change would do, without making it.
+
+A change of settings is applied by the machine's own operation to a copy of the topic's row, so no rule is repeated
+here. The counts of messages come from counters and from one lookup in each level. They are upper bounds, because a
+counter can include messages that were removed out of order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from math import ceil
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from falconq_cluster.broker.api.consumers import SeekRequest
+from falconq_cluster.broker.api.topics import Removal
+from falconq_cluster.broker.consumers import known_consumer, offsets_at
+from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.machine.commands.consumers import Start, StartKind
+from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
+from falconq_cluster.machine.format.keys import OFFSET_MAX, batch_key
+from falconq_cluster.machine.format.records import read_batch_header
+from falconq_cluster.machine.machine import Machine
+from falconq_cluster.machine.operations.keeping import keeps_unfinished
+from falconq_cluster.machine.operations.retention import left_for, settled_by_all
+from falconq_cluster.machine.operations.topics import set_topic
+from falconq_cluster.machine.state.levels import LevelState
+from falconq_cluster.machine.state.state import ConsumerState, State, TopicState, add_topic
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
+from falconq_cluster.machine.transaction import Transaction
+from falconq_cluster.storage.store import Reader
+
+if TYPE_CHECKING:  # The client's `apply` imports this module without the packages that a node needs.
+    from falconq_cluster.broker.async_engine import AsyncEngine
+    from falconq_cluster.broker.engine import BrokerEngine
+
+_CONSUMERS_READ_MAX = 16
+"""The positions of this many consumers are read. With more, any message of the topic may be unfinished."""
+_CROWDED = 0.75
+"""A topic that drops nothing removes finished messages beyond this share of its limits of size."""
+
+_Positions = Sequence[Sequence[int]]
+"""For each partition and level, how many messages were ever appended before some offset."""
+
+
+class _NoRows:
+    """Implements `Reader` for a store that is empty."""
+
+    def get(self, key: bytes) -> bytes | None:  # noqa: ARG002 (it implements a protocol)
+        return None
+
+    def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Any]:  # noqa: ARG002 (likewise)
+        return iter(())
+
+    scan_keys = scan
+
+
+def scratch_transaction(version: int) -> Transaction:
+    """Returns a transaction on an empty state of this cluster version, whose changes are never stored."""
+    machine = Machine.load(_NoRows())
+    machine.state.cluster = replace(machine.cluster, version=version)
+    return Transaction(machine.state, machine.reader, machine.limits, 1, 1, 1)
+
+
+def try_settings(state: State, operation: SetTopic) -> TopicSet | Refused:
+    """Returns what the operation would answer, as far as the settings decide that."""
+    tx = scratch_transaction(state.cluster.version)
+    for name in (operation.topic, operation.topic.removesuffix(DEAD_SUFFIX), operation.given.dead_letter_topic):
+        if name and (topic := state.topics.get(name)) is not None and name not in tx.state.topics:
+            add_topic(tx.state, name, topic.row())
+    return set_topic(tx, operation)
+
+
+async def removal_by(engine: BrokerEngine, waits: AsyncEngine, changed: TopicSet) -> Removal:
+    """Returns how many stored messages the topic would lose at once if it had these settings."""
+    retention, now_ms = changed.config.retention, engine.raft.log_time_ms()
+    too_old = Start(StartKind.TIME, now_ms - retention.ms) if retention.ms else Start(StartKind.EARLIEST)
+    positions = await _positions(engine, waits, changed.topic, too_old)
+    state = engine.views().state
+    topic = state.topics.get(changed.topic)
+    if topic is None or (topic.config.retention, topic.config.overflow) == (retention, changed.config.overflow):
+        return Removal()
+
+    stored_count, old_count = topic.retained_count, _count_before(topic, positions)
+    consumers = list(islice(topic.consumers.values(), _CONSUMERS_READ_MAX))
+    finished_count = max(stored_count - max((left_for(topic, each) for each in consumers), default=stored_count), 0)
+    after = add_topic(scratch_transaction(state.cluster.version).state, topic.name, topic.row())
+    after.config = changed.config
+    if keeps_unfinished(state, after):
+        unwanted_count = stored_count if retention.acked else max(old_count, _excess(topic, after, _CROWDED))
+        return Removal(messages=min(finished_count, unwanted_count))
+
+    excess_count = _excess(topic, after, 1)
+    is_known = 0 < len(topic.consumers) <= _CONSUMERS_READ_MAX
+    old_unfinished = sum(_unfinished_before(topic, each, positions) for each in consumers) if is_known else old_count
+    unfinished_count = min(max(min(old_unfinished, old_count), excess_count), stored_count - settled_by_all(topic))
+    count = finished_count + unfinished_count if retention.acked else max(old_count, excess_count)
+    return Removal(messages=min(count, stored_count), unfinished=unfinished_count)
+
+
+async def skipped_by(engine: BrokerEngine, waits: AsyncEngine, request: SeekRequest) -> int:
+    """Returns how many unfinished messages the seek would pass. Raises: topic_not_found, consumer_not_found."""
+    positions = await _positions(engine, waits, request.topic, request.to)
+    return _unfinished_before(*known_consumer(engine.views(), request.topic, request.consumer), positions)
+
+
+def _excess(topic: TopicState, after: TopicState, share: float) -> int:
+    """Returns how many messages of average size lie beyond this share of the new limits of size."""
+    retention, count = after.config.retention, topic.retained_count
+    by_count = count - share * retention.messages if retention.messages else 0
+    over_bytes = topic.retained_bytes + topic.outcomes.size_bytes - share * retention.bytes if retention.bytes else 0
+    return min(ceil(max(by_count, count * over_bytes / max(topic.retained_bytes, 1), 0)), count)
+
+
+async def _positions(engine: BrokerEngine, waits: AsyncEngine, name: str, start: Start) -> _Positions:
+    """Finds the start in each level of the topic. Each partition is read in its own loop iteration."""
+    offsets = await offsets_at(engine.views, name, start)
+    everywhere = {StartKind.LATEST: OFFSET_MAX, StartKind.OFFSET: start.value}.get(start.kind, 0)
+    found: list[list[int]] = []
+    while (topic := engine.views().state.topics.get(name)) is not None and len(found) < len(topic.partitions):
+        partition = topic.partitions[len(found)]
+        offset = offsets[partition.number] if partition.number < len(offsets) else everywhere
+        is_at_end = offset >= partition.next_offset
+        reader = engine.machine.reader
+        found.append(
+            [each.appended_count if is_at_end else _position(reader, each, offset) for each in partition.levels]
+        )
+        await waits.rest(0)
+    return found
+
+
+def _position(reader: Reader, level: LevelState, offset: int) -> int:
+    batch = level.last_batch(reader, offset) if offset > level.trimmed_to else None
+    if batch is None:
+        return level.trimmed_count
+    header = read_batch_header(reader.get(batch_key(level.prefix, batch)) or b"")
+    return header.before_count + min(offset, batch.end) - batch.base
+
+
+def _count_before(topic: TopicState, positions: _Positions) -> int:
+    return sum(
+        min(max(position - level.trimmed_count, 0), level.retained_count)
+        for partition, by_level in zip(topic.partitions, positions, strict=False)
+        for level, position in zip(partition.levels, by_level, strict=False)
+    )
+
+
+def _unfinished_before(topic: TopicState, consumer: ConsumerState, positions: _Positions) -> int:
+    """Counts the consumer's undelivered messages before the positions, and the unsettled ones that can lie there."""
+    undelivered_count = 0
+    for partition, by_level in zip(topic.partitions, positions, strict=False):
+        for level, cursor, position in zip(partition.levels, consumer.cursors_of(partition), by_level, strict=False):
+            undelivered_count += min(max(position - cursor.delivered_count, 0), cursor.left_count(level))
+    return min(undelivered_count + consumer.unsettled_count, _count_before(topic, positions))
