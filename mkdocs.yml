@@ -2,10 +2,8 @@
 site_name: FalconQ Cluster
 docs_dir: docs
 site_dir: build/site
-# Nodes and alerts of earlier releases print the addresses of the pages at the top. Each of them leads to its successor.
 # The pages for contributors have an index of their own.
 not_in_nav: |
-  /*.md
   /internals/*.md
 hooks: [tools/site/pages.py]
 theme:

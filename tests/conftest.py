@@ -55,6 +55,12 @@ BY_KIND = "clients/workers/"
 NICE = 10
 
 
+@pytest.fixture
+def client_for_any_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the clients of this process work with older nodes, so that a test of an upgrade can fill and load them."""
+    monkeypatch.setattr("falconq_cluster.client.connections.wire.RELEASE_HEADER", "")
+
+
 def _path(item: pytest.Item) -> str:
     return item.path.relative_to(ROOT).as_posix()
 

@@ -1,7 +1,7 @@
 """The backups in a directory, and which of them `--keep` deletes.
 
 The files of one run of the backup command have the same time in their names. They are a whole set if together they hold
-every family. Earlier releases did not mark the files of a failed run as incomplete. So whether a set is whole is
+every family. A failed run may have left files that are not marked as incomplete. So whether a set is whole is
 decided from the directory of shards, which each file has at its beginning.
 """
 

@@ -26,7 +26,7 @@ def with_consent(send: Callable[..., T], *, force: bool, yes: bool) -> T:
     except PreconditionFailed as refusal:
         if not force:
             raise
-        losses = refusal.details.get("losses")  # Release 0.2.0 lists none.
+        losses = refusal.details.get("losses")
     if isinstance(losses, list):
         for loss in losses:
             warn(str(loss))

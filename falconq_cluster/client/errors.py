@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from falconq_cluster import min_release
 from falconq_cluster.client.reserve import current_sender
 from falconq_cluster.errors import ERROR_CODES, ErrorCode, FalconQError
 
@@ -297,7 +298,10 @@ CLASSES: Mapping[str, type[ProblemError]] = {each.kind: each for each in Problem
 
 def problem_of(problem: Mapping[str, Any], *, status: int) -> ProblemError:
     """Returns the error that a problem document describes."""
+    details = problem.get("details")
+    if isinstance(details, Mapping) and str(details.get("field")).lower() == min_release.HEADER.lower():
+        return OperationUnknown(min_release.TOO_OLD)
     name = str(problem.get("code", "internal"))
     code = ErrorCode(name, status, str(problem.get("title", "")), is_retryable=bool(problem.get("retryable")))
     text = str(problem.get("detail") or f"a node responded with status {status}")
-    return CLASSES.get(name, ProblemError)(text, code=code, details=problem.get("details"))
+    return CLASSES.get(name, ProblemError)(text, code=code, details=details)

@@ -1,7 +1,7 @@
 """Marks the publishes that complete accepted work.
 
 A limit refuses new work. A publish that an accepted job needs in order to end may go beyond the limit, into a bounded
-reserve. The nodes recognise it by the header `Use-Reserve`, which releases before 0.6.0 ignore.
+reserve. The nodes recognise it by the header `Use-Reserve`.
 
 Rules:
 - A publish has the header if its call is built inside `use_reserve`. A producer builds its calls when it sends.

@@ -20,14 +20,7 @@ from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client.calls import jobs
 from falconq_cluster.client.connections.exchange import Call, Pause
-from falconq_cluster.client.errors import (
-    BadRequest,
-    ConsumerNotFound,
-    MessageNotFound,
-    ProblemError,
-    TopicNotFound,
-    UnknownField,
-)
+from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, MessageNotFound, ProblemError, TopicNotFound
 from falconq_cluster.client.job_info import (
     JobError,
     JobFailed,
@@ -182,8 +175,8 @@ class Waiting(Generic[T]):
             raise JobUnknown(f"it is not known how {self._name} has ended; {_UNKNOWN}", self._last) from error
         if isinstance(error, TopicNotFound):
             raise JobUnknown(f"{self._name} is not known, because there is no such topic", self._last) from error
-        if isinstance(error, BadRequest | UnknownField) and error.details.get("field") == "waitMs" and self._poll_ms:
-            self._poll_ms //= 4  # The nodes allow only shorter waits, or are too old for any.
+        if isinstance(error, BadRequest) and error.details.get("field") == "waitMs" and self._poll_ms:
+            self._poll_ms //= 4  # The nodes allow only shorter waits.
             self._next_at = 0.0
             return
         is_early = isinstance(error, ConsumerNotFound)  # The first pull of a worker creates its consumer.

@@ -18,12 +18,13 @@ from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 
+from falconq_cluster import min_release
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.publish import Published, PublishResult
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.errors import ERROR_CODES, FalconQError, detached
+from falconq_cluster.errors import ERROR_CODES, FalconQError, detached, quoted
 from falconq_cluster.gateway.http.access import Access
 from falconq_cluster.gateway.http.connections import ClientConnection, Source
 from falconq_cluster.gateway.http.heads import Head
@@ -172,6 +173,7 @@ class Pipeline:
         if request.hop is None:
             self._origins.check(request.method, request.operation, request.all_headers)
         if not is_plain and not request.is_signed:
+            _refuse_later_client(request)
             request.operation.refuse_unknown(request.all_headers)
 
     def _check_limits(self, request: Request) -> None:
@@ -216,6 +218,15 @@ class Pipeline:
     def _defect(self, request: Request, error: Exception) -> Response:
         shown = error_of_defect(request.method, request.route, error)
         return request.failure(shown, problem(shown))
+
+
+def _refuse_later_client(request: Request) -> None:
+    """Raises: bad_request if the client needs a later release than this node's."""
+    wanted = request.all_headers.get(min_release.HEADER)
+    if wanted is not None and not min_release.is_met(wanted):
+        name, own = min_release.HEADER, min_release.RELEASE
+        text = f"header '{name}' is {quoted(wanted)}; it must be {own} or an earlier release"
+        raise FalconQError("bad_request", text, details={"field": name})
 
 
 def _relayed(done: Callable[[Response | None], None], result: Response | FalconQError | None) -> None:

@@ -24,7 +24,6 @@ from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers
-from falconq_cluster.client.errors import UnknownField
 from falconq_cluster.client.identity import with_header, worker_header
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leases import Leases, Source, lease_of
@@ -195,10 +194,7 @@ class LeaseKeeper:
             failed = {each.id for each in batch.failed}
             if any(each.code == "wrong_shard" for each in batch.failed):
                 self._carries_from = time.monotonic() + APART_S
-        except Exception as error:  # Each library has errors of its own, which don't tell whether the request was sent.
-            if isinstance(error, UnknownField) and carried:
-                self._carries_from = time.monotonic() + APART_S
-                return []
+        except Exception:  # Each library has errors of its own, which don't tell whether the request was sent.
             self._unanswered.setdefault(frozenset(sources), []).append((pull_id, header))
             raise
         finally:

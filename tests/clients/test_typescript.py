@@ -15,7 +15,7 @@ from contextlib import AsyncExitStack
 import pytest
 from msgspec import Raw
 
-from falconq_cluster import __version__
+from falconq_cluster import __version__, min_release
 from falconq_cluster.client import Client
 from tests.clients import typescript_types
 from tests.clients.tools import HERE, modules_with, run, tool
@@ -30,7 +30,7 @@ from tests.cluster.support.relay import relay, respond, rewrite
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
-from tests.history import RELEASE_0_2_0, RELEASE_0_3_0, RELEASE_0_4_0
+from tests.history import LAST_RELEASE
 from tools.site import typescript_reference
 
 PRELUDE = f"""
@@ -611,17 +611,6 @@ def test_each_end_of_a_handler_settles_its_message(script, client, topic):
     assert (letter.message, letter.reason, unsettled(client, topic)) == ("hopeless", "\ufffd" + "😀" * 1023, 0)
 
 
-FAILING = """
-let count = 0;
-const worker = client.worker(topic, "c", ({ message }) => {
-  if (message === "fails" && ++count === 2) worker.stop();
-  throw message === "fails" ? new RangeError("no such shelf") : new Postpone(3_600_000);
-}, { logger });
-await worker.run();
-assert.deepEqual(logged.filter((line) => !line.startsWith("The handler")), []);
-"""
-
-
 def test_a_dead_letter_has_the_last_error_and_a_postponement_counts_as_no_failure(script, client, topic):
     client.put_topic(topic, {"maxDeliveries": 2})
     client.publish(topic, "job")
@@ -893,44 +882,6 @@ def test_a_job_that_runs_alone_may_await_a_drain(script):
     assert.equal(logged.filter((text) => text.includes("runs alone")).length, 2);
     """
     script(text)
-
-
-def test_a_worker_settles_failures_and_postponements_at_a_node_of_0_2_0(script, tmp_path):
-    node = Node("n1", tmp_path, *free_ports(1), 0, settings={})
-    node.start(**earlier_release(RELEASE_0_2_0, tmp_path).environment)
-    try:
-        with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
-            assert [each.version for each in client.cluster().nodes] == ["0.2.0"]
-            client.put_topic("old", {"maxDeliveries": 2, "retry": {"minMs": 1, "maxMs": 1, "factor": 1}})
-            client.publish_batch("old", ["later", "fails"])
-            script(FAILING, url=node.url, topic="old")
-            assert (dead_letter(client, "old").message, client.consumer("old", "c").returned) == ("fails", 1)
-    finally:
-        node.kill()
-
-
-def test_a_node_of_0_3_0_gets_errors_and_postponements_without_tracebacks(script, tmp_path):
-    node = Node("n1", tmp_path, *free_ports(1), 0, settings={})
-    node.start(**earlier_release(RELEASE_0_3_0, tmp_path).environment)
-    text = """
-    const [{ id }] = await client.publishBatch(topic, [{ message: "later" }, { message: "fails" }]);
-    await assert.rejects(client.job(topic, id), /upgrade it to 0.4.0/);
-    await assert.rejects(client.wait(topic, id), /upgrade it to 0.4.0/);
-    const [send, bodies] = [fetch, []];
-    globalThis.fetch = (url, init) => (bodies.push(init.body ?? ""), send(url, init));
-    """
-    check = """
-    assert.equal(bodies.filter((body) => body.includes("traceback")).length, 1);
-    assert.match(bodies.filter((body) => body.includes(":3600000")).at(-1), /"postpone"/);
-    await until(async () => (await all(client.deadLetters(topic))).length === 1);
-    """
-    try:
-        with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
-            client.put_topic("old", {"maxDeliveries": 2, "retry": {"minMs": 1, "maxMs": 1, "factor": 1}})
-            script(text + FAILING + check, url=node.url, topic="old")
-            assert dead_letter(client, "old").error == "RangeError: no such shelf"
-    finally:
-        node.kill()
 
 
 def test_many_long_reasons_do_not_make_a_request_too_large(script, client, topic):
@@ -1444,18 +1395,24 @@ def test_each_timeout_takes_a_unit_and_an_integer_key_stands_for_its_text(script
     """)
 
 
-def test_a_node_of_0_4_0_takes_durations_with_units_and_its_jobs_have_a_job_id(script, tmp_path):
+def test_a_node_of_the_last_release_refuses_every_call_with_the_message_of_the_python_client(script, tmp_path):
     node = Node("n1", tmp_path, *free_ports(1), 0, settings={})
-    node.start(**earlier_release(RELEASE_0_4_0, tmp_path).environment)
-    text = """
-    const made = await client.putTopic(topic, { leaseMs: "2m", retry: { minMs: "1s" }, retention: { ms: "1h" } });
-    assert.deepEqual([made.leaseMs, made.retry.minMs, made.retention.ms], [120_000, 1000, 3_600_000]);
-    assert.equal((await client.putConsumer(topic, "c", { leaseMs: "1m" })).leaseMs, 60_000);
-    const { id } = await client.publish(topic, 1);
-    for (const job of [await client.job(topic, id), (await all(client.jobs(topic, "c", { status: "waiting" })))[0]])
-      assert.deepEqual([job.jobId, job.hasMessage], [id, true]);
+    node.start(**earlier_release(LAST_RELEASE, tmp_path).environment)
+    text = (
+        f"const refusal = {json.dumps({'code': 'operation_unknown', 'message': min_release.TOO_OLD})};"
+        """
+    await Promise.all([1, 2, 3].map((number) => assert.rejects(client.publish(topic, number), refusal)));
+    await assert.rejects(client.publishBatch(topic, [{ message: 1 }]), refusal);
+    await assert.rejects(client.putTopic(topic, {}), refusal);
+    await assert.rejects(client.pull(topic, "c"), refusal);
+    await assert.rejects(client.wait(topic, "0.0"), refusal);
+    await assert.rejects(client.worker(topic, "c", () => {}).run(), refusal);
+    assert.deepEqual((await (await fetch(`${url}/v1/topics`)).json()).topics, []);
     """
+    )
     try:
+        with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
+            wait_for("the node leads", lambda: client.cluster().leader)
         script(text, url=node.url, topic="old")
     finally:
         node.kill()

@@ -9,15 +9,11 @@ import subprocess
 
 import pytest
 
-from falconq_cluster.client import Client
 from tests.clients.test_typescript import between, client, cluster, node, program, project, script, stored, topic  # noqa: F401 (fixtures)
 from tests.clients.ways import running
-from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.proxy_faults import LOSSES
 from tests.cluster.support.relay import respond, rewrite
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS
-from tests.history import RELEASE_0_7_0
 
 WATCH = """
 import { subscribe } from "node:diagnostics_channel";
@@ -279,21 +275,6 @@ def test_a_proxy_that_forbids_batches_gets_only_one(script, client, topic, statu
     """
     script(WATCH + text.replace("STATUS", str(status)))
     assert sorted(stored(client, topic)) == [*range(10)]
-
-
-def test_a_node_of_0_7_0_gets_one_shared_request_and_stores_each_message_once(script, tmp_path):
-    old = Node("n1", tmp_path, *free_ports(1), 0, settings={})
-    old.start(**earlier_release(RELEASE_0_7_0, tmp_path).environment)
-    text = """
-    for (const first of [0, 5]) await Promise.all(times(5, (number) => client.publish(topic, first + number)));
-    assert.equal(sent.filter((each) => each === "messages:batch").length, 1);
-    """
-    try:
-        with Client(old.url, timeout_s=DEADLINE_SECONDS) as connected:
-            script(WATCH + text, url=old.url, topic=connected.put_topic("old").name)
-            assert sorted(stored(connected, "old")) == [*range(10)]
-    finally:
-        old.kill()
 
 
 async def test_a_burst_is_stored_once_through_a_paused_node_and_a_killed_leader(project, cluster, monkeypatch):

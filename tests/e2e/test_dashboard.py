@@ -470,7 +470,7 @@ async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with
         await shop.call("POST", f"topics/{other}/consumers/worker/pull", {"leaseMs": 100})
         await opened(page, shop.url, f"#/topics/{other}/messages/{job['id']}")
         await expect(page.locator("main")).to_contain_text("Its worker let the last lease expire")
-        await opened(page, shop.url, f"#/topics/{scratch}/dead-letters")
+        await opened(page, shop.url, f"#/topics/{scratch}/dead")
         await expect(page.locator(".notice")).to_contain_text(other)
         await page.get_by_label("This page").check()
         await page.locator(".selection").get_by_role("button", name="Delete").click()
@@ -728,7 +728,7 @@ async def test_dead_jobs_are_filtered_and_deleted_or_retried_by_the_consumer_tha
 async def test_dead_jobs_are_retried_and_a_queue_is_operated(page: Page, shop: Shop, scratch: str) -> None:
     await shop.publish(scratch, 3)
     await shop.reject(scratch, "worker", 3)
-    await opened(page, shop.url, f"#/topics/{scratch}/dead-letters")
+    await opened(page, shop.url, f"#/topics/{scratch}/dead")
     await page.locator("tr", has_text="reason 1").get_by_role("checkbox").check()
     await act(page, "Retry now")
     await expect(page.locator("[data-label='Last error']")).to_have_text(["reason 0", "reason 2"])

@@ -71,13 +71,12 @@ async def test_a_failing_consumer_and_the_dead_letters_of_a_queue_are_shown(brow
 
         await nack(1)
         await (await client.pull("payments", "charge"))[0].reject("no such card")
-        await opened(page, visit.url, "#/topics/payments/dead-letters")
+        await opened(page, visit.url, "#/topics/payments/dead")
         await expect(page.locator("[data-label='Last error']")).to_have_text([MARKUP, f"no such card: {MARKUP}"])
         await page.screenshot(path=tmp_path / "dead-letters.png")
 
         await opened(page, visit.url, "#/topics/uploads/settings")
         await expect(page.locator("section[aria-label='SQS attributes']")).to_contain_text("VisibilityTimeout120")
-        await expect(page.get_by_label("maxWaitMs")).to_have_count(0)
         await page.get_by_label("dedupeWindowMs").fill("1m30s")
         await page.get_by_role("button", name="Save changes").click()
         await expect(page.locator("#toast")).to_contain_text("Saved")

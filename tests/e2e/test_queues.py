@@ -90,17 +90,15 @@ async def test_a_stranger_finds_200_dead_jobs_and_retries_them(browser, tmp_path
         assert await findings(page) == []
 
 
-async def test_links_of_earlier_releases_lead_to_the_queue(browser, tmp_path):
+async def test_links_that_name_the_only_consumer_lead_to_the_queue(browser, tmp_path):
     async with visited(browser, tmp_path, False) as visit:
         page = visit.page
         await kill(visit.client, "mails", 1)
         for view, title, card in (
-            ("consumers?status=needs_attention&sort=failureRate", "Topics", "1 topic"),
             (f"topics/mails/consumers/{CONSUMER}", "mails", "Workers"),
             (f"topics/mails/consumers/{CONSUMER}/dead?error=email", "mails", "Dead jobs"),
             (f"topics/mails/consumers/{CONSUMER}/retrying", "mails", "Retrying jobs"),
-            (f"topics/mails/dead-letters?consumer={CONSUMER}", "mails", "Dead jobs"),
-            ("topics/mails/partitions", "mails", "Offsets"),
+            (f"topics/mails/dead?consumer={CONSUMER}", "mails", "Dead jobs"),
             ("topics/mails.dead", "mails.dead", "Consumers"),
             ("topics?status=all", "Topics", "2 topics"),
         ):

@@ -81,7 +81,7 @@ async def test_lost_dead_letters_show_on_their_topic(page, cluster):
     await opened(page, cluster["n1"].url, "#/topics?filter=mails")
     await expect(page.locator("tr[data-key='mails'] [data-label=Dead] small")).to_have_text("3 lost")
     await expect(page.locator("tr[data-key='mails.dead']")).to_contain_text("Lost messages")
-    await opened(page, cluster["n1"].url, "#/topics/mails/dead-letters")
+    await opened(page, cluster["n1"].url, "#/topics/mails/dead")
     await expect(page.locator(".title")).to_contain_text("3 dead jobs lost")
     await page.locator("main .notice").get_by_role("link", name="mails.dead").click()
     await expect(page.locator("main .notice")).to_contain_text("Retention has dropped 3 messages")

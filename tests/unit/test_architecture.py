@@ -23,6 +23,7 @@ LAYERS = (
     # be placed here.
     "errors",
     "exit_codes",
+    "min_release",
     "text",
     "times",
     "environment",

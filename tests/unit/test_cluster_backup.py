@@ -14,9 +14,11 @@ from typer.testing import CliRunner, Result
 from falconq_cluster.cli.main import app
 from tests.stored.opened import VERSION_1, unpack
 
+SHARDS = b'{"position": 1, "familyDots": 1, "shard": "shard-0", "shards": [], "pending": []}'
+
 
 class Node(HTTPServer):
-    """Responds like a node of 0.1.0, which has backups and no shards."""
+    """Responds like a node without further shards, with a stored backup."""
 
     def __init__(self, backup: bytes) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -27,10 +29,9 @@ class Handler(BaseHTTPRequestHandler):
     server: Node
 
     def do_GET(self) -> None:
-        status, body = 404, b'{"code": "route_not_found"}'
-        if self.path == "/v1/cluster/backup?consistency=linearizable":
-            status, body = 200, self.server.backup
-        self.send_response(status)
+        bodies = {"/v1/shards": SHARDS, "/v1/cluster/backup?consistency=linearizable": self.server.backup}
+        body = bodies[self.path]
+        self.send_response(200)
         self.send_header("FalconQ-Node", "n1")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()

@@ -10,7 +10,6 @@ from typing import get_args
 
 import aiohttp
 import msgspec
-import pytest
 from annotated_types import Le
 
 from falconq_cluster.client import Client
@@ -177,20 +176,6 @@ def test_every_page_that_the_product_names_exists() -> None:
     named = {name.decode() for text in texts for name in re.findall(rb"\bdocs/[a-z/-]+\.md", text)}
     assert named
     assert named <= {page.relative_to(ROOT).as_posix() for page in DOCS.glob("*/*.md")}
-
-
-@pytest.mark.parametrize(
-    ("address", "subject"),
-    [
-        ("errors.md", "`no_leader`"),  # The runbooks of alerts.
-        ("operating.md", "cluster_secret"),  # A node without a secret, and the script that rotates it.
-        ("operating.md", "docker compose"),  # Compose without a secret.
-        ("shards.md", "falconq shard"),  # make deploy.
-        ("compact.md", "compact"),  # The OpenAPI document.
-    ],
-)
-def test_an_address_that_release_0_3_0_prints_leads_to_its_subject(address: str, subject: str) -> None:
-    assert any(subject in (DOCS / successor).read_text() for successor in LINK.findall((DOCS / address).read_text()))
 
 
 def test_paths_of_code_in_documents_exist() -> None:

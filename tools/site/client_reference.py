@@ -88,7 +88,7 @@ SUBJECTS = {
     ("Following a job", "guides/results.md"): "wait job cancel_jobs delete_outcomes",
     ("Flows", "guides/flows.md"): "wait_for_steps steps flow_progress retry_flow cancel_flow",
     ("Unique jobs", "guides/unique-jobs.md"): "unique_job cancel_unique_job",
-    ("Finding messages", "guides/messages.md"): "message change_message cancel_message peek replay",
+    ("Finding messages", "guides/messages.md"): "change_message cancel_message peek replay",
     ("Failed jobs", "guides/retries.md"): (
         "jobs retry_jobs give_up_jobs workers dead_letters redrive delete_dead_letters purge_dead_letters"
     ),

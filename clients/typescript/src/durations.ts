@@ -55,7 +55,7 @@ export function inMilliseconds<T>(options: T): T {
   return converted;
 }
 
-/** Converts the durations in settings at any depth, since nodes before 0.5.0 read no units. They judge other texts. */
+/** Converts the durations in settings, at any depth, to whole milliseconds. A node judges any other text. */
 export function settingsInMilliseconds(value: unknown, isDuration = false): unknown {
   if ((typeof value === "string" || typeof value === "number") && isDuration) {
     try {

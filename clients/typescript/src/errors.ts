@@ -109,7 +109,15 @@ function fieldsOf(thrown: object): string {
   return `an object with the fields [${Object.keys(fields).join(", ")}]`;
 }
 
+/** Each request names this client's release, and an older node refuses it. `falconq_cluster/min_release.py` says how. */
+export const MIN_RELEASE = { header: "FalconQ-Min-Release", value: "0.9" };
+
 export function errorOfProblem({ code, detail, status, retryable, details }: Problem): FalconQError {
+  if (String(details?.field).toLowerCase() === MIN_RELEASE.header.toLowerCase()) {
+    const cause = `a node is older than this client, which needs release ${MIN_RELEASE.value} or later`;
+    const remedy = "upgrade all nodes before their clients, and see their releases with 'falconq cluster status'";
+    return new FalconQError("operation_unknown", `${cause}; ${remedy}`, { status: 501 });
+  }
   return code === "unknown_outcome"
     ? new UnknownOutcome(detail, { status, details })
     : new FalconQError(code, detail, { status, retryable, details });

@@ -9,6 +9,7 @@
  */
 
 import { performance } from "./clock.js";
+import { MIN_RELEASE } from "./errors.js";
 import { DIRECT, type Fetch } from "./exchange.js";
 import { Health, type SendProbe } from "./silence.js";
 
@@ -107,7 +108,12 @@ function isUnheard({ health }: Node): boolean {
 }
 
 export function headersFor({ authorization }: Address, headers: Record<string, string>): Record<string, string> {
-  return { "Content-Type": "application/json", ...(authorization && { Authorization: authorization }), ...headers };
+  return {
+    "Content-Type": "application/json",
+    [MIN_RELEASE.header]: MIN_RELEASE.value,
+    ...(authorization && { Authorization: authorization }),
+    ...headers,
+  };
 }
 
 function parseAddress(text: string): Address {

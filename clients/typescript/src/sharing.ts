@@ -8,7 +8,7 @@
  * - The batch is sent once. Every message that it does not report as stored goes on alone, with the usual retries.
  * - Only publishes with the same token and timeout share a batch, so it ends before any of their deadlines.
  * - A publish that is aborted ends alone, and is left out if the batch has not been sent yet.
- * - After an older node or a proxy has refused a batch, publishes go alone for `REST_MS`.
+ * - After a node or a proxy has refused a batch, publishes go alone for `REST_MS`.
  */
 
 import { clearTimeout, performance, setImmediate, setTimeout } from "./clock.js";
@@ -155,7 +155,6 @@ export class Sharing {
   #outcomeOf(answer: unknown): Outcome {
     const error = isProblem(answer) ? errorOfProblem(answer) : answer;
     if (!(error instanceof FalconQError)) return { stored: answer };
-    if (error.code === "unknown_field" && error.details.field === "idempotencyKey") this.#rest();
     if (!(error instanceof UnknownOutcome)) return {};
     // Each call adds its own key to its error.
     const { message, status, details, cause } = error;

@@ -109,7 +109,7 @@ const SILENCE_GROWTH = 3;
 /** `fetch` does not report the progress of an upload, so a request gets the time that it takes at 1 Mbit/s. */
 const UPLOADED_CHARS_PER_MS = 125;
 const PAUSE_MS = { first: 50, most: 1000 };
-/** With this header, a publish may go beyond a limit, into its reserve. Nodes before 0.6.0 ignore it. */
+/** With this header, a publish may go beyond a limit, into its reserve. */
 const USE_RESERVE = "Use-Reserve";
 
 export function newPullId(): string {

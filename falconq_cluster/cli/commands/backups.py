@@ -148,12 +148,7 @@ def _shard_names(client: Client) -> list[str]:
 
     The first shard comes last. It records each family's home, so its backup then covers all families in the others.
     """
-    from falconq_cluster.client.errors import RouteNotFound
-
-    try:
-        names = [shard.name for shard in client.shards().shards if shard.state in ("active", "lost")]
-    except RouteNotFound:  # The node runs a release without shards.
-        return []
+    names = [shard.name for shard in client.shards().shards if shard.state in ("active", "lost")]
     return sorted(names, key=lambda name: (name == FIRST_SHARD, name))
 
 

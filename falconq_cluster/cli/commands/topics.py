@@ -109,17 +109,14 @@ def _stop_if_missing(missing: list[str]) -> None:
 
 def _reachable_topics(client: Client, timeout_s: float) -> tuple[list[TopicAnswer], list[str]]:
     """Returns the topics of the available shards, and the names of the other shards."""
-    from falconq_cluster.client.errors import ProblemError, RouteNotFound
+    from falconq_cluster.client.errors import ProblemError
 
     try:
         return _topics_of(client.within(min(timeout_s, WHOLE_LIST_S)), None), []
     except ProblemError as error:
         if not error.code.is_retryable:
             raise
-    try:
-        shards = [shard for shard in client.shards().shards if shard.state != "splitting"]
-    except RouteNotFound:  # The node runs a release without shards.
-        shards = []
+    shards = [shard for shard in client.shards().shards if shard.state != "splitting"]
     serving = [each.name for each in shards if each.state == "active" and each.status and each.status.leader]
     if len(serving) in (0, len(shards)):
         return _topics_of(client, None), []

@@ -1,6 +1,6 @@
 """Looks up the consumer that a worker or a call means if it names none.
 
-A node can choose it too, but only since release 0.7.0, and a worker needs the name.
+A node can choose it too, but a worker needs the name.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.outages import is_no_route
 from falconq_cluster.client.connections.retries import SharedTry, Tries, exchange
 from falconq_cluster.client.connections.slots import Bound
-from falconq_cluster.client.errors import ProblemError, UnknownField, UnknownOutcome, problem_of
+from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.tracing import trace_headers
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ MESSAGES_MAX, BYTES_MAX = 256, 256 * 1024
 MESSAGE_BYTES_MAX = 32 * 1024
 """A larger message goes alone, since a request of its own adds little to its cost."""
 REST_S = 60.0
-"""Nothing is shared for this long after an older node or a proxy has refused a batch."""
+"""Nothing is shared for this long after a node or a proxy has refused a batch."""
 
 _LINES = {"Content-Type": "application/x-ndjson"}
 _KEY = re.compile("[!-~]+")
@@ -116,7 +116,7 @@ def _line_of(call: Call[Any]) -> bytes | None:
 
 
 def _read_outcomes(count: int, reply: Reply) -> list[Outcome]:
-    """Raises: UnknownField if the node is too old for the batch, and ValueError if the response is not for it."""
+    """Raises: ValueError if the response is not for this batch."""
     outcomes: list[Outcome] = []
     for result in _decode_response(reply.body).results:
         if _decode_result(result).code is None:
@@ -126,8 +126,6 @@ def _read_outcomes(count: int, reply: Reply) -> list[Outcome]:
             outcomes.append(problem_of(problem, status=problem["status"]))
     if len(outcomes) != count:
         raise ValueError(f"it has {len(outcomes)} results for {count} messages")
-    if isinstance(first := outcomes[0], UnknownField) and all(isinstance(each, UnknownField) for each in outcomes):
-        raise first
     return outcomes
 
 

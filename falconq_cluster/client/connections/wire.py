@@ -18,7 +18,7 @@ from typing import Any
 
 import httptools
 
-from falconq_cluster import __version__
+from falconq_cluster import __version__, min_release
 from falconq_cluster.client.connections.exchange import Actions, Probe, Reply, Send
 from falconq_cluster.client.connections.nodes import Node
 from falconq_cluster.client.connections.silence import RequestWatch
@@ -34,6 +34,7 @@ FINAL_STATUS_MIN = 200
 RETRANSMITS_AT, RETRANSMITS_MIN = 2, 2
 """The offset of the retransmission count in Linux's `tcp_info`, and the count from which packets count as lost."""
 COMMON_HEADERS = f"User-Agent: falconq-python/{__version__}\r\nAccept-Encoding: identity\r\n"
+RELEASE_HEADER = f"{min_release.HEADER}: {min_release.RELEASE}\r\n"
 
 
 def prepare_socket(connected: Any) -> None:
@@ -58,6 +59,8 @@ def encode_request(send: Send, identity: Mapping[str, str]) -> bytes:
     """`identity` has the headers of the token. Raises: ValueError for a header value that HTTP cannot carry."""
     node, call = send.node, send.call
     head = f"{call.method} {node.prefix}{call.target} HTTP/1.1\r\nHost: {node.authority}\r\n{COMMON_HEADERS}"
+    if not call.target.startswith(min_release.FOR_ANY_RELEASE):
+        head += RELEASE_HEADER
     for name, value in {**node.headers, **({} if call.is_anonymous else identity), **call.headers}.items():
         if not str(value).isprintable():
             raise ValueError(f"the header {name} cannot carry {value!r}, which has a control character")

@@ -20,6 +20,7 @@ from functools import lru_cache
 from aiohttp.http_parser import SINGLETON_HEADERS
 from multidict import CIMultiDict
 
+from falconq_cluster import min_release
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.declarations import HttpOperation
 from falconq_cluster.gateway.http.routing import Route, Router
@@ -49,7 +50,9 @@ _LEFT_TO_AIOHTTP = frozenset(
 """These headers change how the request or the connection is read."""
 _SINGLE = SINGLETON_HEADERS | {"connection"}
 _OF_BROWSERS = frozenset(("origin", "sec-fetch-site"))
-_PLAIN = frozenset(("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "use-reserve"))
+_PLAIN = frozenset(
+    ("content-type", "accept", "idempotency-key", "traceparent", "tracestate", "use-reserve", "falconq-min-release")
+)
 """The fast path for publishes handles these headers itself, so a request with them still has `Head.is_plain`."""
 
 
@@ -120,7 +123,8 @@ class Heads:
             return None
         if headers.get("Connection", "keep-alive").lower() != "keep-alive":
             return None
-        return Head(method, route, operation, variables, query, headers, int(length), is_plain and not query, data)
+        is_plain = is_plain and not query and min_release.is_met(headers.get(min_release.HEADER, min_release.RELEASE))
+        return Head(method, route, operation, variables, query, headers, int(length), is_plain, data)
 
     def _find_target(self, line: str) -> _Target | None:
         match = _REQUEST_LINE.fullmatch(line)

@@ -20,7 +20,7 @@ Schema = dict[str, Any]
 
 UNITS_TEXT = "A duration, size or rate may also be a string with a unit, such as `2m`, `10GB` or `5/s`."
 _GROUPS = frozenset({"retention", "retry", "scheduler", "quotas", "rate", "ratePerKey"})
-_BY_LEVEL = frozenset({"overdueAfterMs", "maxWaitMs"})
+_BY_LEVEL = "overdueAfterMs"
 
 _LISTS_OF_LEASES = frozenset({"nack", "postpone", "extend"})
 _ITEMS_MAX = 1000
@@ -71,7 +71,7 @@ def _plain_values(fields: Mapping[str, msgspec.Raw], count_max: int) -> dict[str
 def _plain(path: str, name: str, value: object) -> object:
     if isinstance(value, dict):
         path = path[: QUOTED_CHARS_MAX + 1]  # An error shows no more, and a long name would be copied for each value.
-        return {key: _plain(f"{path}.{key}", "ms" if name in _BY_LEVEL else key, each) for key, each in value.items()}
+        return {key: _plain(f"{path}.{key}", "ms" if name == _BY_LEVEL else key, each) for key, each in value.items()}
     if not isinstance(value, str) or parse_number(value) is not None:
         return value
     try:
@@ -106,7 +106,7 @@ def _widened(name: str, field: Schema, named: Mapping[str, Schema]) -> Schema:
 def _widened_inside(name: str, choice: Schema, named: Mapping[str, Schema]) -> Schema:
     if "$ref" in choice:
         choice = {key: each for key, each in named[choice["$ref"].rpartition("/")[2]].items() if key != "title"}
-    if name in _BY_LEVEL and "additionalProperties" in choice:
+    if name == _BY_LEVEL and "additionalProperties" in choice:
         return choice | {"additionalProperties": _widened("ms", choice["additionalProperties"], named)}
     if "properties" in choice:
         return choice | {"properties": {key: _widened(key, each, named) for key, each in choice["properties"].items()}}

@@ -14,12 +14,10 @@ import pytest
 from falconq_cluster.client import JobFailed, Nack
 from falconq_cluster.client.calls.building import as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call
-from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, wait_for_extensions, with_own_node
+from tests.clients.workers.harness import CONSUMER, ODD_RESULT_COUNT, ODDITY_COUNT, wait_for_extensions
 from tests.clients.workers.kinds import SUPERVISED, not_for, once_per_language, own_program, without_supervisor
 from tests.cluster.support.processes import free_ports
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import wait_for
-from tests.history import RELEASE_0_5_0
 
 LEASE_MS = 2_000
 NEVER_MS = 3_600_000
@@ -264,17 +262,6 @@ def test_a_job_with_a_single_delivery_is_a_dead_letter_once_its_worker_is_killed
     assert stage.client.job(stage.topic, job_id, wait_ms=20_000).status == "dead"
 
 
-def test_a_job_that_kills_its_process_is_found_at_a_node_of_0_5_0(stage):
-    assert poison(with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment), 3) <= 4
-
-
-@not_for("typescript", "asyncio", because="Only Python's release is exported, and its workers share this code.")
-def test_a_worker_of_0_5_0_finds_the_job_that_kills_its_process(stage, monkeypatch):
-    for name, value in earlier_release(RELEASE_0_5_0, stage.scratch).environment.items():
-        monkeypatch.setenv(name, value)
-    assert poison(stage, 3) <= 4
-
-
 @once_per_language
 def test_a_suspect_that_is_killed_after_its_worker_was_asked_to_stop_has_not_crashed(stage):
     stage.declare({"maxCrashes": 1, "retry": {"minMs": 0, "maxMs": 0}})
@@ -301,17 +288,6 @@ def test_jobs_that_keep_failing_cause_no_lookup_and_do_not_run_alone(stage):
     worker = stage.start(program={"url": link.url})
     worker.wait_for_starts(20)
     assert (link.job_lookup_count, worker.logged("alone")) == (0, [])
-
-
-def test_at_a_node_of_0_5_0_a_suspect_that_does_no_harm_runs_alone_only_once(stage):
-    stage = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
-    stage.declare({"retry": {"minMs": 0, "maxMs": 0}})
-    [job_id] = stage.publish(["give", "postpone"])
-    for _ in range(2):
-        stage.client.pull(stage.topic, CONSUMER)[0].nack()
-    worker = stage.start()
-    worker.wait_for_starts(3)
-    assert len(worker.logged(job_id, "alone")) == 1
 
 
 @pytest.mark.parametrize("given", ["pause", "dated"])
@@ -579,19 +555,6 @@ def test_a_stop_releases_the_jobs_that_were_leased_ahead(stage):
     assert worker.exit_code() == 0
     assert worker.names("started") == worker.names("ended")
     stage.assert_released(len(stage.names) - len(worker.events("ended")))
-
-
-def test_at_a_node_of_0_5_0_nothing_is_leased_ahead_while_jobs_keep_failing(stage):
-    stage = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
-    stage.declare({"retry": {"minMs": 0, "maxMs": 0}}, None)
-    stage.publish(count=60)
-    for _ in range(2):
-        pulled = stage.client.pull(stage.topic, CONSUMER, count=60)
-        stage.client.settle(stage.topic, CONSUMER, nack=[Nack(each.lease.id) for each in pulled])
-    link = stage.link()
-    worker = stage.start(concurrency=2, program={"url": link.url})
-    worker.wait_for_starts(60)
-    assert max(link.pull_counts) == 2
 
 
 NOT_AHEAD = {

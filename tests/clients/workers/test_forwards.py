@@ -12,8 +12,6 @@ from falconq_cluster.client.errors import QuotaExceeded
 from tests.clients.workers.harness import CONSUMER, wait_for_extensions, with_own_node
 from tests.clients.workers.kinds import SUPERVISED, not_for, once_per_language
 from tests.clients.workers.link import refusal
-from tests.cluster.support.releases import earlier_release
-from tests.history import RELEASE_0_5_0
 
 LEASE_MS = 2_000
 BRIEF = {"timeoutMs": 1_500}
@@ -367,19 +365,6 @@ def test_the_jobs_of_a_pull_whose_response_an_outage_has_lost_count_no_failure(s
     )
     link.refusal = None
     stage.assert_each_ran_once(worker)
-
-
-@once_per_language
-def test_a_worker_without_a_name_publishes_and_waits_for_room_at_a_node_of_0_5_0(stage):
-    old = with_own_node(stage, **earlier_release(RELEASE_0_5_0, stage.scratch).environment)
-    target = full_topic(old)
-    old.publish(["publish", f"{old.topic}-next"], ["forward", target])
-    old.publish(["publish", target])
-    worker = old.start(program={"consumer": None})
-    worker.wait_for("the warning", lambda: worker.logged(WAIT, "topic_full"))
-    make_room(old, target)
-    old.assert_each_ran_once(worker)
-    assert sorted(forwarded_to(old, target)) == ["m0", "m1"]
 
 
 @once_per_language

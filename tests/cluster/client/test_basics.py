@@ -195,7 +195,7 @@ def test_the_plain_client_produces_works_follows_and_reads(url: str) -> None:
         published = client.publish("plain", "x")
         client.cancel_message("plain", published.id or "")
         with pytest.raises(MessageNotFound):
-            client.message("plain", published.id or "", min_index=published.index)
+            client.job("plain", published.id or "")
 
 
 async def test_one_pull_of_several_topics_waits_for_any_of_them(client: AsyncClient, url: str) -> None:
@@ -266,7 +266,9 @@ def test_the_index_of_a_batch_or_a_forward_makes_a_read_show_its_messages(url: s
         results += client.forward("indexed", "reader", [job.lease.id], "indexed", [3])
         for published in results:
             assert isinstance(published, Published)
-            assert client.message("indexed", published.id or "", min_index=published.index)["id"] == published.id
+            seen = client.peek("indexed", min_index=published.index).messages
+            assert published.index
+            assert published.id in [each.id for each in seen]
 
 
 def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_print_json(url: str) -> None:

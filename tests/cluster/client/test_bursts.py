@@ -5,17 +5,11 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections import Counter
 
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client
-from falconq_cluster.client.connections.async_transport import AsyncTransport
-from tests.cluster.support.processes import Node, free_ports
-from tests.cluster.support.releases import earlier_release
+from falconq_cluster.client import AsyncClient
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS
-from tests.history import RELEASE_0_7_0
 
 WITH_FEW_FILES = """
 import asyncio, os, resource, sys
@@ -30,7 +24,7 @@ async def main(url, publish_count, lookup_count):
     async with AsyncClient(url, timeout_s=120) as client:
         opening = asyncio.create_task(open_files())
         published = await asyncio.gather(*(client.publish("t", number) for number in range(int(publish_count))))
-        found = await asyncio.gather(*(client.message("t", each.id) for each in published[: int(lookup_count)]))
+        found = await asyncio.gather(*(client.job("t", each.id) for each in published[: int(lookup_count)]))
         assert [each["message"] for each in found] == list(range(int(lookup_count)))
         assert not opening.done(), opening.exception()
         print(len({each.id for each in published}))
@@ -69,27 +63,3 @@ async def test_each_publish_of_a_burst_is_stored_once_although_the_leader_fails(
     await cluster.converge()
     messages = await cluster.read_all(cluster.running[0], "t")
     assert sorted((each["message"], each["id"]) for each in messages) == sorted(ids.items())
-
-
-@pytest.mark.needs("git", "tar")
-async def test_an_older_node_stores_nothing_of_a_shared_batch_and_then_gets_single_publishes(tmp_path, monkeypatch):
-    routes, send = Counter(), AsyncTransport._send
-
-    def counted(transport, request, *more):
-        routes[request.call.target.rpartition("/")[2]] += 1
-        return send(transport, request, *more)
-
-    monkeypatch.setattr(AsyncTransport, "_send", counted)
-    old = Node("n1", tmp_path, *free_ports(2))
-    old.start(**earlier_release(RELEASE_0_7_0, tmp_path).environment)
-    try:
-        with Client(old.url, timeout_s=DEADLINE_SECONDS) as client:
-            client.put_topic("t", {})
-            async with AsyncClient(old.url, timeout_s=DEADLINE_SECONDS) as many:
-                for is_retry in False, True:
-                    results = await asyncio.gather(*(many.publish("t", n, idempotency_key=f"k{n}") for n in range(50)))
-                    assert [each.duplicate for each in results] == [is_retry] * 50
-            assert sorted(each.message for each in client.peek("t").messages) == list(range(50))
-    finally:
-        old.kill()
-    assert (routes["messages:batch"], routes["messages"]) == (1, 100)

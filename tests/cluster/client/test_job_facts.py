@@ -168,7 +168,7 @@ def test_an_ended_job_has_its_key_and_shows_its_message_or_its_absence(client, t
     job = client.wait(topic, done)
     assert (job.has_message, job.partition_key, job.tries, job.earlier_error) == (not is_gone, "acme", 2, "once")
     assert ("message none is shown" if is_gone else "message null") in falconq("job", "show", topic, done)
-    [listed] = client.jobs(topic, "c", "acked", key="acme")
+    [listed] = client.jobs(topic, "c", "acked", partition_key="acme")
     assert (listed.job_id, listed.duration_ms, listed.has_message) == (done, job.duration_ms, not is_gone)
     shown = falconq("job", "list", topic, "c", "--status", "acked")
     assert shown.endswith("(no longer stored)" if is_gone else "null")

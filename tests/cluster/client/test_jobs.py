@@ -29,12 +29,9 @@ from falconq_cluster.client import (
     WaitTimeout,
 )
 from falconq_cluster.client.calls.dead_letters import redrive_one
-from falconq_cluster.client.errors import BadRequest, RouteNotFound, UnknownField
-from tests.cluster.support.processes import Node, free_ports
-from tests.cluster.support.releases import earlier_release
+from falconq_cluster.client.errors import BadRequest
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
-from tests.history import RELEASE_0_3_0
 
 LONG_MS = 3_600_000
 _numbers = itertools.count()
@@ -289,7 +286,7 @@ def test_more_jobs_than_a_page_or_a_request_holds_are_listed_and_retried(client,
     publish(client, topic, "other", partition_key="birch")
     while pulled := client.pull(topic, "c", count=400):
         client.settle(topic, "c", nack=[Nack(each.lease.id, error="down") for each in pulled])
-    listed = [job.id for job in client.jobs(topic, "c", "retrying", key="acme")]
+    listed = [job.id for job in client.jobs(topic, "c", "retrying", partition_key="acme")]
     assert sorted(listed) == sorted(ids)
     changed = client.retry_jobs(topic, "c", [*listed, "1.999"])
     assert (changed.count, [each.id for each in changed.failed]) == (450, ["1.999"])
@@ -515,24 +512,6 @@ def test_the_commands_need_only_the_role_of_their_action(tmp_path):
         run("manage", "dlq", "delete", "t", first, "--yes")
         run("manage", "dlq", "redrive", "t", second)
         assert client.dead_letters("t").dead_letters == []
-
-
-def test_a_node_of_the_previous_release_is_named_as_the_reason_for_no_wait(tmp_path):
-    old = Node("n1", tmp_path, *free_ports(2))
-    old.start(**earlier_release(RELEASE_0_3_0, tmp_path).environment)
-    try:
-        with Client(old.url, timeout_s=DEADLINE_SECONDS) as client:
-            job_id = client.publish("t", 1).id
-            with pytest.raises(UnknownField, match="upgrade"):
-                client.wait("t", job_id)
-            with pytest.raises(RouteNotFound, match="can't follow steps; upgrade"):
-                client.wait_for_steps("t", job_id)
-            with pytest.raises(RouteNotFound, match="can't cancel jobs; upgrade"):
-                client.cancel_jobs("t", "c", [job_id])
-            with pytest.raises(RouteNotFound, match="can't delete outcomes; upgrade"):
-                client.delete_outcomes("t")
-    finally:
-        old.kill()
 
 
 def test_the_commands_show_who_runs_a_job(client, topic, falconq):

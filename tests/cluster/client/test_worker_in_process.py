@@ -11,14 +11,10 @@ from contextlib import suppress
 
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client, Nack
+from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.workers import runners
-from tests.clients.workers.link import link
-from tests.cluster.support.processes import Node, free_ports
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
-from tests.history import RELEASE_0_5_0
+from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 
 @pytest.fixture(scope="module")
@@ -50,65 +46,6 @@ async def test_an_async_handler_that_awaits_the_stop_does_not_wait_for_itself(no
             await worker.stop()
 
         assert await worker.drain() == 1
-
-
-@pytest.fixture(scope="module")
-def old_node(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("old")
-    started = Node("n1", directory, *free_ports(2))
-    started.start(**earlier_release(RELEASE_0_5_0, directory).environment)
-    yield started
-    started.kill()
-
-
-@pytest.fixture
-def old_client(old_node):
-    with Client(old_node.url, timeout_s=DEADLINE_SECONDS) as made:
-        yield made
-
-
-@pytest.mark.parametrize(("deliveries_max", "failed_count"), [(2, 1), (10, 2)])
-def test_at_a_node_of_0_5_0_failing_jobs_are_not_leased_ahead(old_node, old_client, deliveries_max, failed_count):
-    """If one of them kills its process, the others would otherwise be dead-lettered with it."""
-    client, topic = old_client, f"suspects-{deliveries_max}"
-    client.put_topic(topic, {"maxDeliveries": deliveries_max, "retry": {"minMs": 0, "maxMs": 0}})
-    client.publish_batch(topic, ["suspect"] * 20)
-
-    def pull():
-        return [each.lease.id for each in client.pull(topic, "c", count=20, lease_ms=600_000)]
-
-    for _ in range(failed_count):
-        client.settle(topic, "c", nack=[Nack(each) for each in pull()])
-    held, in_flight = pull(), []
-    assert len(held) == 20
-
-    with link(old_node.http_port, None) as watched, Client(watched.url, timeout_s=DEADLINE_SECONDS) as own:
-        worker = own.worker(topic, "c", concurrency=1, wait_ms=100)
-
-        @worker.handler
-        def handle(job):
-            if job.message == "suspect":
-                in_flight.append(client.consumer(topic, "c").in_flight)
-
-        def is_idle():
-            seen = client.consumer(topic, "c")
-            return (seen.lag_count, seen.returned, seen.in_flight) == (0, 0, len(held))
-
-        def leases_ahead():
-            client.publish_batch(topic, ["quick"] * 50)
-            wait_for("the quick jobs are settled", is_idle)
-            return max(watched.pull_counts) > 3
-
-        running = threading.Thread(target=worker.run)
-        running.start()
-        try:
-            wait_for("the worker leases ahead", leases_ahead)
-            client.settle(topic, "c", release=held)
-            wait_for("each has run", lambda: len(in_flight) == 20)
-        finally:
-            worker.stop()
-            running.join()
-    assert max(in_flight) <= 2  # The previous job's acknowledgement may be in flight.
 
 
 MANY_WAITS = """

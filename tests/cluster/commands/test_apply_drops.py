@@ -114,6 +114,7 @@ def test_the_client_leaves_out_a_shorter_retention_of_an_sqs_queue(node, client,
     assert declare("1m") == []
 
 
+@pytest.mark.usefixtures("client_for_any_release")
 def test_an_age_limit_counts_as_dropping_until_the_cluster_is_upgraded(tmp_path):
     old = Node("n1", tmp_path, *free_ports(2))
     old.start(**earlier_release(RELEASE_0_8_0, tmp_path).environment)

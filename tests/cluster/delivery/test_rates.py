@@ -48,7 +48,7 @@ async def test_a_limited_pull_is_empty_with_a_reason_and_its_long_poll_writes_no
     async with Http() as http:
         refused = await http.call("POST", f"{node.url}/v1/topics/slow/consumers/c/pull")
     assert (refused.status, refused.headers["FalconQ-Reason"]) == (204, "rate_limited")
-    assert client.message("slow", published[0].id)["waitsFor"] == "rate"
+    assert client.job("slow", published[0].id).waits_for == "rate"
     assert client.consumer("slow", "c").in_flight == 0
     with Client(node.url) as other, ThreadPoolExecutor() as pool:
         assert not client.pull("slow", "c", wait_ms=1000)  # Meanwhile the leader stores the message for its retry.

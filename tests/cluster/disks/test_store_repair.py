@@ -224,10 +224,6 @@ async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs_from_re
     await wait_repaired(cluster, node)
     await cluster.converge()
     assert len(await cluster.read_all(node, "f0.old")) == MESSAGES
-    refused = await invoke(["cluster", "check", "--no-wait", "--url", f"{others[0].url},{node.url}"], 69)
-    assert [line.split()[1] for line in refused.stderr.splitlines()] == [other.name for other in others]
-    refused = await invoke(["cluster", "check", "--url", others[0].url], 65)
-    assert "older than release 0.5.0" in refused.stderr
 
 
 def lengthen_last_record(store: Path) -> None:

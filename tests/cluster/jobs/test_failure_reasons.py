@@ -9,14 +9,11 @@ from celery import Celery
 from kombu import pools
 from taskiq import TaskiqMiddleware
 
-from falconq_cluster.client import Client, Postpone, Postponement, RejectMessage, RetryLater
+from falconq_cluster.client import Postpone, RejectMessage, RetryLater
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.taskiq import TaskiqBroker
-from tests.cluster.support.processes import Node, free_ports
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.task_apps.work import worker as process
 from tests.cluster.support.task_workers import DEADLINE_MS, becomes, dramatiq_worker, taskiq_worker
-from tests.history import RELEASE_0_2_0
 
 HOUR = timedelta(hours=1)
 
@@ -114,32 +111,6 @@ def test_retry_later_takes_a_timedelta(client):
 
     worker.drain()
     assert runs == [1]
-
-
-def test_a_node_of_0_2_0_gets_nacks_without_errors_and_in_place_of_postponements(tmp_path, caplog):
-    node = Node("n1", tmp_path, *free_ports(1), 0)
-    node.start(**earlier_release(RELEASE_0_2_0, tmp_path).environment)
-    try:
-        with Client(node.url) as client:
-            client.put_topic("jobs", {"retry": {"minMs": HOUR, "maxMs": HOUR}})
-            client.publish_batch("jobs", ["a", "b", "c", "d", "fails", "postponed", "succeeds"])
-            a, b, c, d = client.pull("jobs", "builder", count=4)
-            a.nack(error="no such branch")
-            b.postpone(HOUR)
-            settled = client.settle("jobs", "builder", ack=[c.lease.id], postpone=[Postponement(d.lease.id, HOUR)])
-            worker = client.worker("jobs", "builder")
-
-            @worker.handler
-            async def build(job):
-                if job.message != "succeeds":
-                    raise Postpone(HOUR) if job.message == "postponed" else ValueError("no such branch")
-
-            assert (settled.ok, worker.drain()) == (2, 1)
-            consumer = client.consumer("jobs", "builder")
-    finally:
-        node.kill()
-    assert (consumer.in_flight, consumer.returned, consumer.last_errors) == (0, 5, [])
-    assert "could not be settled" not in caplog.text
 
 
 async def test_celery_reports_why_it_rejects_or_requeues_a_task(client, falconq_url, tmp_path):

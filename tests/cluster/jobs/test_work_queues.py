@@ -220,6 +220,7 @@ CHANGES = (
 )
 
 
+@pytest.mark.usefixtures("client_for_any_release")
 async def test_changes_to_a_work_queue_give_the_limits_that_they_gave_in_0_5_0(make_cluster, tmp_path, url):
     cluster = make_cluster(count=1)
     cluster["n1"].start(**earlier_release(RELEASE_0_5_0, tmp_path).environment)

@@ -203,6 +203,7 @@ def test_a_step_beyond_its_field_is_refused(node, client, topic):
     assert (done.returncode, done.stderr.count("everyMs")) == (65, 1)
 
 
+@pytest.mark.usefixtures("client_for_any_release")
 def test_a_stored_schedule_keeps_a_step_beyond_its_field(tmp_path):
     node = Node("n1", tmp_path, *free_ports(2))
     node.start(**earlier_release(RELEASE_0_8_0, tmp_path).environment)
@@ -326,6 +327,7 @@ def wall_clock_at(*fields):
     return {"LD_PRELOAD": str(library), "FAKETIME": f"{offset_s:+}", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 
+@pytest.mark.usefixtures("client_for_any_release")
 def test_the_run_on_which_release_0_3_0_hangs_is_published_from_its_data(tmp_path):
     node = Node("n1", tmp_path, *free_ports(1), 0)
     try:

@@ -18,20 +18,6 @@ NO_ROLLING = "runs a build before 0.1.0, from which there is no rolling upgrade"
 AGED = {"levels": ["a", "b", "c"], "scheduler": {"policy": "aged", "maxWaitMs": {"a": 60_000}}}
 
 
-async def old_program(node, topic):
-    """Uses the names of that build, and returns what it reads."""
-    await send(node, "PUT", topic, AGED)
-    published = [await send(node, "POST", f"{topic}/messages", {"message": 1, "priority": name}) for name in "cba"]
-    pulled = (await send(node, "POST", f"{topic}/consumers/one/pull", {"max": 3}))["deliveries"]
-    consumed = (await send(node, "GET", f"/topic/{topic}/consume?consumerID=two&batch=3"))["messages"]
-    replayed = (await send(node, "GET", f"{topic}/messages?limit=2"))["messages"]
-    explained = await send(node, "GET", f"{topic}/messages/{published[0]['id']}?limit=1")
-    consumers = (await send(node, "GET", f"{topic}/consumers?limit=1"))["consumers"]
-    topics = (await send(node, "GET", "/v1/topics?limit=1"))["topics"]
-    levels = [[each["level"] for each in found] for found in (published, pulled, consumed, replayed, [explained])]
-    return levels, len(explained["consumers"]), len(consumers), len(topics)
-
-
 async def test_the_cluster_is_whole_on_every_node_after_a_stop_of_all(make_cluster, tmp_path):
     old = earlier_release(BEFORE_0_1_0, tmp_path)
     cluster = make_cluster()
@@ -41,7 +27,7 @@ async def test_the_cluster_is_whole_on_every_node_after_a_stop_of_all(make_clust
             node.start(**old.environment)
         await cluster.wait_ready()
         await first_half(first)
-        read_by_program = await old_program(first, "aged")
+        await send(first, "PUT", "aged", AGED)
         await cluster.converge()
 
         assert await asyncio.to_thread(third.terminate) == 0
@@ -88,7 +74,5 @@ async def test_the_cluster_is_whole_on_every_node_after_a_stop_of_all(make_clust
         mail = (await contents(second))["mail"]["messages"]
         assert [each["message"] for each in mail[6:]] == ["mail0", "mail1", "mail2"]
         assert (await send(second, "POST", "jobs/purge?delayed=true"))["count"] == len(expected["jobs"]["messages"]) + 1
-        assert await old_program(first, "aged-later") == read_by_program
-        for topic in ("aged", "aged-later"):
-            assert (await send(first, "GET", topic))["scheduler"] == {"policy": "aged", "overdueAfterMs": {"a": 60_000}}
+        assert (await send(first, "GET", "aged"))["scheduler"] == {"policy": "aged", "overdueAfterMs": {"a": 60_000}}
         await cluster.compare_stores()

@@ -38,7 +38,7 @@ def test_a_delay_counts_from_when_the_row_was_written(database, start_relay, nod
     start_relay(node.url)
     wait_until_relayed(database)
     [job] = client.jobs("mail", "sender", status="delayed")
-    due = datetime.fromisoformat(client.message("mail", job.id)["dueAt"])
+    due = datetime.fromisoformat(client.job("mail", job.id).due_at)
     assert abs(due - written - timedelta(days=30)) <= timedelta(milliseconds=1)
     assert messages(client, "mail") == ["overdue"]
 

@@ -143,7 +143,7 @@ async def test_a_reset_makes_no_message_early_and_no_later_job_unknown(make_clus
         [wrong] = await client.pull("jobs", "c", wait_ms=20_000)
         await wrong.ack()
         for each in earlier:
-            assert (await client.message("jobs", each.id))["dueAt"] == each.due_at
+            assert (await client.job("jobs", each.id)).due_at == each.due_at
 
         later = await client.publish("jobs", "later", ttl_ms=24 * HOUR_MS)
         [leased] = await client.pull("jobs", "c")

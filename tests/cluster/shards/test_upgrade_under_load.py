@@ -187,6 +187,7 @@ RELEASES = {
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.usefixtures("client_for_any_release")
 async def test_shards_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp_path, release):
     commit, old_version, beginnings = RELEASES[release]
     old = earlier_release(commit, tmp_path)

@@ -19,7 +19,8 @@ from kombu import Connection, Consumer, Exchange, Producer, Queue, pools
 
 import falconq_cluster.celery  # noqa: F401 (registers falconq://)
 from falconq_cluster.client import Client
-from falconq_cluster.tasks.queues import QUEUE_SETTINGS
+from falconq_cluster.client.calls import jobs
+from falconq_cluster.client.calls.building import as_dictionary
 from tests.cluster.support.celery_workers import worker
 from tests.cluster.support.processes import Node
 from tests.cluster.support.single import single_node
@@ -162,23 +163,6 @@ def test_virtual_hosts_share_no_queue_and_no_exchange(broker: str, node: Node) -
         assert {"hosted", "staging.hosted", "staging.hosted.control.exchange"} <= {t.name for t in client.topics()}
 
 
-@pytest.mark.parametrize("delay_ms", [None, 3_600_000])
-def test_tasks_in_the_topic_without_the_virtual_host_cause_a_warning(
-    broker: str, node: Node, caplog: pytest.LogCaptureFixture, delay_ms: int | None
-) -> None:
-    name = f"stranded_{delay_ms}"
-    with Client(node.url) as client:
-        client.put_topic(name, QUEUE_SETTINGS)
-        client.put_consumer(name, "celery")
-        with Connection(broker[:-1] + "production") as connection:
-            assert bodies(connection, queue_of(name)) == []
-        assert not caplog.text
-        client.publish(name, {"body": "1"}, delay_ms=delay_ms)
-    with Connection(broker[:-1] + "production") as connection:
-        assert bodies(connection, queue_of(name)) == []
-    assert f"the topic {name} has 1 unfinished tasks" in caplog.text
-
-
 @pytest.mark.parametrize("names", [("build:large", "build_large"), ("test_all", "test:all"), ("почта", "отчёт")])
 def test_queues_with_similar_names_stay_apart(broker: str, names: tuple[str, str]) -> None:
     for name in names:
@@ -186,14 +170,6 @@ def test_queues_with_similar_names_stay_apart(broker: str, names: tuple[str, str
             put(connection, queue_of(name), name)
     with Connection(broker) as connection:
         assert [bodies(connection, queue_of(name)) for name in names] == [[name] for name in names]
-
-
-def test_a_queue_keeps_the_topic_that_it_had_without_a_digest(broker: str, node: Node) -> None:
-    with Client(node.url) as client, Connection(broker) as connection:
-        client.put_topic("kept_topic", QUEUE_SETTINGS)
-        client.publish("kept_topic", {"body": '"old"'})
-        put(connection, queue_of("kept:topic"), "new")
-        assert bodies(connection, queue_of("kept:topic")) == ["old", "new"]
 
 
 def test_a_visibility_timeout_above_the_longest_lease_is_capped(broker: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -353,7 +329,7 @@ async def test_a_lease_is_extended_while_its_task_runs(broker: str, node: Node) 
         [stored] = client.peek("long").messages
 
         def ends() -> str:
-            return str(client.message("long", stored.id)["consumers"][0]["leaseExpiresAt"])
+            return str(client.ask(as_dictionary(jobs.job("long", stored.id)))["consumers"][0]["leaseExpiresAt"])
 
         first = ends()
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -36,10 +35,8 @@ from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import DiskLow, Forbidden, UnknownOutcome
 from falconq_cluster.tasks import accepted
 from tests.cluster.support.processes import Node, free_ports
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
-from tests.history import RELEASE_0_5_0
 
 ADMIN = "an-admin-token-for-these-tests"
 MakeApp = Callable[..., Any]
@@ -138,29 +135,6 @@ def test_an_age_limit_is_removed_only_if_it_would_drop_results(make_app: MakeApp
     assert limits() == retention
     make_app(result_expires=86_400).backend.mark_as_done("lasting", 1)
     assert limits() == {"bytes": 1 << 30}
-
-
-def test_earlier_nodes_take_the_writes_of_a_task_and_keep_an_age_limit_for_results(
-    make_app: MakeApp, tmp_path: Path
-) -> None:
-    old = Node("old", tmp_path, free_ports(1)[0], 0)
-    old.start(**earlier_release(RELEASE_0_5_0, tmp_path).environment)
-    address = old.url.replace("http", "falconq")
-    try:
-        with Client(old.url, timeout_s=DEADLINE_SECONDS) as client, accepted.processing(accepted.AcceptedTask("task")):
-            client.topics(fresh=True)
-            make_app(address=address).send_task("sent", ignore_result=True)
-            topic = client.topic("celery")
-            assert (topic.stored_count, topic.settings["retention"]["acked"]) == (1, True)
-            for expires_s, retention_ms in (60, 3_600_000), (7200, 10_800_000), (60, 10_800_000):
-                make_app(address=address, result_expires=expires_s).backend.mark_as_done(uuid4().hex, 1)
-                make_app(address=address, result_expires=None).backend.forget("another")
-                assert client.topic("celery.results").settings["retention"]["ms"] == retention_ms
-            (app := make_app(address=address)).backend.mark_as_done("done", 7)
-            assert app.AsyncResult("done").get(timeout=DEADLINE_SECONDS) == 7
-            assert app.backend.store.is_reading_singly
-    finally:
-        old.kill()
 
 
 def interrupt_write(
@@ -738,7 +712,7 @@ def test_an_expiry_may_be_text_from_the_environment(make_app: MakeApp) -> None:
     assert (app.backend.expires, app.AsyncResult("task").get(timeout=0)) == (3600, 1)
 
 
-def test_addresses_with_a_semicolon_keep_the_topic_of_0_5_0_and_cause_a_warning(node: Node, caplog: Any) -> None:
+def test_addresses_with_a_semicolon_keep_their_topic_and_cause_a_warning(node: Node, caplog: Any) -> None:
     address = node.url.replace("http://", f"falconq://:{ADMIN}@") + "/shop;falconq://:secret@other/shop"
     with Celery(backend=address, set_as_current=False) as app, app.backend.client as client:
         app.backend.mark_as_done("task", 1)

@@ -350,7 +350,7 @@ def test_the_states_of_many_greenlets_that_time_out_together_are_stored(applicat
 
 
 @pytest.mark.parametrize("flag", ["durable", "auto_delete", "exclusive"])
-def test_a_task_of_a_temporary_queue_is_kept_and_one_of_an_earlier_release_runs_too(application, flag):
+def test_a_task_of_a_temporary_queue_is_kept_and_one_in_the_topic_of_its_exchange_runs_too(application, flag):
     queue = Queue("brief", Exchange("brief", delivery_mode=1), "brief", **{flag: flag != "durable"})
     application.app.conf.task_queues, brief = [queue], f"{application.host}.brief"
     application.go()

@@ -158,6 +158,7 @@ def grow_to_three(installation):
 
 
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.usefixtures("client_for_any_release")
 def test_every_procedure_works_on_the_production_installation(installation, tmp_path, count):
     installation.install(count, export(LAST_RELEASE, tmp_path / "last", "falconq_cluster"))
     assert installation.files.stat().st_mode & 0o077 == 0

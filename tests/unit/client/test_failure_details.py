@@ -1,4 +1,4 @@
-"""A failure carries the frames that its reader needs, to the nodes that can take them."""
+"""A failure carries the frames that its reader needs."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ import json
 import msgspec
 import pytest
 
-from falconq_cluster.client import Completion, Nack, Postponement, Reject, RejectMessage
+from falconq_cluster.client import Completion, RejectMessage
 from falconq_cluster.client.answers import Settled
-from falconq_cluster.client.calls.queues import settle
 from falconq_cluster.client.tracebacks import TRACEBACK_BYTES_MAX, traceback_of
 from falconq_cluster.client.workers.leases import Leases, Source
 from falconq_cluster.testing import as_result, make_job
-from tests.unit.client.script import Script, problem, reply
 
 LIBRARY = {}
 SOURCE = "def descend(depth):\n    return descend(depth - 1) if depth else connect()\ndef connect():\n    raise OSError"
@@ -48,19 +46,6 @@ def test_the_cause_of_an_error_is_shown_too():
         text = traceback_of(raised_by(function))
         assert len(text.encode()) <= TRACEBACK_BYTES_MAX
         assert text.index("in charge") < text.index("OSError") < text.index(f"in {function.__name__}")
-
-
-def test_a_node_that_refuses_a_field_gets_the_body_of_each_earlier_release_in_turn():
-    script, refusal = Script(), problem("unknown_field")
-    nack, postponement = Nack("1", error="boom", traceback="here"), Postponement("2", 5, pause="key")
-    script.play(settle("t", "c", nack=[nack], postpone=[postponement]), [*[refusal] * 3, reply({"ok": 2})])
-    assert [json.loads(each.call.body) for each in script.sent[1:]] == [
-        {"nack": [{"id": "1", "error": "boom", "traceback": "here"}], "postpone": [{"id": "2", "delayMs": 5}]},
-        {"nack": [{"id": "1", "error": "boom"}], "postpone": [{"id": "2", "delayMs": 5}]},
-        {"nack": [{"id": "1"}, {"id": "2", "delayMs": 5}]},
-    ]
-    script.play(settle("t", "c", reject=[Reject("3", "no", "here")]), [refusal, reply({"ok": 1})])
-    assert json.loads(script.sent[-1].call.body) == {"reject": [{"id": "3", "reason": "no"}]}
 
 
 def test_a_worker_with_many_unsent_results_is_congested_until_they_are_sent():

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from falconq_cluster.client.calls import messages, queues, topics
@@ -13,7 +11,6 @@ from tests.unit.client.script import LOST, REFUSED, problem, reply
 
 PUBLISH, READ, PURGE = messages.publish("t", 1), topics.topics(), topics.purge_topic("t")
 DELETE, ACK = topics.delete_topic("t"), queues.settle_one("t", "c", "ack", "1")
-OLDER = replace(PUBLISH, older_bodies=lambda: [b"older"])
 LEASE_LOST = problem("lease_lost", details={"ok": 0, "failed": [{"id": "1", "code": "lease_lost"}]})
 SHARD_SILENT = problem("unknown_outcome", details={"shard": "shard-1"})
 SIGN_IN = Reply(200, {"content-type": "text/html"}, b"")
@@ -34,7 +31,6 @@ CASES = {
     "bad gateway": (PUBLISH, Reply(502, {}, b""), "avoid", "avoid"),
     "other shard down": (PUBLISH, problem("shard_unavailable"), "elsewhere", "elsewhere"),
     "node of another shard silent": (PUBLISH, SHARD_SILENT, "here", "avoid"),
-    "older node": (OLDER, problem("unknown_field"), "here", "here"),
     "unknown field": (PUBLISH, problem("unknown_field"), "UnknownField", "UnknownField"),
     "redirect": (PUBLISH, Reply(302, {}, b""), "ProxyError", "UnknownOutcome"),
     "sign-in page": (PUBLISH, SIGN_IN, "ProxyError", "UnknownOutcome"),

@@ -150,15 +150,14 @@ def test_an_overdue_publish_is_repeated_and_the_next_one_waits_longer():
     assert Scene(["n1"]).silence_s(PUBLISH, timeout_s=3) == math.inf, "the second request would have less time"
 
 
-@pytest.mark.parametrize(("release", "leaves"), [("0.5.0", False), ("0.6.0", True), ("0.10.0", True)])
-def test_a_pull_from_several_topics_leaves_only_a_node_whose_leases_a_retry_finds(release, leaves):
+def test_a_pull_from_several_topics_leaves_a_silent_node_and_asks_again_for_its_leases():
     scene, call = Scene([SILENCE]), queues.pull_topics(["t"], "c")
-    scene.probe = lambda _: reply({"version": release})
+    scene.probe = lambda _: reply({})
     scene.play(call, [LOST, reply({"deliveries": []})])
     first, second = (send.call.headers for send in scene.sent)
     assert second == {**first, "Pull-Retry": "true"}
     del scene.probe
-    assert (scene.silence_s(call) < math.inf) == leaves
+    assert scene.silence_s(call) < math.inf
 
 
 def test_the_next_call_does_not_return_to_a_node_that_took_a_whole_deadline():

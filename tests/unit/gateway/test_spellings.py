@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.declarations import Number, page_size
+from falconq_cluster.gateway.declarations import Number
 from falconq_cluster.gateway.parsing.bodies import read_body
 from falconq_cluster.gateway.parsing.query import Query, read_query_time_ms, read_time_ms
-from falconq_cluster.gateway.parsing.topic_settings import read_settings
 from falconq_cluster.gateway.routes.consuming.ack import AckBody
+from falconq_cluster.gateway.routes.jobs.selections import KEY
 
 NOON_MS = 1_769_860_800_000
 
@@ -38,15 +38,8 @@ def test_a_time_without_a_zone_is_refused():
         read_query_time_ms("2026-01-31 12:00:00", "at")
 
 
-@pytest.mark.parametrize("text", ["limit=2&max=2", "max=2&limit=3", "limit=0", "=2"])
+@pytest.mark.parametrize("text", ["key=a&partitionKey=a", "partitionKey=a&key=b", "=a"])
 def test_the_alias_of_a_parameter_hides_no_mistake(text):
-    size = page_size("topics", most=10, default=5)
-    assert Query("limit=2", [size]).number(size) == 2
-    with pytest.raises(FalconQError, match="max"):
-        Query(text, [Number(name="other", text=""), size]).number(size)
-
-
-def test_a_scheduler_takes_only_one_name_for_its_waits():
-    body = b'{"scheduler": {"policy": "aged", "maxWaitMs": {"low": 1}, "overdueAfterMs": {"low": 2}}}'
-    with pytest.raises(FalconQError, match="either overdueAfterMs or maxWaitMs"):
-        read_settings(body, depth_max=8)
+    assert Query("key=a", [KEY]).text(KEY) == "a"
+    with pytest.raises(FalconQError, match="partitionKey"):
+        Query(text, [Number(name="other", text=""), KEY])

@@ -158,7 +158,7 @@ def test_replaced_contents_do_not_count_as_ahead_of_a_job(client):
     client.publish("t", "first")
     *_, job_id = [edit(client, number) for number in range(50)]
     wait_for("the replaced contents are removed", lambda: client.consumer("t", "c").lag_count == 2)
-    assert client.message("t", job_id)["ahead"] <= 2
+    assert client.job("t", job_id).ahead <= 2
 
 
 def test_constant_changes_from_two_keys_starve_nothing(client):

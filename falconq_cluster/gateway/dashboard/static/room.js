@@ -15,7 +15,6 @@ const ATTENTION = {
   nearly_full: ["Nearly full", "warn"],
 };
 
-// During an upgrade, a row may come from a node that lacks these fields.
 const reasonsOf = (row) => row?.attention ?? [];
 const percent = (fill) => `${Math.floor(fill * 100 + 1e-6)}%`;
 

@@ -21,7 +21,7 @@ export async function loadSchema(route = "/v1/topics/{topic}") {
   const resolved = ({ anyOf, ...notes }) => {
     const part = { ...anyOf?.[0], ...notes }; // The other choices are the same as text, such as "7d".
     const own = part.$ref ? { ...api.components.schemas[part.$ref.split("/").at(-1)], ...part } : part;
-    const fields = Object.entries(own.properties ?? {}).filter(([, field]) => !field.deprecated).map(([name, field]) => [name, resolved(field)]);
+    const fields = Object.entries(own.properties ?? {}).map(([name, field]) => [name, resolved(field)]);
     return fields.length ? { ...own, properties: Object.fromEntries(fields) } : own;
   };
   return { schema: resolved(api.paths[route].put.requestBody.content["application/json"].schema) };

@@ -65,8 +65,8 @@ const settingsTab = {
 };
 
 const STORAGE_TABS = { messages: messagesTab, schedules: schedulesTab, settings: settingsTab };
-// Links may use the names that tabs had in earlier releases, and a topic's waiting jobs are its messages until a worker comes.
-const OTHER_NAMES = { "dead-letters": "dead", partitions: "messages", waiting: "messages" };
+// A topic's waiting jobs are its messages until a worker comes.
+const OTHER_NAMES = { waiting: "messages" };
 
 function tabsOf({ info, owner }) {
   const ofJobs = owner.consumer ? { "": consumerTab, ...JOB_TABS, dead: deadTab, acked: succeededTab } : { "": overviewTab, delayed: delayedMessagesTab, dead: deadTab };

@@ -1,0 +1,33 @@
+"""Keeps a client from working with a node of an earlier release.
+
+A client names its own release in the header `FalconQ-Min-Release`, and a node that is older refuses the request before
+it does anything. A node that does not know the header refuses it too, as it does every unknown `FalconQ-` header. So
+the check needs no request of its own, and also holds behind a load balancer and for a request that is relayed.
+
+`clients/typescript/src/errors.ts` has the same header and the same message.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from falconq_cluster import __version__
+
+HEADER = "FalconQ-Min-Release"
+RELEASE = ".".join(__version__.split(".")[:2])
+"""This release without its patch number, such as "0.9", because a patch does not change the API."""
+TOO_OLD = (
+    f"a node is older than this client, which needs release {RELEASE} or later; upgrade all nodes before their "
+    "clients, and see their releases with 'falconq cluster status'"
+)
+FOR_ANY_RELEASE = ("/v1/cluster", "/v1/shards", "/v1/families", "/v1/tokens", "/livez", "/readyz")
+"""Requests to these paths go without the header, because an operator needs them during an upgrade."""
+_RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
+
+
+@lru_cache(maxsize=16)
+def is_met(wanted: str) -> bool:
+    """Returns whether the header's value is this release or an earlier one."""
+    match = _RELEASE.fullmatch(wanted)
+    return match is not None and [*map(int, match.groups())] <= [*map(int, RELEASE.split("."))]
