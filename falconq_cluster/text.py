@@ -37,16 +37,14 @@ def read_text(path: Path) -> str:
 
 @contextmanager
 def loading_pem_files(*paths: Path | str | None) -> Iterator[None]:
-    """If OpenSSL refuses these files and one of them is not UTF-8, says so in the OSError, as OpenSSL does not."""
+    """If OpenSSL refuses these files and one of them is not PEM, names it in the OSError, as OpenSSL does not."""
     try:
         yield
-    except OSError:
-        try:
-            for path in paths:
-                if path and Path(path).is_file():
-                    read_text(Path(path))
-        except EncodingError as error:
-            raise OSError(str(error)) from error
+    except OSError as error:
+        for path in paths:
+            if path and Path(path).is_file() and b"-----BEGIN " not in Path(path).read_bytes():
+                text = f"{path} has no certificate or key in PEM form; export one, and save it as UTF-8"
+                raise OSError(text) from error
         raise
 
 

@@ -30,7 +30,7 @@ def read_secrets(name: str, value: str, file: Path | None) -> tuple[str, ...]:
     except OSError as error:
         raise ValueError(f"{source} can't be read: {error.strerror}") from error
     except EncodingError as error:
-        raise ValueError(f"{source} is not UTF-8: write the secret in base64, for example") from error
+        raise ValueError(f"{source} is not UTF-8; save it as UTF-8, and write a binary secret in base64") from error
     if not secrets:
         raise ValueError(f"{source} is empty: write the same secret into it on all nodes")
     return secrets

@@ -134,3 +134,11 @@ def test_a_node_knows_when_its_first_certificate_expires(days: str) -> None:
     certs("issue", "n1", "--days", days)
     tls = Tls(TlsFiles(Path("certs/n1.crt"), Path("certs/n1.key"), Path("certs/ca.crt")), lambda: 0)
     assert tls.expiry_s() == datetime.fromisoformat(shown("certs/n1.crt")[0]["expiresAt"]).timestamp()
+
+
+def test_a_file_that_only_openssl_can_read_is_used_and_left_out_of_the_expiry() -> None:
+    certs("init", "--days", "30")
+    certs("issue", "n1", "--days", "10")
+    Path("trusted.crt").write_text(Path("certs/ca.crt").read_text().replace("CERTIFICATE", "TRUSTED CERTIFICATE"))
+    tls = Tls(TlsFiles(Path("certs/n1.crt"), Path("certs/n1.key"), Path("trusted.crt")), lambda: 0)
+    assert tls.expiry_s() == datetime.fromisoformat(shown("certs/n1.crt")[0]["expiresAt"]).timestamp()

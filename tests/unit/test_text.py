@@ -36,8 +36,18 @@ def test_nodes_and_clients_read_the_same_token_from_a_file(tmp_path):
     assert Credentials(file).headers == {"Authorization": "Bearer example-token-not-a-secret"}
 
 
-def test_a_certificate_file_in_utf_16_is_named(tmp_path):
+def test_a_secret_in_another_encoding_is_refused_with_its_remedy(tmp_path):
+    file = tmp_path / "token"
+    file.write_text("example-token-not-a-secret", encoding="utf-16")
+    with pytest.raises(ValueError, match="save it as UTF-8"):
+        read_secrets("admin_token", "", file)
+
+
+@pytest.mark.parametrize(
+    "data", ["-----BEGIN CERTIFICATE-----\n".encode("utf-16"), b"", b"\x30\x82\x01"], ids=["UTF-16", "empty", "DER"]
+)
+def test_a_certificate_file_that_is_not_pem_is_named(tmp_path, data):
     file = tmp_path / "ca.crt"
-    file.write_text("-----BEGIN CERTIFICATE-----\n", encoding="utf-16")
-    with pytest.raises(OSError, match=r"ca\.crt is not UTF-8 .*; save it as UTF-8"):
+    file.write_bytes(data)
+    with pytest.raises(OSError, match=r"ca\.crt has no certificate or key in PEM form; .* save it as UTF-8"):
         _ = Credentials(ca_file=str(file)).tls
