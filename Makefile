@@ -127,12 +127,9 @@ tags: ## Create the missing tags of all releases
 clean: ## Remove all that was made, also the local nodes' data
 	rm -rf $(VENV) .venv-lowest .venv-tools .venv-audit build dist falconq-data .hypothesis .mypy_cache .pytest_cache .ruff_cache
 
-# The values reach the program through the environment, so that the shell does not interpret them.
+# Make passes the variables of its command line to the script through the environment.
 deploy: ## Install or update a pushed IMAGE on Kubernetes
-	@$(PYTHON) -u k8s/deploy $(if $(IMAGE),--image "$$IMAGE") $(if $(NAMESPACE),--namespace "$$NAMESPACE") \
-	  $(if $(VOLUME_SIZE),--volume-size "$$VOLUME_SIZE") $(if $(STORAGE_CLASS),--storage-class "$$STORAGE_CLASS") \
-	  $(if $(PULL_SECRET),--pull-secret "$$PULL_SECRET") $(if $(BASE),--base "$$BASE") \
-	  $(if $(OVERLAY),--overlay "$$OVERLAY") $(if $(CONTEXT),--context "$$CONTEXT") $(if $(TIMEOUT),--timeout "$$TIMEOUT")
+	@k8s/scripts/deploy.sh
 
 kube-test: $(VENV)/.installed ## Follow the guides on a real Kubernetes; needs root
 	$(BIN)/python -m tests.kube $(ARGS)

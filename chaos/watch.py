@@ -145,14 +145,7 @@ class Watch:
             if kind == "ok":
                 continue
             problem = f"the topic {topic} was not created: {reply.get('detail')}"
-            if reply.get("status") not in REFUSALS:
-                raise UnavailableError(problem)
-            for node in load.members:
-                if "topicDefaults" in await _status(clients, node):
-                    raise AccessError(problem)
-            # An older release, or one with an admin port, gives the same settings to a topic that a publish creates.
-            self._console.print(f"Leaving it to a publish, because {problem}", markup=False, highlight=False)
-            return
+            raise AccessError(problem) if reply.get("status") in REFUSALS else UnavailableError(problem)
         clients.declares = True
 
     async def _remove_topics(self, clients: Clients) -> None:
@@ -170,7 +163,8 @@ class Watch:
                     else:
                         await asyncio.sleep(WATCH_SECONDS)
         if left:
-            self._console.print(f"If these topics exist, remove them with 'falconq topic delete': {' '.join(left)}")
+            advice = f"If these topics exist, remove them with 'falconq topic delete': {' '.join(left)}"
+            self._console.print(advice, soft_wrap=True)
 
     async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retries while the cluster is unavailable, and prints each new reason."""

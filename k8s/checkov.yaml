@@ -1,4 +1,4 @@
-# Run on what kustomize renders. Each exception has its reason.
+# Run on what the chart renders. Each exception has its reason.
 framework: [kubernetes]
 skip-download: true
 compact: true
@@ -6,7 +6,7 @@ quiet: true
 skip-check:
   # A limit on CPU halts a node for parts of each 100 ms, and a leader that misses heartbeats is deposed. It has a request.
   - CKV_K8S_11
-  # Which registry holds the image, and under which digest, is the operator's to say (images: in the overlay).
+  # Which registry holds the image, and under which digest, is the operator's to say.
   - CKV_K8S_43
   # The image is named by version, and a version never changes: pulling it again would only make a pod's start depend on
   # the registry.

@@ -1,4 +1,4 @@
-# A step of its own, and no part of what is applied and deleted with -k: a namespace takes all volumes with it.
+# It is apart from falconq.yaml, because deleting a namespace deletes all its volumes.
 apiVersion: v1
 kind: Namespace
 metadata:

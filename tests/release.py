@@ -86,9 +86,10 @@ def cluster_of(falconq: Path, port: int, folder: Path):
     return local_cluster([falconq, "dev", "up", "--demo", *port_options(port)], folder, folder / "up.log")
 
 
-def test_a_release_has_six_files_and_their_checksums(dist: Path) -> None:
+def test_a_release_has_seven_files_and_their_checksums(dist: Path) -> None:
     checked = run("env", f"--chdir={dist}", "sha256sum", "--check", "SHA256SUMS").splitlines()
-    assert len(checked) == 6
+    assert len(checked) == 7
+    assert (dist / "falconq.yaml").read_text() == (ROOT / "k8s/falconq.yaml").read_text()
     assert {line.removesuffix(": OK") for line in checked} | {"SHA256SUMS"} == set(os.listdir(dist))  # noqa: PTH208
 
 

@@ -30,6 +30,7 @@ RELEASES = {
 PYTHON_PACKAGES = (".", "clients/python")
 OTHER_PACKAGES = {"npm": "clients/typescript", "helm": "k8s/chart"}
 """The folder that each of these programs packs."""
+MANIFESTS = "k8s/falconq.yaml"
 
 
 class ReleaseError(Exception):
@@ -86,6 +87,8 @@ def build(revision: str) -> None:
             run("npm", "pack", "--ignore-scripts=false", "--pack-destination", built, folder=others["npm"])
         if "helm" in others:
             run("helm", "package", others["helm"], "--destination", built)
+        if (source / MANIFESTS).exists():
+            shutil.copy(source / MANIFESTS, built)
         sums = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in sorted(built.iterdir())]
         (built / "SHA256SUMS").write_text("".join(sums))
         if target.exists():

@@ -1,7 +1,7 @@
 """One address for all nodes, which behaves as a Kubernetes Service does.
 
 As with kube-proxy, the kernel gives each new connection to a random ready node, and leaves open connections alone. The
-probes have the timing of the `readinessProbe` in `k8s/base/statefulset.yaml`.
+probes have the timing of the `readinessProbe` in `k8s/falconq.yaml`.
 """
 
 from __future__ import annotations

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from chaos.kube.aiming import WITHOUT_DAEMON, aimed, parts
 from chaos.kube.injection import GROUP, Injection
-from chaos.kube.judging import CHAOS, Judge, judge_of_component, own_judge
+from chaos.kube.judging import CHAOS, Judge, judge_of_job, own_judge
+from chaos.kube.kubectl import Kubectl, Resource, RunError, output_of, parse, run
 from chaos.kube.target import FIRST_SHARD, ROLE_LABEL, Target
 from falconq_cluster.units import SECOND_MS, parse_duration_ms
-from k8s.deploy.kubectl import DeployError, Kubectl, Resource, output_of, parse, run
 
 KILLS = ("container-kill-leader", "pod-kill-leader", "container-kill", "pod-kill")
 STOPPING_ACTIONS = ("container-kill", *WITHOUT_DAEMON)
@@ -31,13 +31,13 @@ class Experiment:
 
     def __init__(self, file: Path, target: Target) -> None:
         if not file.is_file():
-            raise DeployError(f"{file} is not a file.")
+            raise RunError(f"{file} is not a file.")
         try:
             documents = [aimed(each, target) for each in parse(file.read_text(encoding="utf-8"))]
-        except DeployError as error:
-            raise DeployError(f"{file}: {error}") from error
+        except RunError as error:
+            raise RunError(f"{file}: {error}") from error
         if not documents:
-            raise DeployError(f"{file} has no experiment.")
+            raise RunError(f"{file} has no experiment.")
         self.file = file
         self.injections = [Injection(target, document, target.members) for document in documents]
         faults = [fault for injection in self.injections for fault in injection.faults.values()]
@@ -80,15 +80,15 @@ def parse_options() -> argparse.Namespace:
 
 def check_all_can_run(experiments: list[Experiment], target: Target) -> None:
     if not target.kubectl.attempt("api-resources", f"--api-group={GROUP}", "-o", "name").stdout:
-        raise DeployError("Chaos Mesh is not installed. docs/internals/chaos.md shows how to install it.")
+        raise RunError("Chaos Mesh is not installed. docs/internals/chaos.md shows how to install it.")
     has_room = any(mount["mountPath"] == "/var/lib" for mount in target.container["volumeMounts"])
     for each in experiments:
         if each.has_checks and target.has_tls:
-            raise DeployError(f"{each.file} checks readiness over plain HTTP, but this cluster has TLS.")
+            raise RunError(f"{each.file} checks readiness over plain HTTP, but this cluster has TLS.")
         if each.has_disk_fault and not has_room:
-            raise DeployError(f"{each.file} needs a writable /var/lib in the nodes' pods; see docs/internals/chaos.md.")
+            raise RunError(f"{each.file} needs a writable /var/lib in the nodes' pods; see docs/internals/chaos.md.")
         if "mistake" in each.actions and each is not experiments[-1]:
-            raise DeployError(f"{each.file} damages a member's disk for good, so it must be the last experiment.")
+            raise RunError(f"{each.file} damages a member's disk for good, so it must be the last experiment.")
 
 
 def prove_daemon(target: Target) -> None:
@@ -110,8 +110,8 @@ def prove_daemon(target: Target) -> None:
         with injection.applied():
             try:
                 injection.prove()
-            except DeployError as error:
-                raise DeployError(f"{error}\n{NO_DAEMON}") from error
+            except RunError as error:
+                raise RunError(f"{error}\n{NO_DAEMON}") from error
 
 
 @contextmanager
@@ -129,18 +129,18 @@ def admitting_checks(target: Target) -> Iterator[None]:
 
 
 def check_injector(before: dict[str, Resource], target: Target) -> None:
-    """Raises DeployError if the injector of disk faults has crashed a node, which is not the fault that was meant."""
+    """Raises RunError if the injector of disk faults has crashed a node, which is not the fault that was meant."""
     for name, status in target.containers().items():
         ended = status.get("state", {}).get("terminated") or status.get("lastState", {}).get("terminated", {})
         if ended.get("exitCode") == SIGSEGV_EXIT and ended != before[name].get("lastState", {}).get("terminated"):
-            raise DeployError(
+            raise RunError(
                 f"{name} exited with {SIGSEGV_EXIT} (SIGSEGV). Chaos Mesh's injector does that when it maps LevelDB's "
                 "files again, so this does not count as a disk fault. Use 'make chaos' for those."
             )
 
 
 def perform(experiment: Experiment, target: Target, hold_s: int) -> None:
-    """Returns when the faults are over and all members are ready. Raises DeployError."""
+    """Returns when the faults are over and all members are ready. Raises RunError."""
     before = target.containers()
     with ExitStack() as stack:
         if experiment.has_checks:
@@ -166,7 +166,7 @@ def perform(experiment: Experiment, target: Target, hold_s: int) -> None:
             check_injector(before, target)
     ids = [{each.get("containerID") for each in found.values()} for found in (before, target.containers())]
     if experiment.actions.intersection(STOPPING_ACTIONS) and ids[0] == ids[1]:
-        raise DeployError(f"Chaos Mesh reported a kill, but no member of {target.statefulset} has restarted.")
+        raise RunError(f"Chaos Mesh reported a kill, but no member of {target.statefulset} has restarted.")
 
 
 def run_in_turn(experiments: list[Experiment], target: Target, judge: Judge | None, hold_s: int) -> None:
@@ -187,17 +187,17 @@ def run_in_turn(experiments: list[Experiment], target: Target, judge: Judge | No
 
 
 def run_judged(experiments: list[Experiment], target: Target, judge: Judge, hold_s: int, reports: Path) -> None:
-    """Raises DeployError. The failure of an experiment comes before a verdict that it may have made void."""
+    """Raises RunError. The failure of an experiment comes before a verdict that it may have made void."""
     try:
         run_in_turn(experiments, target, judge, hold_s)
-    except DeployError as error:
+    except RunError as error:
         # The history may show why the cluster did not recover, and is deleted with the pod.
         print("The run has failed, for the reason at the end. This verdict is only of what happened until then:")
         try:
             judge.finish(reports)
-        except DeployError as verdict:
+        except RunError as verdict:
             print(verdict)
-        raise DeployError(f"The run has failed: {error}") from error
+        raise RunError(f"The run has failed: {error}") from error
     judge.finish(reports)
 
 
@@ -215,7 +215,7 @@ def main(options: argparse.Namespace) -> None:
         with own_judge(target) as judge:
             run_judged(experiments, target, judge, options.hold, options.reports)
     else:
-        run_in_turn(experiments, target, judge_of_component(target), options.hold)
+        run_in_turn(experiments, target, judge_of_job(target), options.hold)
     print("Every fault was injected.")
 
 
@@ -223,7 +223,7 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Terminated."))
     try:
         main(parse_options())
-    except DeployError as error:
+    except RunError as error:
         sys.exit(str(error))
     except KeyboardInterrupt:
         sys.exit("\nInterrupted.")

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from chaos import NAME_LABEL, ROLE
+from chaos.kube.kubectl import Resource, RunError
 from chaos.kube.target import ROLE_LABEL, Target
-from k8s.deploy.kubectl import DeployError, Resource
 
 WRITTEN_FOR = "falconq"
 MEMBER_HOST = re.compile(r"//falconq-(\d)\.falconq-peers\.falconq\.svc:")
@@ -35,7 +35,7 @@ def parts(value: Any) -> Iterator[Resource]:
 
 
 def aimed(written: Resource, target: Target) -> Resource:
-    """Returns the object for the target's namespace, shard and members. Raises DeployError."""
+    """Returns the object for the target's namespace, shard and members. Raises RunError."""
     document, namespace = copy.deepcopy(written), target.kubectl.namespace
     document["metadata"]["namespace"] = namespace
     for name, (kind, spec) in faults_of(document).items():
@@ -77,8 +77,8 @@ def _aimed_selector(written: Resource, target: Target) -> Resource:
     return selector
 
 
-def _refusal(target: Target, reason: str) -> DeployError:
-    return DeployError(
+def _refusal(target: Target, reason: str) -> RunError:
+    return RunError(
         f"An experiment may hit only the members of {target.statefulset} in the namespace {target.kubectl.namespace}, "
         f"but {reason}. Nothing was applied."
     )
@@ -108,7 +108,7 @@ def _http_of(template: Resource) -> Resource:
 
 
 def faults_of(document: Resource) -> dict[str, tuple[str, Resource]]:
-    """Returns the kind and the spec of each fault, by the name of its step. Raises DeployError."""
+    """Returns the kind and the spec of each fault, by the name of its step. Raises RunError."""
     kind, name, spec = document["kind"], document["metadata"]["name"], document["spec"]
     if kind == "Workflow":
         others = ("Serial", "Parallel", "Suspend", "StatusCheck", "Task")
@@ -117,7 +117,7 @@ def faults_of(document: Resource) -> dict[str, tuple[str, Resource]]:
     else:
         faults = {name: _embedded(spec["type"], spec) if kind == "Schedule" else (kind, spec)}
     if not faults or not all(kind.endswith("Chaos") for kind, _ in faults.values()):
-        raise DeployError(f"The injection of {name} can't be proved. Use a fault, or a Workflow or Schedule of faults.")
+        raise RunError(f"The injection of {name} can't be proved. Use a fault, or a Workflow or Schedule of faults.")
     return faults
 
 

@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from datetime import datetime
 
 from chaos.kube.aiming import faults_of
+from chaos.kube.kubectl import Resource, RunError
 from chaos.kube.target import POLL_SECONDS, Target
 from falconq_cluster.units import SECOND_MS, parse_duration_ms
-from k8s.deploy.kubectl import DeployError, Resource
 
 GROUP = "chaos-mesh.org"
 INJECTION_SECONDS = 60
@@ -144,12 +144,12 @@ class Injection:
             )
         return " ".join(sentences) or f"The workflow {self._name} did not end."
 
-    def _failure(self, problem: str) -> DeployError:
+    def _failure(self, problem: str) -> RunError:
         uids = {*self._seen, *([self._own["metadata"]["uid"]] if self._own else [])}
-        return DeployError(self._target.with_warnings(problem, uids))
+        return RunError(self._target.with_warnings(problem, uids))
 
     def prove(self) -> None:
-        """Returns once every fault has been injected, and a workflow has ended well. Raises DeployError."""
+        """Returns once every fault has been injected, and a workflow has ended well. Raises RunError."""
         seconds = self._target.timeout_s
         if self._kind not in ("Workflow", "Schedule"):
             seconds = min(seconds, INJECTION_SECONDS)
@@ -176,12 +176,12 @@ class Injection:
         """The experiment exists during the block. If it can't be removed, that is reported after any other failure."""
         kubectl, name, text = self._target.kubectl, f"{self._kind} {self._name}", json.dumps(self._document)
         if self._look():
-            raise DeployError(f"{name} exists already, so it would prove nothing about this run. Delete it first.")
+            raise RunError(f"{name} exists already, so it would prove nothing about this run. Delete it first.")
         earlier = ""
         try:
             kubectl("apply", "-f", "-", stdin=text)
             yield
-        except DeployError as error:
+        except RunError as error:
             earlier = f"\n\nBefore that: {error}"
             raise
         finally:

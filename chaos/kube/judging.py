@@ -1,4 +1,4 @@
-"""The judge of a run on Kubernetes: one that the run starts itself, or that of the component `chaos`."""
+"""The judge of a run on Kubernetes: one that the run starts itself, or the job of chaos/mesh/judge."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from chaos.kube.kubectl import Resource, RunError, parse
 from chaos.kube.target import Target
-from k8s.deploy.kubectl import DeployError, Resource, parse
 
 CHAOS = Path(__file__).parents[1]
-JOB = CHAOS.parent / "k8s/components/chaos/judge.yaml"
+JOB = CHAOS / "mesh/judge/job.yaml"
 LOAD_FILE, EXIT_FILE = "/tmp/load", "/tmp/exit"  # noqa: S108 (They are in the judge's own pod.)
 SECONDS_MAX = 4 * 3600
 """If the run is killed, the load ends by itself after this time."""
@@ -46,23 +46,35 @@ class Judge:
         return self._target.kubectl.attempt("logs", self._pod).stdout.strip()
 
     def tell(self, line: str) -> None:
-        """Tells the judge of an experiment. Raises DeployError if its load has ended."""
+        """Tells the judge of an experiment. Raises RunError if its load has ended."""
         if self._run(f'test -e {LOAD_FILE}; echo "$1" >> {LOAD_FILE}', line) is None:
-            raise DeployError(f"The judge's load ended before the experiments did.\n{self.log}")
+            raise RunError(f"The judge's load ended before the experiments did.\n{self.log}")
 
     def finish(self, reports: Path) -> None:
-        """Ends the load, prints the verdict, and copies the reports. Raises DeployError unless it is valid."""
+        """Ends the load, prints the verdict, and copies the reports. Raises RunError unless it is valid."""
         self._run(f"rm {LOAD_FILE}")
         self._target.until(lambda: self.exit_code is not None, lambda: f"the judge has no verdict.\n{self.log}")
         reports.mkdir(parents=True, exist_ok=True)
         self._target.kubectl("cp", f"{self._pod}:/runs", str(reports), "--retries=3")
         print(self.log.replace("/runs/", f"{reports}/"))
         if self.exit_code != 0:
-            raise DeployError("The verdict is not valid.")
+            raise RunError("The verdict is not valid.")
+
+    def stop(self) -> None:
+        """Ends a load that runs or is about to, and waits for the judge, which deletes its topics before it exits."""
+
+        def has_ended() -> bool:
+            return self._run(f"rm -f {LOAD_FILE}; test ! -e {EXIT_FILE}") is None
+
+        if has_ended():
+            return
+        print("Waiting for the judge to delete its topics, whose names begin with judged-.")
+        self._target.until(has_ended, lambda: "the judge has not ended. Delete its topics with 'falconq topic delete'.")
+        print("\n".join(line for line in self.log.splitlines() if "topic delete" in line) or "The judge has ended.")
 
 
-def judge_of_component(target: Target) -> Judge | None:
-    """Returns the component's judge while its load runs."""
+def judge_of_job(target: Target) -> Judge | None:
+    """Returns the job's judge while its load runs."""
     judge = Judge(target, "job/falconq-judge")
     return judge if target.name == "falconq" and target.get("job/falconq-judge") and judge.has_load else None
 
@@ -77,7 +89,7 @@ def _source() -> str:
 
 
 def _pod(target: Target, name: str) -> Resource:
-    """Returns the pod of the component's job, for this target. It stays after the verdict, for its reports."""
+    """Returns the pod of the judge's job, for this target. It stays after the verdict, for its reports."""
     job = next(each for each in parse(JOB.read_text(encoding="utf-8")) if each["kind"] == "Job")
     (container,) = job["spec"]["template"]["spec"]["containers"]
     script = f'python -m chaos "$@"; echo $? > {EXIT_FILE}; exec sleep 3600'
@@ -112,7 +124,10 @@ def own_judge(target: Target) -> Iterator[Judge]:
     with target.created(source, _pod(target, name)):
         target.wait_for_pod(name)
         judge = Judge(target, name)
-        target.until(
-            lambda: judge.has_load or judge.exit_code is not None, lambda: f"the load did not start.\n{judge.log}"
-        )
-        yield judge
+        try:
+            target.until(
+                lambda: judge.has_load or judge.exit_code is not None, lambda: f"the load did not start.\n{judge.log}"
+            )
+            yield judge
+        finally:
+            judge.stop()

@@ -1,4 +1,4 @@
-"""The shard that experiments hit, whether an overlay or a Helm release installed it."""
+"""The shard that experiments hit, whether kubectl or Helm installed it."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from k8s.deploy.kubectl import DeployError, Kubectl, Resource
+from chaos.kube.kubectl import Kubectl, Resource, RunError
 
 ROLE_LABEL = "falconq.io/chaos-role"
-"""It differs from the label in the files, which the labeller of the component `chaos` may be setting too."""
+"""It differs from the label in the files, which the labeller of chaos/mesh/judge may be setting too."""
 POLL_SECONDS = 1
 FIRST_SHARD = "shard-0"
 COMBINED = "(combined from similar events): "
@@ -29,7 +29,7 @@ class Target:
         found = self.get(f"statefulset/{self.statefulset}")
         if found is None:
             problem = f"The namespace {kubectl.namespace} has no StatefulSet {self.statefulset}."
-            raise DeployError(f"{problem} Set NAMESPACE and SHARD, and NAME for a Helm release.")
+            raise RunError(f"{problem} Set NAMESPACE and SHARD, and NAME for a Helm release.")
         self.spec: Resource = found["spec"]
         self.labels: dict[str, str] = self.spec["selector"]["matchLabels"]
         self.members = [f"{self.statefulset}-{number}" for number in range(self.spec["replicas"])]
@@ -50,11 +50,11 @@ class Target:
         return dict(json.loads(text)) if text else None
 
     def until(self, probe: Callable[[], object], problem: Callable[[], str]) -> None:
-        """Waits for a true result. Raises DeployError with the problem otherwise."""
+        """Waits for a true result. Raises RunError with the problem otherwise."""
         deadline = time.monotonic() + self.timeout_s
         while not probe():
             if time.monotonic() > deadline:
-                raise DeployError(f"Gave up after {self.timeout_s} s: {problem()}")
+                raise RunError(f"Gave up after {self.timeout_s} s: {problem()}")
             time.sleep(POLL_SECONDS)
 
     def with_warnings(self, problem: str, uids: set[str]) -> str:

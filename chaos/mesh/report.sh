@@ -5,11 +5,11 @@
 set -euo pipefail
 
 directory=${1:?name the directory for the reports}
-manifest=$(dirname "$0")/../../k8s/overlays/chaos/report.yaml
+manifest=$(dirname "$0")/judge/report.yaml
 
 k() { kubectl -n "${NAMESPACE:-falconq}" "$@"; }
 
-# The pod gets the image and the pull secrets of the labeller, which your overlay has set.
+# The pod gets the image and the pull secrets of the labeller, which you have set in judge/kustomization.yaml.
 labeller() { k get deployment/falconq-labeller -o "jsonpath={.spec.template.spec.$1}"; }
 image=$(labeller 'containers[0].image')
 secrets=$(labeller imagePullSecrets)

@@ -1,4 +1,4 @@
-"""Writes the rules where others read them: in one resource for the overlays and the chart, and as Markdown."""
+"""Writes the rules where others read them: in one resource for the chart, and as Markdown."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ VARIABLE = re.compile(r"\{\{ \$(?:labels\.(\w+)|value).*?\}\}")
 QUERIED = re.compile(r" \{\{- range .*\{\{ end \}\}")
 """The part of a description that Prometheus fills from a query when the alert fires."""
 RULE_HEAD = """\
-# Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: kustomize can't embed a file.
+# Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: a chart can read only its own files.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

@@ -1,4 +1,4 @@
-# For deploy/compose; on Kubernetes, k8s/components/monitoring says the same to the Prometheus Operator.
+# For deploy/compose; on Kubernetes, the chart's value monitoring says the same to the Prometheus Operator.
 global:
   scrape_interval: 5s
   evaluation_interval: 15s

@@ -81,6 +81,10 @@ tls:
     # An issuer that provides ca.crt, such as {name: private-ca, kind: ClusterIssuer}. By default the chart adds one.
     issuerRef: {}
 
+# Serves the dashboard and the roles manage, metrics and admin only on port 8081, where the network policy admits the
+# chart's jobs, Prometheus, and pods labelled falconq.io/operator=true.
+adminPort: false
+
 sqs:
   enabled: false
   # A secret with the key "secret", from which the key pairs derive.

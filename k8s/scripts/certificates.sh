@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
-# Creates or renews the secret falconq-tls for the component tls-secret, without cert-manager. Pods need no restart.
+# Creates or renews the secret falconq-tls for the chart's value tls.existingSecret. Pods need no restart.
 #
 #   k8s/scripts/certificates.sh DIRECTORY [--host NAME]... [--days DAYS]
 #
 # DIRECTORY keeps the authority, whose key never enters the cluster. The certificate names the pods of every installed
-# shard, and of those in OVERLAY (default: k8s/overlays/mine). It needs the command falconq.
+# shard, and of the first SHARD_COUNT shards. It needs the command falconq.
 # common.sh describes NAMESPACE and the other variables.
 set -euo pipefail
 source "$(dirname "$0")/common.sh"
 
 directory=${1:?name the directory that keeps the authority}
 shift
-overlay=${OVERLAY:-$k8s/overlays/mine}
 
 # Pods see a changed secret at different times; with a new authority they would refuse each other meanwhile.
 trusted=$(k get "secret/$name-tls" --ignore-not-found -o 'jsonpath={.data.ca\.crt}')
@@ -20,7 +19,7 @@ if [ -n "$trusted" ] && ! base64 -d <<< "$trusted" | cmp -s - "$directory/ca.crt
 fi
 
 shards="shard-0 $name 3 $name-peers"$'\n'$(installed_shards)
-[[ -z ${OVERLAY:-} && ! -d $overlay ]] || shards+=$'\n'$(shards_of "$overlay")
+for ((n = 1; n < ${SHARD_COUNT:-1}; n++)); do shards+=$'\n'"shard-$n $name-shard-$n 3 $name-peers-shard-$n"; done
 # kubectl port-forward serves on localhost.
 hosts=(--host={localhost,127.0.0.1} "--host=$name.$namespace"{,.svc,.svc.cluster.local})
 while read -r _ set members service _; do

@@ -2,6 +2,7 @@
 #
 #   NAMESPACE   the cluster's namespace (default: falconq)
 #   NAME        the StatefulSet of shard-0, which only the Helm chart can rename (default: falconq)
+#   CONTEXT     the kubectl context (default: the current one)
 #   TIMEOUT     the limit of each wait, such as 300 or 20m (default: 15m)
 # shellcheck shell=bash
 
@@ -10,8 +11,9 @@ name=${NAME:-falconq}
 namespace=${NAMESPACE:-falconq}
 helpers=
 
-k() { kubectl -n "$namespace" "$@"; }
+k() { kubectl ${CONTEXT:+"--context=$CONTEXT"} -n "$namespace" "$@"; }
 say() { printf '== %s\n' "$*" >&2; }
+say_where() { say "working on $name in the namespace $namespace of the context ${CONTEXT:-$(kubectl config current-context)}"; }
 fail() { printf '%s\n' "$@" >&2; exit 1; }
 
 [[ ${TIMEOUT:-15m} =~ ^([1-9][0-9]*)([smh]?)$ ]] || fail "TIMEOUT must be a number of seconds, or a time such as 20m."
@@ -35,20 +37,19 @@ wait_until() {
   done
 }
 
-# installed_shards and shards_of OVERLAY print a line for each shard: SHARD STATEFULSET MEMBERS SERVICE NAMESPACE.
-shard_fields='{.kind},{.metadata.name},{.spec.selector.matchLabels.falconq\.io/shard},'
-shard_fields+='{.spec.selector.matchLabels.falconq\.io/members},{.spec.serviceName},{.metadata.namespace}{"\n"}'
-only_shards() {
-  awk -F, -v name="$name" '$1 == "StatefulSet" && ($2 == name || $2 == name "-" $3) {print ($2 == name ? "shard-0" : $3), $2, $4, $5, $6}'
+# Prints a line for each shard: SHARD STATEFULSET MEMBERS SERVICE.
+installed_shards() {
+  local fields='{.metadata.name},{.spec.selector.matchLabels.falconq\.io/shard},'
+  fields+='{.spec.selector.matchLabels.falconq\.io/members},{.spec.serviceName}{"\n"}'
+  k get statefulsets -o "jsonpath={range .items[*]}$fields{end}" |
+    awk -F, -v name="$name" '$1 == name || $1 == name "-" $2 {print ($1 == name ? "shard-0" : $2), $1, $3, $4}'
 }
-installed_shards() { k get statefulsets -o "jsonpath={range .items[*]}$shard_fields{end}" | only_shards; }
-shards_of() { kubectl kustomize "$1" | kubectl patch --local -f - --type merge -p '{}' -o "jsonpath=$shard_fields" | only_shards; }
 
 # Sets "shards" to the installed shards, and says which cluster the script works on.
 find_cluster() {
   shards=$(installed_shards)
   [ -n "$shards" ] || fail "The namespace $namespace has no StatefulSet $name. Set NAMESPACE, or NAME for a Helm release."
-  say "working on $name in the namespace $namespace of the context $(kubectl config current-context)"
+  say_where
 }
 
 # Usage: start_helper POD [CLAIM]

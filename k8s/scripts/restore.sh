@@ -21,9 +21,7 @@ check_backup() {
   checked=$(k exec -i "$name-restore-check" -- falconq backup check --json /dev/stdin < "$file") || fail "Nothing was changed."
   stop_helpers
   written_by=$(sed -n 's/.*"shard": *"\([^"]*\)".*/\1/p' <<< "$checked")
-  if [ -z "$written_by" ]; then
-    say "the nodes' release can't tell which shard wrote $file, so make sure that it was $shard"
-  elif [ "$written_by" != "$shard" ]; then
+  if [ "$written_by" != "$shard" ]; then
     fail "$file is a backup of $written_by, not of $shard. Nothing was changed." \
       "To restore $written_by, run: $0 $file $written_by"
   fi

@@ -33,7 +33,6 @@ keep_sqs_keys() {
     '[ -z "$FALCONQ_SQS_ADDRESS" ] || [ -n "$FALCONQ_SQS_SECRET$FALCONQ_SQS_SECRET_FILE" ] || echo cluster-secret')
   [ -n "$source" ] || return 0
   own=$(k get "statefulset/$name" -o "jsonpath={$pod_spec.containers[0].env[?(@.name=='FALCONQ_SQS_SECRET')].valueFrom.secretKeyRef.name}")
-  [ -n "$own" ] || fail "This would change every SQS key pair. Apply this release's component sqs first, or pass --new-sqs-keys."
   [ -z "$(k get "secret/$own" --ignore-not-found -o name)" ] || return 0
   printf %s "$1" | k create secret generic "$own" --from-file=secret=/dev/stdin
 }

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Gives each shard as many members as an overlay has, while it serves: five instead of three, or three instead of five.
+# Changes the number of members of each shard while it serves: to five from three, or to three from five.
 #
-#   k8s/scripts/scale.sh OVERLAY              works in the overlay's namespace
-#   k8s/scripts/scale.sh COUNT COMMAND...     for Helm: COMMAND installs the StatefulSets with COUNT members
+#   k8s/scripts/scale.sh COUNT COMMAND...     COMMAND installs the chart with COUNT members
 #
 # If it is interrupted, run it again with the same arguments. common.sh describes NAMESPACE and the other variables.
 set -euo pipefail
 source "$(dirname "$0")/common.sh"
 
-target=${1:?name the overlay with the members that you want, such as k8s/overlays/five}
+[[ $# -ge 2 && $1 == [35] ]] || fail "Name three or five members, and the command that installs them: $0 5 helm upgrade ..."
+count=$1
 shift
 
 # The functions below work on one shard: "set" is its StatefulSet, which has "have" members and should have "want".
@@ -85,20 +85,9 @@ shards_with() {
       $1 == name "-peers-" $2 {print $2, name "-" $2, count, $1}'
 }
 
-if (($# == 0)); then
-  wanted=$(shards_of "$target")
-  [ -n "$wanted" ] || fail "$target has no StatefulSet $name."
-  read -r _ _ _ _ own_namespace <<< "$wanted"
-  namespace=${own_namespace:-$namespace}
-  set -- kubectl apply -k "$target"
-else
-  wanted=$(shards_with "$target")
-  [ -n "$wanted" ] || fail "The namespace $namespace has no cluster $name. Set NAMESPACE and NAME."
-fi
-say "working on $name in the namespace $namespace of the context $(kubectl config current-context)"
-while read -r _ set want _; do
-  [[ $want == [35] ]] || fail "$set would have ${want:-no} members; this is for three or five"
-done <<< "$wanted"
+wanted=$(shards_with "$count")
+[ -n "$wanted" ] || fail "The namespace $namespace has no cluster $name. Set NAMESPACE and NAME."
+say_where
 installed=$(installed_shards)
 leaving=
 each_shard check

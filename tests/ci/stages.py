@@ -148,7 +148,7 @@ OUTSIDE = (
         about="The rendered pods and their scripts in network namespaces, and the systemd units",
         tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),
         packages=(*NAMESPACES, "openssl", "strace", "systemd"),
-        tools=("kubectl",),
+        tools=("helm", "kubectl"),
     ),
     Stage(
         name="browser",
@@ -165,8 +165,8 @@ OUTSIDE = (
     ),
     Stage(
         name="manifests",
-        about="The overlays and the chart, with Kustomize, Helm and linters",
-        tests=within("tests/deploy", "test_chart*.py test_*manifests.py test_deploy_*.py")
+        about="The chart and the file that is generated from it, with Helm and linters",
+        tests=within("tests/deploy", "test_chart*.py test_*manifests.py")
         + within("tests/deploy", "test_chaos_runs.py test_kube_guides.py"),
         packages=(*BASICS, "prometheus"),
         tools=("checkov", "helm", "kubectl", "node"),
@@ -201,7 +201,7 @@ OUTSIDE = (
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
         packages=(*BASICS, "prometheus"),
-        tools=("kubectl", "node"),
+        tools=("helm", "node"),
     ),
     Stage(
         name="manual",
@@ -444,7 +444,6 @@ LONG = (
         "Pods are updated and rolled back under 500 publishes a second",
         f"ROLLING_RATE=500 {PYTEST} -s tests/deploy/test_rolling.py",
         packages=(*NAMESPACES, "openssl"),
-        tools=("kubectl",),
     ),
     long(
         "celery-kills",

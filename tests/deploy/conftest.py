@@ -11,13 +11,16 @@ import pytest
 from tests.cluster.support.clients import Http
 from tests.cluster.support.ledger import Ledger
 from tests.deploy.containers import Podman
-from tests.deploy.pods import Pods
-from tests.deploy.tools import need, need_root, render
+from tests.deploy.pods import ADMIN_TOKEN, Pods
+from tests.deploy.podspec import Resources
+from tests.deploy.tools import need, need_root, shipped
 
 
 @pytest.fixture
-async def http() -> AsyncIterator[Http]:
-    async with Http() as session:
+async def http(request: pytest.FixtureRequest) -> AsyncIterator[Http]:
+    """In a test with pods, it sends their admin token."""
+    has_pods = {"make_pods", "pods"}.intersection(request.fixturenames)
+    async with Http(token=ADMIN_TOKEN if has_pods else None) as session:
         yield session
 
 
@@ -32,9 +35,9 @@ async def make_pods(tmp_path: Path) -> AsyncIterator[Callable[..., Pods]]:
     need("ip", "mount", "nsenter", "setpriv", "unshare")
     made: list[Pods] = []
 
-    def make(overlay: str, **secrets: dict[str, str]) -> Pods:
+    def make(resources: Resources | None = None, **secrets: dict[str, str]) -> Pods:
         named = {name.replace("_", "-"): secret for name, secret in secrets.items()}
-        made.append(Pods(tmp_path / f"pods{len(made)}", render(overlay), named))
+        made.append(Pods(tmp_path / f"pods{len(made)}", resources or shipped(), named))
         return made[-1]
 
     yield make

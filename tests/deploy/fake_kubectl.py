@@ -18,13 +18,13 @@ import yaml
 from aiohttp import web
 
 from tests.deploy.pods import Pods, mounted
-from tests.deploy.tools import only, peers_of, render, run, tool
+from tests.deploy.tools import only, peers_of, run, tool
 
 PROGRAM = """\
 #!{python}
 import base64, json, os, subprocess, sys, urllib.request
 words = sys.argv[1:]
-if words[0] == "kustomize" or "--dry-run=client" in words or "--local" in words:
+if "--dry-run=client" in words or "--local" in words:
     os.execv({real!r}, [{real!r}, *words])
 is_read = words[-2:] == ["-f", "-"] or words[2:4] == ["exec", "-i"]
 stdin = base64.b64encode(sys.stdin.buffer.read()).decode() if is_read else ""
@@ -97,8 +97,10 @@ class FakeKubectl:
             case ["config", "current-context"]:
                 return "fake"
             case ["get", "statefulsets", "-o", path]:
-                item_path = path.replace("{range .items[*]}", "").removesuffix("{end}")
-                return "" if self._is_deleted else await asyncio.to_thread(_printed, stateful, item_path)
+                return "" if self._is_deleted else await asyncio.to_thread(_printed, stateful, _of_one_item(path))
+            case ["get", "services", "-o", path]:
+                peers = only(self._pods.resources, "Service", "falconq-peers")
+                return await asyncio.to_thread(_printed, peers, _of_one_item(path))
             case ["get", "statefulset/falconq", "-o", path]:
                 assert not self._is_deleted, "not found"
                 return await asyncio.to_thread(_printed, stateful, path)
@@ -137,8 +139,8 @@ class FakeKubectl:
                 done = await asyncio.to_thread(self._run, pod, self._hands[pod], command, stdin)
                 assert done.returncode == 0, done.stdout
                 return done.stdout.decode()
-            case ["apply", "-k", overlay]:
-                self._apply(await asyncio.to_thread(render, overlay))
+            case ["apply", "-f", file]:
+                self._apply(list(yaml.safe_load_all(await asyncio.to_thread(Path(file).read_text))))
             case ["wait", "statefulset/falconq", condition] if "updatedReplicas" in condition:
                 await self._roll()
             case ["rollout", "status", "statefulset/falconq"]:
@@ -217,6 +219,10 @@ def _printed(resource: dict[str, Any], output: str) -> str:
     """The real kubectl evaluates the template."""
     words = ("patch", "--local", "-f", "-", "--type", "merge", "-p", "{}", "-o", output)
     return run(tool("kubectl"), *words, stdin=yaml.safe_dump(resource))
+
+
+def _of_one_item(output: str) -> str:
+    return output.replace("{range .items[*]}", "").removesuffix("{end}")
 
 
 def _members_of(resources: list[dict[str, Any]]) -> str:

@@ -23,7 +23,11 @@ from tests.deploy.netns import PodNetwork
 from tests.deploy.podspec import PodSpec, Probe, Resources, pod_spec
 from tests.deploy.tools import ROOT, only
 
-SECRETS = {"falconq-cluster-secret": {"secret": "made-for-this-test-alone"}}
+ADMIN_TOKEN = "the-admin-token-of-these-tests"
+SECRETS = {
+    "falconq-cluster-secret": {"secret": "made-for-this-test-alone"},
+    "falconq-admin-token": {"token": ADMIN_TOKEN},
+}
 MOUNT = """\
 while [ "$1" != -- ]; do
   directory=${2%/*}

@@ -67,7 +67,7 @@ def pod_spec(resources: Resources, name: str, *, secrets: dict[str, dict[str, st
     return PodSpec(
         name=name,
         command=[*container["command"], *container["args"]],
-        environment=_environment(container, resources, fields),
+        environment=_environment(container, fields),
         ports=ports,
         mount=mounts["data"],
         secrets={
@@ -99,10 +99,8 @@ def _files(volume: dict[str, Any], secrets: dict[str, dict[str, str]]) -> dict[s
     return {item["path"]: secret[item["key"]] for item in volume["items"]} if "items" in volume else secret
 
 
-def _environment(container: dict[str, Any], resources: Resources, fields: dict[str, str]) -> dict[str, str]:
+def _environment(container: dict[str, Any], fields: dict[str, str]) -> dict[str, str]:
     environment: dict[str, str] = {}
-    for source in container.get("envFrom", []):
-        environment |= only(resources, "ConfigMap", source["configMapRef"]["name"])["data"]
     for variable in container.get("env", []):
         source = variable.get("valueFrom", {})
         if "fieldRef" in source:

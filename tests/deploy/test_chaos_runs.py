@@ -11,12 +11,15 @@ import yaml
 from chaos.kube.__main__ import Experiment, check_all_can_run, check_injector, run_judged
 from chaos.kube.aiming import aimed, faults_of, parts
 from chaos.kube.injection import Injection
+from chaos.kube.kubectl import RunError
 from chaos.kube.target import Target
-from k8s.deploy.kubectl import DeployError
+from tests.deploy.chart import template
 from tests.deploy.crds import DEFINITIONS, mistakes
-from tests.deploy.tools import ROOT, only, rendered_with
+from tests.deploy.tools import ROOT, only, render
+from tests.kube.guides import block
 
 MESH = ROOT / "chaos/mesh"
+DISK_FAULTS = yaml.safe_load(block("internals/chaos.md", "extraVolumes"))
 
 
 class Installed:
@@ -40,13 +43,13 @@ class Installed:
         return self.events
 
 
-def target_with(directory, *components):
-    statefulset = only(rendered_with(directory, components=list(components)), "StatefulSet")
+def target_with(values):
+    statefulset = only(template(values), "StatefulSet")
     return Target(Installed(statefulset), "falconq", "shard-0", 1)
 
 
-def test_every_experiment_can_be_aimed_at_another_namespace_name_shard_and_size(tmp_path):
-    statefulset = only(rendered_with(tmp_path, components=["five"]), "StatefulSet")
+def test_every_experiment_can_be_aimed_at_another_namespace_name_shard_and_size():
+    statefulset = only(template({"members": 5}), "StatefulSet")
     labels = {"app.kubernetes.io/name": "shop-shard", "falconq.io/shard": "shard-2"}
     statefulset["spec"] |= {"selector": {"matchLabels": labels}, "serviceName": "shop-peers-shard-2"}
     target = Target(Installed(statefulset), "shop", "shard-2", 1)
@@ -68,22 +71,22 @@ def test_every_experiment_can_be_aimed_at_another_namespace_name_shard_and_size(
 
 
 @pytest.mark.parametrize(
-    ("components", "names", "reason"),
+    ("values", "names", "reason"),
     [
-        (["tls-secret"], ["pod-kill", "serial"], "plain HTTP"),
-        ([], ["io-full"], "writable /var/lib"),
-        (["disk-faults"], ["io-mistake", "pod-kill"], "must be the last"),
+        ({"tls": {"enabled": True}}, ["pod-kill", "serial"], "plain HTTP"),
+        ({}, ["io-full"], "writable /var/lib"),
+        (DISK_FAULTS, ["io-mistake", "pod-kill"], "must be the last"),
     ],
 )
-def test_a_run_that_cannot_succeed_is_refused_before_its_first_experiment(tmp_path, components, names, reason):
-    target = target_with(tmp_path, *components)
-    with pytest.raises(DeployError, match=reason):
+def test_a_run_that_cannot_succeed_is_refused_before_its_first_experiment(values, names, reason):
+    target = target_with(values)
+    with pytest.raises(RunError, match=reason):
         check_all_can_run([Experiment(MESH / f"{name}.yaml", target) for name in names], target)
 
 
 @pytest.fixture(scope="module")
-def target(tmp_path_factory):
-    return target_with(tmp_path_factory.mktemp("overlay"))
+def target():
+    return target_with({})
 
 
 def partition(**changes):
@@ -120,7 +123,7 @@ def test_a_selector_that_names_no_cluster_is_narrowed_to_the_target(target, sele
 )
 def test_an_experiment_that_could_hit_anything_else_is_refused(target, tmp_path, document, reason):
     (tmp_path / "own.yaml").write_text(json.dumps(document))
-    with pytest.raises(DeployError, match=f"own.yaml: .*{reason}"):
+    with pytest.raises(RunError, match=f"own.yaml: .*{reason}"):
         Experiment(tmp_path / "own.yaml", target)
 
 
@@ -166,7 +169,7 @@ def test_a_fault_counts_if_it_was_injected_within_its_time(target, monkeypatch, 
     ids=["no pod", "one pod waits", "being withdrawn", "withdrawn", "deleted at a step's deadline"],
 )
 def test_a_fault_that_succeeds_only_when_it_is_withdrawn_fails(target, monkeypatch, desired_phase, records, metadata):
-    with pytest.raises(DeployError, match="did not inject partition-leader"):
+    with pytest.raises(RunError, match="did not inject partition-leader"):
         prove(target, monkeypatch, desired_phase, records, **metadata)
 
 
@@ -180,7 +183,7 @@ def test_a_fault_that_succeeds_only_when_it_is_withdrawn_fails(target, monkeypat
     ids=["every pod", "one pod", "after a step's deadline"],
 )
 def test_a_fault_that_a_slow_daemon_sets_after_its_time_fails_as_late(target, monkeypatch, records, metadata):
-    with pytest.raises(DeployError, match=r"^Chaos Mesh injected partition-leader only after its duration"):
+    with pytest.raises(RunError, match=r"^Chaos Mesh injected partition-leader only after its duration"):
         prove(target, monkeypatch, "Stop", records, **metadata)
 
 
@@ -191,7 +194,7 @@ def test_a_failure_shows_each_of_its_own_warnings_once_and_no_other_event(target
     retry = [event("Warning", "unable to set tcs"), event("Normal", "Successfully update records of resource")]
     others = [event("Warning", "(combined from similar events): unable to set tcs"), event("Warning", "old", uid="2")]
     monkeypatch.setattr(target.kubectl, "events", [*retry * 70, *others, event("Warning", "no daemon")])
-    with pytest.raises(DeployError) as raised:
+    with pytest.raises(RunError) as raised:
         prove(target, monkeypatch, "Run", [record("Not Injected")])
     assert str(raised.value).splitlines()[1:] == ["  cut: Failed: unable to set tcs", "  cut: Failed: no daemon"]
 
@@ -200,34 +203,37 @@ def test_a_judged_run_ends_with_the_failure_of_its_experiment_and_not_with_the_v
     target, monkeypatch, tmp_path, capsys
 ):
     def finish(_reports):
-        raise DeployError("The verdict is not valid.")
+        raise RunError("The verdict is not valid.")
 
     experiment = Experiment(MESH / "pod-kill.yaml", target)
     monkeypatch.setattr(target.kubectl, "items", lambda kind, *_: [] if kind == "pods" else [left_over])
     left_over = aimed(yaml.safe_load(experiment.file.read_text()), target)
     left_over["metadata"] |= {"uid": "1", "creationTimestamp": "2026-01-01T00:00:00Z"}
-    with pytest.raises(DeployError, match=r"^The run has failed: PodChaos pod-kill exists already"):
+    with pytest.raises(RunError, match=r"^The run has failed: PodChaos pod-kill exists already"):
         run_judged([experiment], target, SimpleNamespace(tell=print, finish=finish), 0, tmp_path)
     assert "The verdict is not valid." in capsys.readouterr().out
 
 
 def test_a_partition_of_a_pod_from_itself_fails(target, monkeypatch):
-    with pytest.raises(DeployError, match="did not inject partition-leader"):
+    with pytest.raises(RunError, match="did not inject partition-leader"):
         prove(target, monkeypatch, "Run", [record("Injected", 1)], other_side="queues/falconq-0")
 
 
 def test_a_fault_on_a_pod_of_the_same_name_in_another_namespace_fails(target, monkeypatch):
-    with pytest.raises(DeployError, match="has hit falconq/falconq-0, outside the target"):
+    with pytest.raises(RunError, match="has hit falconq/falconq-0, outside the target"):
         prove(target, monkeypatch, "Run", [record("Injected", 1, pod="falconq/falconq-0/falconq")])
 
 
-def test_adding_the_judge_restarts_no_node(tmp_path):
+def test_adding_the_judge_restarts_no_node():
     """The judge would count the restarts, and call a run without any experiment valid."""
-    assert target_with(tmp_path, "chaos").spec == target_with(tmp_path).spec
+    judge, cluster = (
+        {(each["kind"], each["metadata"]["name"]) for each in found} for found in (render(MESH / "judge"), template())
+    )
+    assert judge.isdisjoint(cluster)
 
 
-def test_only_a_new_segmentation_fault_is_blamed_on_the_injector(tmp_path):
-    target = target_with(tmp_path, "disk-faults")
+def test_only_a_new_segmentation_fault_is_blamed_on_the_injector():
+    target = target_with(DISK_FAULTS)
 
     def exits(code, at):
         status = {"name": "falconq", "lastState": {"terminated": {"exitCode": code, "finishedAt": at}}}
@@ -239,5 +245,5 @@ def test_only_a_new_segmentation_fault_is_blamed_on_the_injector(tmp_path):
     exits(74, "now")
     check_injector(before, target)
     exits(139, "now")
-    with pytest.raises(DeployError, match="falconq-1 exited with 139"):
+    with pytest.raises(RunError, match="falconq-1 exited with 139"):
         check_injector(before, target)

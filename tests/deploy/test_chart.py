@@ -1,4 +1,4 @@
-"""The Helm chart renders the overlays' pods, keeps its secrets, and refuses changes that would harm a cluster."""
+"""The Helm chart renders valid objects, keeps its secrets, and refuses changes that would harm a cluster."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import base64
 import copy
 import importlib
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -29,8 +28,8 @@ from tests.cluster.support.single import single_node
 from tests.deploy import crds
 from tests.deploy.chart import CHART, RefusedError, template, text, write_job
 from tests.deploy.podspec import VARIABLE
-from tests.deploy.tools import ROOT, only, render, run, tool
-from tests.history import RELEASE_0_3_0, RELEASE_0_8_0, export
+from tests.deploy.tools import ROOT, only, run, tool
+from tests.history import LAST_RELEASE, RELEASE_0_8_0, export
 from tools import kubernetes_files
 
 EVERYTHING = {
@@ -42,35 +41,18 @@ EVERYTHING = {
 }
 INGRESS = {"enabled": True, "host": "queue.example", "controllerNamespace": "ingress"}
 NO_TOKENS = {"tokens": {"enabled": False}}
-ALL_COMPONENTS = ["monitoring", "backup", "sqs", "access", "tls", "shard-names"]
 
 
 def of_kind(resources, kind):
     return {each["metadata"]["name"]: each for each in resources if each["kind"] == kind}
 
 
-def overlay(directory, base, components):
-    up = os.path.relpath(ROOT / "k8s", directory.resolve())
-    written = {
-        "namespace": "falconq",
-        "resources": [f"{up}/overlays/{base}"],
-        "components": [f"{up}/components/{name}" for name in components],
-    }
-    if {"tls", "tls-secret"} & set(components):
-        literal = re.search(r"FALCONQ_CONNECTIONS_MAX=\d+", (ROOT / "docs/operate/kubernetes.md").read_text())[0]
-        written["configMapGenerator"] = [{"name": "falconq", "behavior": "merge", "literals": [literal]}]
-    (directory / "kustomization.yaml").write_text(yaml.safe_dump(written))
-    return render(str(directory))
-
-
-def effective(pod, resources):
+def effective(pod):
     """Returns a pod's spec with its variables resolved, and without the order of named lists."""
     spec = copy.deepcopy(pod["spec"])
     spec["volumes"].sort(key=lambda volume: volume["name"])
     for container in spec["containers"]:
         environment = {}
-        for source in container.pop("envFrom", ()):
-            environment |= of_kind(resources, "ConfigMap")[source["configMapRef"]["name"]]["data"]
         for variable in container["env"]:
             source = json.dumps(variable.get("valueFrom"), sort_keys=True)
             if label := re.search(r"metadata\.labels\['(.*)'\]", source):
@@ -99,36 +81,11 @@ def workloads(resources):
             spec = found[kind, name] = copy.deepcopy(resource["spec"])
             owner = spec["jobTemplate"]["spec"] if kind == "CronJob" else spec
             if "template" in owner:
-                owner["template"] = effective(owner["template"], resources)
+                owner["template"] = effective(owner["template"])
             for claim in spec.get("volumeClaimTemplates", ()):
                 claim["metadata"].pop("labels", None)
             spec.get("dnsNames", []).sort()
     return found
-
-
-@pytest.mark.parametrize(
-    ("base", "components", "values"),
-    [
-        ("prod", [], NO_TOKENS),
-        ("prod", ["access", "one-machine"], {"placement": {"oneMachine": True}}),
-        (
-            "five",
-            ["backup", "tls-secret"],
-            NO_TOKENS | {"members": 5, "backup": {"enabled": True}, "tls": {"enabled": True}},
-        ),
-        ("shards", ALL_COMPONENTS, EVERYTHING),
-        ("shards", ["five", "access"], {"members": 5, "shards": {"count": 3}}),
-    ],
-    ids=["prod", "one-machine", "five", "everything", "shards-of-five"],
-)
-def test_the_pods_equal_those_of_the_overlays(base, components, values, tmp_path):
-    port = [] if base == "shards" else ["shard-port"]
-    assert workloads(template(values)) == workloads(overlay(tmp_path, base, components + port))
-
-
-def test_an_overlay_whose_certificate_would_lack_the_shards_is_refused(tmp_path):
-    with pytest.raises(AssertionError, match="list the component tls before shard-names"):
-        overlay(tmp_path, "shards", ["shard-names", "tls"])
 
 
 @pytest.fixture(scope="module")
@@ -264,7 +221,7 @@ def test_values_reach_every_pod():
         secrets = {volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume}
         assert secrets - {"my-secret"} == {"my-token", "my-tls"}
     spec = only(resources, "StatefulSet", "queue")["spec"]
-    (node,) = effective(spec["template"], resources)["containers"]
+    (node,) = effective(spec["template"])["containers"]
     assert node["resources"] == {"requests": {"cpu": 2, "memory": "512Mi"}, "limits": {"memory": "4Gi"}}
     assert node["env"]["FALCONQ_JOURNAL_BYTES_MAX"] == "268435456"
     assert (node["env"]["FALCONQ_AUTO_CREATE"], node["env"]["FALCONQ_TRACES_RATIO"]) == ("false", "0.5")
@@ -423,9 +380,8 @@ def test_the_settings_that_the_chart_reserves_exist():
     assert set(reserved.split()) <= Settings.model_fields.keys()
 
 
-def test_the_rules_of_the_settings_and_the_lists_of_peers_are_current():
-    for path, wanted in kubernetes_files.files().items():
-        assert path.read_text() == wanted, "run: python -m tools.kubernetes_files"
+def test_the_rules_of_the_settings_are_current():
+    assert kubernetes_files.RULES.read_text() == kubernetes_files.rules(), "run: python -m tools.kubernetes_files"
 
 
 def test_every_default_and_other_spellings_are_accepted_and_reach_the_pod_as_written():
@@ -745,7 +701,7 @@ def test_labels_resources_pull_secrets_and_patches_reach_their_objects():
 
 def test_the_values_of_the_previous_chart_are_enough_as_with_reuse_values(tmp_path):
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(export(RELEASE_0_3_0, tmp_path, "k8s/chart/values.yaml") / "k8s/chart/values.yaml", chart)
+    shutil.copy(export(LAST_RELEASE, tmp_path, "k8s/chart/values.yaml") / "k8s/chart/values.yaml", chart)
     assert workloads(template(SECURED, chart=chart, existing=[])) == workloads(template(SECURED, existing=[]))
     enabled = {"dashboards": {"enabled": True}}
     assert dashboards(template(enabled, chart=chart)) == dashboards(template(enabled))

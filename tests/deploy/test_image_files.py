@@ -64,5 +64,5 @@ def test_the_image_and_the_manifests_name_this_version() -> None:
     (container,) = only(render("k8s"), "StatefulSet")["spec"]["template"]["spec"]["containers"]
     assert container["image"] == f"falconq-cluster:{__version__}"
     assert f"ARG NODE=falconq-cluster:{__version__}\n" in (DOCKER / "judge.Dockerfile").read_text()
-    (judge,) = only(render("k8s/overlays/chaos"), "Job", "falconq-judge")["spec"]["template"]["spec"]["containers"]
+    (judge,) = only(render("chaos/mesh/judge"), "Job", "falconq-judge")["spec"]["template"]["spec"]["containers"]
     assert judge["image"] == f"falconq-judge:{__version__}"

@@ -15,9 +15,9 @@ from chaos.judge.judge import judge
 from tests.cluster.support.clients import Http
 from tests.cluster.support.waiting import until
 from tests.deploy.containers import HARDENED, JUDGE, Container, Podman, wait_ready
-from tests.deploy.pods import SECRETS
+from tests.deploy.pods import ADMIN_TOKEN, SECRETS
 from tests.deploy.podspec import VARIABLE, pod_spec
-from tests.deploy.tools import only, render
+from tests.deploy.tools import only, render, shipped
 
 SECONDS = 20
 KILLS = 3
@@ -25,8 +25,8 @@ KILLS = 3
 
 @pytest.fixture
 def pods(podman: Podman, tmp_path: Path) -> Iterator[list[Container]]:
-    """The pods of the overlay of experiments, found by their names and behind the name of the Service."""
-    resources = render("k8s/overlays/chaos")
+    """The pods of the generated file, found by their names and behind the name of the Service."""
+    resources = shipped()
     podman.network += "j"
     podman("network", "create", podman.network)
     service = only(resources, "Service")["metadata"]["name"]
@@ -73,11 +73,14 @@ async def test_the_job_judges_pods_that_are_killed_and_its_exit_code_is_the_verd
     runs.chmod(0o777)
     names = {f"falconq-{number}": node for number, node in enumerate(pods)}
     await wait_ready(http, pods)
-    words = job_words(render("k8s/overlays/chaos"), SECONDS=str(SECONDS))
-    place = ("--network", podman.network, "--volume", f"{runs}:/runs", "--tmpfs", "/run/secrets/falconq:mode=0755")
+    words = job_words(render("chaos/mesh/judge"), SECONDS=str(SECONDS))
+    token = tmp_path / "token"
+    token.write_text(ADMIN_TOKEN)
+    volumes = ("--volume", f"{runs}:/runs", "--volume", f"{token}:/run/secrets/falconq/token:ro")
+    place = ("--network", podman.network, *volumes)
     await to_thread(podman, "run", "--detach", "--name", "judge", *place, *HARDENED, JUDGE, *words)
 
-    job = only(render("k8s/overlays/chaos"), "Job", "falconq-judge")
+    job = only(render("chaos/mesh/judge"), "Job", "falconq-judge")
     probe = job["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]
 
     def history() -> Path | None:

@@ -6,7 +6,7 @@ import ast
 
 import pytest
 
-from tests.history import LAST_RELEASE, ROOT, export
+from tests.history import ROOT
 from tests.kube.guides import block
 
 
@@ -15,6 +15,7 @@ from tests.kube.guides import block
     [
         "installation",
         "test_chaos",
+        "test_file",
         "test_helm",
         "test_helm_changes",
         "test_installing",
@@ -22,12 +23,10 @@ from tests.kube.guides import block
         "test_production",
     ],
 )
-def test_each_wanted_block_occurs_once_in_its_guide(name, tmp_path):
+def test_each_wanted_block_occurs_once_in_its_guide(name):
     nodes = list(ast.walk(ast.parse((ROOT / f"tests/kube/{name}.py").read_text())))
     assigned = {ast.unparse(node.targets[0]): node.value for node in nodes if isinstance(node, ast.Assign)}
     calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == "block"]
     assert calls
     for call in calls:
-        # A call names a root only for the guide of the release that it upgrades from.
-        root = export(LAST_RELEASE, tmp_path, "docs") if call.keywords else ROOT
-        assert block(*(assigned.get(ast.unparse(word), word).value for word in call.args), root=root)
+        assert block(*(assigned.get(ast.unparse(word), word).value for word in call.args))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,11 +10,11 @@ import yaml
 
 from deploy.prometheus import copy_alerts
 from tests.deploy import crds
+from tests.deploy.chart import template
 from tests.deploy.exported_metrics import METRIC, exported
-from tests.deploy.tools import ROOT, only, render, run, tool
+from tests.deploy.tools import only, run, tool
 
 CASES = [path.with_name(f"{path.stem}_test.yaml") for path in copy_alerts.RULES]
-COMPONENT = ROOT / "k8s/components/monitoring"
 
 
 def rules() -> list[dict[str, Any]]:
@@ -28,19 +26,8 @@ def alerts() -> list[dict[str, Any]]:
 
 
 @pytest.fixture
-def monitored(tmp_path: Path) -> list[dict[str, Any]]:
-    """What an overlay with the component renders."""
-    overlay = tmp_path / "monitored"
-    overlay.mkdir()
-    lines = {
-        "apiVersion": "kustomize.config.k8s.io/v1beta1",
-        "kind": "Kustomization",
-        "namespace": "falconq",
-        "resources": [os.path.relpath(ROOT / "k8s/overlays/prod", overlay)],
-        "components": [os.path.relpath(COMPONENT, overlay)],
-    }
-    (overlay / "kustomization.yaml").write_text(yaml.safe_dump(lines))
-    return render(str(overlay))
+def monitored() -> list[dict[str, Any]]:
+    return template({"monitoring": {"enabled": True}})
 
 
 def test_promtool_takes_the_rules_and_each_alert_fires_when_it_must_and_only_then() -> None:
@@ -80,7 +67,7 @@ def test_the_copies_of_the_rules_are_as_the_rules_are() -> None:
     assert yaml.safe_load(copy_alerts.RULE.read_text())["spec"] == yaml.safe_load(source)
 
 
-def test_the_monitoring_component_fits_the_definitions_of_the_prometheus_operator(
+def test_the_charts_monitoring_fits_the_definitions_of_the_prometheus_operator(
     monitored: list[dict[str, Any]],
 ) -> None:
     customs = [resource for resource in monitored if resource["apiVersion"].startswith("monitoring.")]

@@ -19,9 +19,10 @@ import pytest
 from tests.certificates import Authority
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.waiting import until
+from tests.deploy.chart import template
 from tests.deploy.pods import Pod, Pods
 from tests.deploy.podspec import ConfigError, pod_spec
-from tests.deploy.tools import only, render, rendered_with, tool
+from tests.deploy.tools import only, shipped, tool
 
 MakePods = Callable[..., Pods]
 
@@ -47,7 +48,7 @@ async def count_of(http: Http, pod: Pod, *, index: int = 0) -> int:
 async def test_pods_as_rendered_form_a_cluster_and_one_that_moves_to_another_address_is_found(
     make_pods: MakePods, http: Http
 ) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     first, second, third = members = pods.start()
     print(f"ready after {await pods.wait_ready(members):.1f} s")
     await publish(http, first, "before")
@@ -69,7 +70,7 @@ async def test_pods_as_rendered_form_a_cluster_and_one_that_moves_to_another_add
 
 
 async def test_a_stopped_process_becomes_not_ready_is_restarted_and_comes_back(make_pods: MakePods, http: Http) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     members = pods.start()
     await pods.wait_ready(members)
     await publish(http, members[0], "kept")
@@ -95,7 +96,7 @@ async def test_a_stopped_process_becomes_not_ready_is_restarted_and_comes_back(m
 
 
 async def test_a_node_without_a_quorum_stays_alive_and_not_ready(make_pods: MakePods, http: Http) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     left, *others = members = pods.start()
     await pods.wait_ready(members)
     for pod in others:
@@ -128,7 +129,7 @@ async def test_a_node_without_a_quorum_stays_alive_and_not_ready(make_pods: Make
 
 async def test_a_node_that_lags_is_not_ready_until_it_has_caught_up(make_pods: MakePods, http: Http) -> None:
     tool("iptables")
-    pods = make_pods("k8s")
+    pods = make_pods()
     first, _, third = members = pods.start()
     await pods.wait_ready(members)
     await third.kill()
@@ -159,7 +160,7 @@ async def test_a_node_that_lags_is_not_ready_until_it_has_caught_up(make_pods: M
 async def test_a_pod_whose_volume_was_deleted_is_ready_again_once_it_has_everything(
     make_pods: MakePods, http: Http
 ) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     first, second, third = members = pods.start()
     await pods.wait_ready(members)
     await publish(http, first, *(f"kept-{number}" for number in range(200)))
@@ -183,7 +184,7 @@ async def test_a_pod_that_is_told_to_end_serves_on_until_the_others_are_enough_w
     make_pods: MakePods, http: Http
 ) -> None:
     """A rollout begins with the last pod, also while the first one is down."""
-    pods = make_pods("k8s")
+    pods = make_pods()
     first, second, third = members = pods.start()
     await pods.wait_ready(members)
     await publish(http, second, "before")
@@ -212,7 +213,7 @@ async def test_a_pod_that_is_told_to_end_serves_on_until_the_others_are_enough_w
 
 
 async def test_a_pod_that_kubectl_scale_adds_is_no_member_and_says_so(make_pods: MakePods) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     stranger = pods.add(3)
 
     async def has_ended() -> bool:
@@ -225,17 +226,14 @@ async def test_a_pod_that_kubectl_scale_adds_is_no_member_and_says_so(make_pods:
 
 def test_a_pod_waits_for_the_secret_and_names_it() -> None:
     with pytest.raises(ConfigError, match='secret "falconq-cluster-secret" not found'):
-        pod_spec(render("k8s"), "falconq-0", secrets={}, address="")
+        pod_spec(shipped(), "falconq-0", secrets={}, address="")
 
 
 async def test_secured_pods_form_a_cluster_that_wants_a_token(make_pods: MakePods, tmp_path: Path) -> None:
-    names = only(rendered_with(tmp_path, components=["access", "tls"]), "Certificate")["spec"]["dnsNames"]
+    resources = template({"tls": {"enabled": True, "certManager": {"enabled": True}}})
+    names = only(resources, "Certificate")["spec"]["dnsNames"]
     files = Authority().write(tmp_path / "tls", *names)
-    pods = make_pods(
-        str(tmp_path),
-        falconq_tls={file.name: file.read_text() for file in files.cert_file.parent.iterdir()},
-        falconq_admin_token={"token": "the-admin-token-of-this-test"},
-    )
+    pods = make_pods(resources, falconq_tls={file.name: file.read_text() for file in files.cert_file.parent.iterdir()})
     members = pods.start()
     await pods.wait_ready(members)
     shared = "FALCONQ_URL=https://falconq-2.falconq-peers:8080 FALCONQ_CA_FILE=/run/secrets/falconq-tls/ca.crt"

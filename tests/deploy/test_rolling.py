@@ -21,9 +21,9 @@ from tests.cluster.support.waiting import until
 from tests.deploy.pods import Pod, Pods
 from tests.deploy.rolling import TOPIC, check_everywhere
 from tests.deploy.service import Service, Traffic
-from tests.deploy.tools import only, settings_of
+from tests.deploy.tools import only
 
-MakePods = Callable[[str], Pods]
+MakePods = Callable[[], Pods]
 RETRYING_RATE = int(os.environ.get("ROLLING_RATE", "100"))
 """Publishes a second; `.ci/run rolling-update` has 500."""
 PLAIN_RATE = 50
@@ -69,12 +69,13 @@ async def drain(pods: Pods, pod: Pod) -> float:
 async def test_pods_get_the_next_release_go_back_and_get_it_again_under_load_and_nothing_fails_or_is_lost(
     make_pods: MakePods, http: Http, ledger: Ledger, tmp_path: Path
 ) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     await pods.wait_ready(pods.start())
     release = await asyncio.to_thread(next_release, tmp_path)
     old, new = pods.image, pods.install(release.name, release.directory)
     held = copy.deepcopy(pods.resources)
-    settings_of(held)["data"]["FALCONQ_LOG_LEVEL"] = "debug"
+    (container,) = only(held, "StatefulSet")["spec"]["template"]["spec"]["containers"]
+    container["env"].append({"name": "FALCONQ_LOG_LEVEL", "value": "debug"})
     updated = copy.deepcopy(held)
     only(held, "StatefulSet")["spec"]["updateStrategy"]["rollingUpdate"] = {"partition": 2}
 
@@ -109,7 +110,7 @@ async def test_pods_get_the_next_release_go_back_and_get_it_again_under_load_and
 async def test_two_machines_that_are_drained_at_once_give_up_one_pod_after_the_other(
     make_pods: MakePods, http: Http, ledger: Ledger
 ) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     first, second, _ = members = pods.start()
     await pods.wait_ready(members)
     async with Service(pods) as service:

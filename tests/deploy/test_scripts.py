@@ -10,14 +10,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 import aiohttp
+import yaml
 
 from tests.cluster.support.clients import Http
 from tests.cluster.support.ledger import Ledger
+from tests.deploy.chart import template
 from tests.deploy.fake_kubectl import FakeKubectl
-from tests.deploy.pods import Pods
+from tests.deploy.pods import ADMIN_TOKEN, Pods
 from tests.deploy.rolling import TOPIC, check_everywhere
 from tests.deploy.service import Service, Traffic
-from tests.deploy.tools import ROOT, rendered_with
+from tests.deploy.tools import ROOT
 
 SCALE = ROOT / "k8s/scripts/scale.sh"
 MakePods = Callable[..., Pods]
@@ -34,14 +36,21 @@ async def run_script(programs: Path, typed: str, *script: str | Path) -> tuple[i
     return process.returncode, said.decode()
 
 
+def scaling(directory: Path, members: int, **values: object) -> list[str | Path]:
+    """Returns the command that changes the number of members by applying the chart's output."""
+    file = directory / f"{members}.yaml"
+    file.write_text(yaml.safe_dump_all(template(values | {"members": members})))
+    return [SCALE, str(members), "kubectl", "apply", "-f", file]
+
+
 async def test_three_members_become_five_and_three_again_under_load_also_when_the_script_is_interrupted(
     make_pods: MakePods, http: Http, ledger: Ledger, tmp_path: Path
 ) -> None:
-    pods, programs = make_pods("k8s"), tmp_path / "programs"
+    pods, programs = make_pods(), tmp_path / "programs"
     await pods.wait_ready(pods.start())
 
-    async def scale(overlay: str, typed: str, expected: str) -> int:
-        code, said = await run_script(programs, typed, SCALE, ROOT / overlay)
+    async def scale(members: int, typed: str, expected: str) -> int:
+        code, said = await run_script(programs, typed, *await asyncio.to_thread(scaling, tmp_path, members))
         assert expected in said, said
         return code
 
@@ -52,15 +61,15 @@ async def test_three_members_become_five_and_three_again_under_load_also_when_th
     async with FakeKubectl(pods, programs) as kubectl, Service(pods) as service:
         traffic = Traffic(http, service, ledger, topic=TOPIC, rate=20, workers=5, does_retry=True)
         async with traffic:
-            assert await scale("k8s/overlays/dev", "", "this is for three or five") == 1
+            assert await scale(1, "", "Name three or five members") == 1
             kubectl.refuses_once = ["label pod/", "delete pvc/data-falconq-3"]
-            assert await scale("k8s/overlays/five", "", "interrupted") == 1
-            assert await scale("k8s", "", "Finish the earlier run first") == 1
-            assert await scale("k8s/overlays/five", "", "5 members serve") == 0
-            assert await scale("k8s", "no", "Nothing was changed") == 1
+            assert await scale(5, "", "interrupted") == 1
+            assert await scale(3, "", "Finish the earlier run first") == 1
+            assert await scale(5, "", "5 members serve") == 0
+            assert await scale(3, "no", "Nothing was changed") == 1
             assert await members() == sorted(pods.pods) == [f"falconq-{number}" for number in range(5)]
-            assert await scale("k8s", "remove", "interrupted") == 1
-            assert await scale("k8s", "remove", "3 members serve") == 0
+            assert await scale(3, "remove", "interrupted") == 1
+            assert await scale(3, "remove", "3 members serve") == 0
     print(traffic)
     assert not traffic.failed
     assert await members() == sorted(pods.pods) == [f"falconq-{number}" for number in range(3)]
@@ -71,11 +80,8 @@ async def test_three_members_become_five_and_three_again_under_load_also_when_th
 async def test_pods_with_the_certificates_of_the_script_form_a_cluster_that_the_script_for_scaling_may_change(
     make_pods: MakePods, tmp_path: Path
 ) -> None:
-    secured, programs, five = ["access", "tls-secret", "operators"], tmp_path / "programs", tmp_path / "five"
-    five.mkdir()
-    rendered_with(five, components=["five", *secured])
-    assert not [one for one in rendered_with(tmp_path, components=secured) if "cert-manager" in one["apiVersion"]]
-    pods = make_pods(str(tmp_path), falconq_admin_token={"token": "the-admin-token-of-this-test"})
+    secured = {"tls": {"enabled": True, "existingSecret": "falconq-tls"}, "adminPort": True}
+    pods, programs = make_pods(template(secured)), tmp_path / "programs"
     script = ROOT / "k8s/scripts/certificates.sh"
     async with FakeKubectl(pods, programs) as kubectl:
         secrets = []
@@ -94,22 +100,23 @@ async def test_pods_with_the_certificates_of_the_script_form_a_cluster_that_the_
         assert (code, "another authority" in said) == (1, True), said
         await pods.wait_ready(list(pods.pods.values()))
         kubectl.refuses_once = ["delete statefulset"]
-        _, said = await run_script(programs, "", SCALE, five)
+        _, said = await run_script(programs, "", *scaling(tmp_path, 5, **secured))
         assert "falconq-4 becomes a member" in said, said
 
 
 async def test_the_script_makes_a_backup_what_the_cluster_holds_and_keeps_the_old_data(
     make_pods: MakePods, http: Http, ledger: Ledger, tmp_path: Path
 ) -> None:
-    pods = make_pods("k8s")
+    pods = make_pods()
     members = pods.start()
     await pods.wait_ready(members)
     for number in range(20):
         outcome = await http.publish(members[number % 3], TOPIC, f"before-{number}", ledger=ledger)
         assert outcome.kind == "acknowledged"
     backup = tmp_path / "backup"
+    admin = {"Authorization": f"Bearer {ADMIN_TOKEN}"}
     asked = f"{members[1].url}/v1/cluster/backup?consistency=linearizable"
-    async with aiohttp.ClientSession() as session, session.get(asked) as answer:
+    async with aiohttp.ClientSession(headers=admin) as session, session.get(asked) as answer:
         assert answer.status == 200
         backup.write_bytes(await answer.read())
     assert (await http.publish(members[0], TOPIC, "after the backup")).kind == "acknowledged"

@@ -1,8 +1,7 @@
-"""In the overlay with three shards, every selector finds the pods of its own shard, also with the components."""
+"""With three shards and all features, every selector finds the pods of its own shard."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,26 +10,24 @@ import yaml
 
 from falconq_cluster.config.settings import load_settings
 from tests.cluster.support.processes import SECRET
+from tests.deploy.chart import template
 from tests.deploy.podspec import VARIABLE
-from tests.deploy.tools import ROOT, only, render, rendered_with, run, settings_of, tool
+from tests.deploy.tools import only, run, shipped, tool
 
 SETS = {"shard-0": "falconq", "shard-1": "falconq-shard-1", "shard-2": "falconq-shard-2"}
-COMPONENTS = ["monitoring", "backup", "access", "tls", "shard-names", "tracing", "sqs", "operators"]
-NAMESPACE = "queues"
+VALUES = {
+    "shards": {"count": 3},
+    "tls": {"enabled": True, "certManager": {"enabled": True}},
+    "adminPort": True,
+    **{name: {"enabled": True} for name in ("monitoring", "backup", "sqs")},
+}
+NAMESPACE = "falconq"
 Resources = list[dict[str, Any]]
 
 
-@pytest.fixture(scope="module", params=[[], ["five"]], ids=["three", "five"])
-def resources(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Resources:
-    directory = tmp_path_factory.mktemp("overlay")
-    up = os.path.relpath(ROOT / "k8s", directory.resolve())
-    return rendered_with(
-        directory,
-        components=[*request.param, *COMPONENTS],
-        resources=[f"{up}/overlays/shards"],
-        namespace=NAMESPACE,
-        transformers=[f"{up}/certificate-namespace"],
-    )
+@pytest.fixture(scope="module", params=[3, 5])
+def resources(request: pytest.FixtureRequest) -> Resources:
+    return template(VALUES | {"members": request.param})
 
 
 def of_kind(resources: Resources, kind: str) -> Iterator[dict[str, Any]]:
@@ -62,7 +59,7 @@ def allows(resources: Resources, direction: str, own: dict[str, str], other: dic
     )
 
 
-def test_the_overlay_with_its_components_is_valid(resources: Resources, tmp_path) -> None:
+def test_the_objects_are_valid(resources: Resources, tmp_path) -> None:
     file = tmp_path / "rendered.yaml"
     custom = ("cert-manager.io", "monitoring.coreos.com")
     file.write_text(yaml.safe_dump_all(one for one in resources if not one["apiVersion"].startswith(custom)))
@@ -99,26 +96,23 @@ def test_raft_stays_within_a_shard_and_only_nodes_reach_the_shard_port(resources
         assert not [port for port in ports if allows(resources, "ingress", own, {"app": "other"}, port)]
         assert allows(resources, "ingress", own, backup, "admin")
         assert allows(resources, "egress", backup, own, "admin")
-    assert selected(resources, only(resources, "NetworkPolicy", "falconq-metrics")["spec"]["podSelector"]) == list(SETS)
 
 
 @pytest.mark.parametrize("shard", SETS)
 def test_a_node_takes_the_settings_of_its_pod_and_the_certificate_names_its_peers(
     resources: Resources, shard: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    template, shared = pod(resources, shard), settings_of(resources)
-    (container,) = template["spec"]["containers"]
-    assert container["envFrom"] == [{"configMapRef": {"name": shared["metadata"]["name"]}}]
-    assert template["spec"]["serviceAccountName"] == only(resources, "ServiceAccount")["metadata"]["name"]
-    fields = {f"metadata.labels['{name}']": value for name, value in template["metadata"]["labels"].items()}
-    fields |= {"metadata.name": f"{SETS[shard]}-1", "metadata.namespace": NAMESPACE, "spec.nodeName": "machine-7"}
-    values = shared["data"] | {"FALCONQ_CLUSTER_SECRET": SECRET}
+    spec = pod(resources, shard)["spec"]
+    (container,) = spec["containers"]
+    assert spec["serviceAccountName"] == only(resources, "ServiceAccount")["metadata"]["name"]
+    fields = {"metadata.name": f"{SETS[shard]}-1", "metadata.namespace": NAMESPACE, "spec.nodeName": "machine-7"}
+    values = {"FALCONQ_CLUSTER_SECRET": SECRET}
     for entry in container["env"]:
         if entry.get("valueFrom", {}).get("secretKeyRef", {}).get("optional"):
             continue
         written = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
         values[entry["name"]] = VARIABLE.sub(lambda found: values[found[1]], written)
-    assert {"FALCONQ_ADMIN_TOKEN_FILE", "FALCONQ_RAFT_CA_FILE", "FALCONQ_TRACES_URL"} <= values.keys()
+    assert {"FALCONQ_ADMIN_TOKEN_FILE", "FALCONQ_RAFT_CA_FILE", "FALCONQ_ADMIN_ADDRESS"} <= values.keys()
     for name, value in values.items():
         if not name.endswith("_FILE"):
             monkeypatch.setenv(name, value)
@@ -132,9 +126,6 @@ def test_a_node_takes_the_settings_of_its_pod_and_the_certificate_names_its_peer
     assert names <= set(only(resources, "Certificate")["spec"]["dnsNames"])
 
 
-def test_a_running_cluster_becomes_shard_0_without_changing_what_kubernetes_keeps_fixed(tmp_path) -> None:
-    before, after = (only(render(overlay), "StatefulSet")["spec"] for overlay in ("k8s", "k8s/overlays/shards"))
-    assert before | {"template": None} == after | {"template": None}
-    prepared = rendered_with(tmp_path, components=["shard-port"])
-    assert only(prepared, "StatefulSet")["spec"] == after
-    assert only(prepared, "Service") == only(render("k8s"), "Service")
+def test_adding_shards_changes_nothing_in_the_first_one() -> None:
+    before, after = (only(found, "StatefulSet")["spec"] for found in (shipped(), template({"shards": {"count": 3}})))
+    assert before == after

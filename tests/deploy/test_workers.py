@@ -15,7 +15,7 @@ import yaml
 from tests.clients.tools import MODULES
 from tests.deploy import crds
 from tests.deploy.exported_metrics import METRIC, exported
-from tests.deploy.tools import ROOT, leave_out, only, render, run, tool
+from tests.deploy.tools import ROOT, leave_out, only, run, tool
 
 EXAMPLE = ROOT / "k8s/examples/workers"
 FILES = ROOT / "deploy/production"
@@ -40,7 +40,7 @@ def judge(scaled: dict[str, Any]) -> None:
 
 def test_kubernetes_and_keda_take_the_example(tmp_path: Path) -> None:
     resources = [each for file in FILES.rglob("*.yaml") for each in manifests(file)]
-    resources += [*render(str(EXAMPLE)), read("hpa.yaml"), read("by-age.yaml")]
+    resources += [read("hpa.yaml"), read("by-age.yaml")]
     known = tmp_path / "known.yaml"
     known.write_text(yaml.safe_dump_all(each for each in resources if "." not in each["apiVersion"]))
     run(tool("kubernetes-validate"), "--strict", "-k", "1.32", known)
@@ -61,7 +61,7 @@ def test_the_autoscaler_asks_prometheus_for_metrics_that_a_node_has(name: str) -
 
 
 def test_scaling_by_age_asks_for_no_more_workers_at_a_rate_or_while_forwards_wait_for_room(tmp_path: Path) -> None:
-    own = 'topic="orders", consumer="default"'
+    own = 'topic="apps", consumer="default"'
     series = {
         f'falconq_consumer_oldest_age_seconds{{{own}, priority="normal"}}': "900 900 900 900",
         f'falconq_consumer_oldest_age_seconds{{{own}, priority="high"}}': "0 0 0 0",

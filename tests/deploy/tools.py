@@ -104,42 +104,19 @@ def running(
         process.wait()
 
 
-def render(path: str) -> list[dict[str, Any]]:
-    """The resources that `kubectl apply -k` would apply. A relative path lies in the repository, so it is cached."""
-    text = _kustomized.__wrapped__(path) if Path(path).is_absolute() else _kustomized(path)
-    return [resource for resource in yaml.load_all(text, yaml.CSafeLoader) if resource]
+def shipped() -> list[dict[str, Any]]:
+    """The resources of the generated file."""
+    return list(yaml.load_all((ROOT / "k8s/falconq.yaml").read_text(), yaml.CSafeLoader))
 
 
-@cache
-def _kustomized(path: str) -> str:
-    return run(tool("kubectl"), "kustomize", path)
-
-
-def rendered_with(directory: Path, *, components: list[str], **more: Any) -> list[dict[str, Any]]:
-    """An overlay of a user: production with these components."""
-    up = Path(os.path.relpath(ROOT / "k8s", directory.resolve()))
-    written = {
-        "apiVersion": "kustomize.config.k8s.io/v1beta1",
-        "kind": "Kustomization",
-        "namespace": "falconq",
-        "resources": [str(up / "overlays/prod")],
-        "components": [str(up / "components" / name) for name in components],
-        **more,
-    }
-    (directory / "kustomization.yaml").write_text(yaml.safe_dump(written))
-    return render(str(directory))
+def render(path: str | Path) -> list[dict[str, Any]]:
+    """The resources that `kubectl apply -k` would apply."""
+    return list(yaml.load_all(run(tool("kubectl"), "kustomize", path), yaml.CSafeLoader))
 
 
 def only(resources: list[dict[str, Any]], kind: str, name: str = "falconq") -> dict[str, Any]:
     """The one resource of this kind and name."""
     (found,) = [item for item in resources if item["kind"] == kind and item["metadata"]["name"] == name]
-    return found
-
-
-def settings_of(resources: list[dict[str, Any]]) -> dict[str, Any]:
-    """The ConfigMap of the nodes, whose name ends in a digest."""
-    name = {"app.kubernetes.io/name": "falconq"}.items()
-    (found,) = [one for one in resources if one["kind"] == "ConfigMap" and name <= one["metadata"]["labels"].items()]
     return found
 
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import re
 import textwrap
-from pathlib import Path
 
 from tests.history import ROOT
 
 BLOCK = re.compile(r"(?<=\n\n)(?:    .*\n)+")
 
 
-def block(page: str, *words: str, root: Path = ROOT) -> str:
+def block(page: str, *words: str) -> str:
     """Returns the only block of the page that has all of these words."""
-    blocks = [textwrap.dedent(found) for found in BLOCK.findall((root / "docs" / page).read_text())]
+    blocks = [textwrap.dedent(found) for found in BLOCK.findall((ROOT / "docs" / page).read_text())]
     found = [each for each in blocks if all(word in each for word in words)]
     assert len(found) == 1, f"{page} has {len(found)} blocks with {words}"
     return found[0]

@@ -31,10 +31,10 @@ MAKE_VARIABLES = ("MAKEFLAGS", "MAKELEVEL", "ARGS", "NAME", "IMAGE", "BASE", "OV
 
 
 def copy_checkout(directory: Path) -> None:
-    """Copies what the guides use, without a developer's own overlay."""
+    """Copies what the guides use."""
     for name in ("k8s", "chaos"):
         shutil.rmtree(directory / name, ignore_errors=True)
-        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("mine", "__pycache__"))
+        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copy(ROOT / "Makefile", directory)
 
 
@@ -44,7 +44,6 @@ class Installation:
     def __init__(self, directory: Path, namespace: str, *, has_shards: bool = False) -> None:
         self.directory, self.namespace, self.has_shards = directory, namespace, has_shards
         self.clients = f"{namespace}-shop"
-        self.overlay = directory / "k8s/overlays/mine/kustomization.yaml"
         self.families = ["f0", "f1", "f2"] if has_shards else ["f0"]
         """Each shard has one of these."""
         self.client_environment = {"FALCONQ_URL": f"http://falconq.{namespace}:8080"}
@@ -53,7 +52,7 @@ class Installation:
     def adapted(self, text: str) -> str:
         name, _, tag = image().rpartition(":")
         text = text.replace(EXAMPLE_IMAGE, name).replace(__version__, tag).replace("~/", f"{self.directory}/")
-        text = re.sub(r"(-n |namespace: |NAMESPACE=)falconq\b", rf"\g<1>{self.namespace}", text)
+        text = re.sub(r"(-n |namespace:? |NAMESPACE=)falconq\b", rf"\g<1>{self.namespace}", text)
         return re.sub(r"(-n|namespace) shop\b", rf"\1 {self.clients}", text)
 
     @contextmanager
@@ -123,11 +122,9 @@ class Installation:
         (self.directory / name).write_text(yaml.safe_dump(values))
         return values
 
-    @contextmanager
-    def edited_overlay(self) -> Iterator[dict]:
-        written = yaml.safe_load(self.overlay.read_text())
-        yield written
-        self.overlay.write_text(yaml.safe_dump(written))
+    def append(self, name: str, text: str) -> None:
+        with (self.directory / name).open("a") as file:
+            file.write(text)
 
     def connect_client(self, token: str = "") -> None:
         """Starts a client's pod in another namespace, with the guide's label, and its token unless one is given."""

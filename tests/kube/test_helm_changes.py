@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
-from tests.history import RELEASE_0_3_0, ROOT, export
+from tests.history import LAST_RELEASE, ROOT, export
 from tests.kube.guides import block
 from tests.kube.kubectl import image, items, kubectl, until
 
@@ -81,8 +81,9 @@ def test_every_message_survives_a_wrong_setting_a_wrong_topic_and_an_automatic_r
 
 def test_a_pod_that_is_held_on_the_previous_chart_can_restart(reader):
     reader.write_values("values.yaml", settings={"log_level": "warning"})
-    old = export(RELEASE_0_3_0, reader.directory / "old", "k8s/chart")
-    reader.run(UPGRADE.replace("k8s/chart", str(old / "k8s/chart")))
+    old = export(LAST_RELEASE, reader.directory / "old", "k8s/chart")
+    old_tag = image("OLD_IMAGE").rpartition(":")[2]
+    reader.run(f"{UPGRADE.replace('k8s/chart', str(old / 'k8s/chart'))} --set image.tag={old_tag}")
     reader.connect_client()
     with reader.under_load("held"):
         before = reader.containers()
@@ -90,7 +91,7 @@ def test_a_pod_that_is_held_on_the_previous_chart_can_restart(reader):
         assert [name for name, container in reader.containers().items() if before[name] == container] == ["falconq-0"]
         reader.crash("falconq-0")
         reader.run(f"{UPGRADE} --wait")
-    assert "envFrom" not in reader.k("get", "pod/falconq-0", "-o", "json")
+    assert {pod["spec"]["containers"][0]["image"] for pod in reader.pods().values()} == {image()}
 
 
 def test_the_guides_upgrade_ends_when_the_new_pods_are_ready_and_fails_if_the_rollout_stops(reader):

@@ -1,10 +1,9 @@
-"""The guides' procedures, one after the other on the same installation: first on `prod`, and then on `shards`."""
+"""The guides' procedures, one after the other: first on what `make deploy` installs, and then on three shards."""
 
 from __future__ import annotations
 
 import json
 import re
-import shutil
 from functools import partial
 
 import pytest
@@ -16,6 +15,7 @@ from tests.kube.guides import block
 from tests.kube.kubectl import image, kubectl, until
 
 GUIDE = "operate/kubernetes.md"
+UPGRADE = "helm upgrade falconq k8s/chart -n falconq --reuse-values"
 COUNT_RELAYED = """\
 import os, re, ssl, sys, time, urllib.request
 from falconq_cluster.client import Client
@@ -42,11 +42,14 @@ with Client(url, token=os.environ["FALCONQ_TOKEN"], ca_file=ca_file) as client:
 
 
 def deploy_command(installation):
-    return block("operate/shards.md", "BASE=shards") if installation.has_shards else block(GUIDE, "make deploy IMAGE=")
+    return (
+        block("operate/shards.md", "shards.count=3") if installation.has_shards else block(GUIDE, "make deploy IMAGE=")
+    )
 
 
 @pytest.fixture(scope="module")
 def cluster(installation):
+    installation.write_values("values.yaml", volume={"size": "2Gi"})
     output = installation.run(deploy_command(installation), VOLUME_SIZE="2Gi")
     assert "Published and read a test message" in output
     for number, family in enumerate(installation.families[1:], start=1):
@@ -57,19 +60,18 @@ def cluster(installation):
 
 @pytest.fixture(scope="module")
 def secured(cluster):
-    """The running cluster gets backups, SQS and TLS."""
+    """The running cluster moves to Helm, and gets backups, SQS and TLS."""
     cluster.falconq("publish", "f0.early", "before-tls")
     if not cluster.has_shards:
-        cluster.k("delete", "secret", "falconq-sqs-secret")  # A cluster that was installed by hand has none.
-    of_backups = yaml.safe_load(block(GUIDE, "components/backup"))
-    with cluster.edited_overlay() as overlay:
-        added = [*of_backups["components"], "../../components/sqs", "../../components/tls-secret"]
-        overlay["components"] = [each for each in overlay["components"] if each not in added] + added
-        overlay["patches"] += of_backups["patches"]
-    cluster.run(block(GUIDE, "backup-volume.yaml"))
-    assert "certificates.sh" in cluster.run("make deploy", fails=True)
+        with cluster.under_load("move", is_seamless=True):
+            cluster.run(block(GUIDE, "--take-ownership"))
+    assert "installed there in another way" in cluster.run(f"make deploy IMAGE={image()}", fails=True)
+    tls = {"enabled": True, "existingSecret": "falconq-tls"}
+    cluster.write_values("secured.yaml", **yaml.safe_load(block(GUIDE, "keep: 30")), tls=tls, sqs={"enabled": True})
     cluster.run(block(GUIDE, "certificates.sh"))
-    cluster.run(block(GUIDE, "--replicas=0"))
+    refusal = cluster.run(f"{UPGRADE} -f secured.yaml", fails=True)
+    cluster.run(re.search(r"kubectl .* --cascade=foreground", refusal)[0])
+    cluster.run(f"{UPGRADE} -f secured.yaml")
     kubectl(*cluster.in_client("sh", "-c", "cat > /tmp/ca.crt"), stdin=cluster.secret("falconq-tls", "ca.crt"))
     url = f"https://falconq.{cluster.namespace}:8080"
     cluster.client_environment |= {"FALCONQ_URL": url, "FALCONQ_CA_FILE": "/tmp/ca.crt"}
@@ -123,15 +125,16 @@ def test_the_images_commands_read_standard_input(cluster):
     assert cluster.messages("f0.piped") == ["piped"]
 
 
-def test_deploy_turns_tokens_on_and_changes_nothing_when_it_is_repeated(cluster):
+def test_an_install_turns_tokens_on_and_changes_nothing_when_it_is_repeated(cluster):
     def state():
-        secrets = cluster.k("get", "secrets", "-o", "jsonpath={.items[*].data}")
-        return cluster.containers(), secrets, cluster.overlay.read_text()
+        own = "--field-selector=type!=helm.sh/release.v1"
+        return cluster.containers(), cluster.k("get", "secrets", own, "-o", "jsonpath={.items[*].data}")
 
     before = state()
-    cluster.run(deploy_command(cluster), VOLUME_SIZE="2Gi")
-    assert "another VOLUME_SIZE" in cluster.run("make deploy VOLUME_SIZE=5Gi", fails=True)
-    assert "not from elsewhere" in cluster.run(f"make deploy IMAGE={image()} OVERLAY=elsewhere", fails=True)
+    cluster.run(deploy_command(cluster))
+    if not cluster.has_shards:
+        cluster.run("make deploy")
+        assert "Forbidden" in cluster.run("make deploy VOLUME_SIZE=5Gi", fails=True)
     assert state() == before
     assert set(cluster.k("get", "pvc", "-o", "jsonpath={.items[*].spec.resources.requests.storage}").split()) == {"2Gi"}
     assert "requires a token" in kubectl(
@@ -142,34 +145,23 @@ def test_deploy_turns_tokens_on_and_changes_nothing_when_it_is_repeated(cluster)
     assert machines <= {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
 
 
-def test_the_component_judges_both_kinds_of_kill_and_deploy_prunes_it_except_for_its_volume(cluster):
+def test_the_job_judges_both_kinds_of_kill_and_the_guide_removes_it(cluster):
     def objects():
         return set(cluster.k("get", "all,networkpolicy,role,rolebinding,sa,cm,pvc", "-o", "name").split())
 
-    before, overlay_before = objects(), cluster.overlay.read_text()
-    added = yaml.safe_load(block("internals/chaos.md", "components/chaos"))
+    before, file = objects(), cluster.directory / "chaos/mesh/judge/kustomization.yaml"
     name, _, tag = image("JUDGE_IMAGE").rpartition(":")
-    with cluster.edited_overlay() as overlay:
-        overlay["components"] += added["components"]
-        overlay["images"].append(added["images"][0] | {"newName": name, "newTag": tag})
-    try:
-        with chaos_mesh(cluster) as controller:
-            shard = f"shard-{int(cluster.has_shards)}"
-            output = cluster.run(block("internals/chaos.md", "job/falconq-judge", "in-turn.sh"), HOLD="5", SHARD=shard)
-        assert controller.injected == ["falconq-chaos-probe", "container-kill-leader", "pod-kill-leader"]
-        assert re.search(r"^valid: ", output, re.MULTILINE)
-        cluster.run(block("internals/chaos.md", "report.sh"))
-        assert "pod-kill-leader" in next(cluster.directory.glob("build/chaos/**/report.html")).read_text()
-    finally:
-        cluster.overlay.write_text(overlay_before)
-        cluster.run("make deploy")
-    until("the labeller's pod is gone", lambda: objects() == before | {"persistentvolumeclaim/falconq-judge"})
-    if cluster.has_shards:
-        cluster.overlay.write_text(overlay_before.replace("../shards", "../prod"))
-        try:
-            assert "may hold data" in cluster.run("make deploy", fails=True)
-        finally:
-            cluster.overlay.write_text(overlay_before)
+    written = yaml.safe_load(cluster.adapted(file.read_text()))
+    written["images"][0] |= {"newName": name, "newTag": tag}
+    file.write_text(yaml.safe_dump(written))
+    with chaos_mesh(cluster) as controller:
+        shard = f"shard-{int(cluster.has_shards)}"
+        output = cluster.run(block("internals/chaos.md", "job/falconq-judge", "in-turn.sh"), HOLD="5", SHARD=shard)
+    assert controller.injected == ["falconq-chaos-probe", "container-kill-leader", "pod-kill-leader"]
+    assert re.search(r"^valid: ", output, re.MULTILINE)
+    cluster.run(block("internals/chaos.md", "report.sh"))
+    assert "pod-kill-leader" in next(cluster.directory.glob("build/chaos/**/report.html")).read_text()
+    until("the labeller's pod is gone", lambda: objects() <= before)
 
 
 def test_a_cluster_with_tls_keeps_its_data_and_is_reached_through_a_forwarded_port(secured):
@@ -215,7 +207,7 @@ def test_each_shard_is_restored_from_its_own_backup_and_refuses_another(secured)
     before = until("all pods are ready", lambda: len(found := secured.containers()) == 3 * len(topics) and found)
     assert [secured.messages(topic) for topic in topics] == [["before"]] * len(topics)
 
-    wrong = "backups/shard-2.backup" if secured.has_shards else "Makefile"
+    wrong = "~/falconq-backups/shard-2.backup" if secured.has_shards else "Makefile"
     refusal = secured.run(f"k8s/scripts/restore.sh {wrong}", typed="restore\n", fails=True)
     assert ("a backup of shard-2, not of shard-0" if secured.has_shards else "this is no backup") in refusal
     assert secured.containers() == before
@@ -224,13 +216,10 @@ def test_each_shard_is_restored_from_its_own_backup_and_refuses_another(secured)
 def test_members_grow_to_five_and_shrink_to_three_under_load(secured):
     shard_count = len(secured.families)
     with secured.under_load("scaling"):
-        with secured.edited_overlay() as overlay:
-            overlay["components"].append("../../components/five")
-        assert "scale.sh" in secured.run("make deploy", fails=True)
-        assert secured.run(block(GUIDE, "scale.sh")).count("5 members serve") == shard_count
-        with secured.edited_overlay() as overlay:
-            overlay["components"].pop()
-        assert secured.run(block(GUIDE, "scale.sh"), typed="remove\n").count("3 members serve") == shard_count
+        assert "scale.sh" in secured.run(f"{UPGRADE} --set members=5", fails=True)
+        grow = block("operate/helm.md", "scale.sh")
+        assert secured.run(grow).count("5 members serve") == shard_count
+        assert secured.run(grow.replace("5", "3"), typed="remove\n").count("3 members serve") == shard_count
     assert len(secured.pods()) == secured.k("get", "pvc").count("data-") == 3 * shard_count
 
 
@@ -249,15 +238,8 @@ def test_a_member_gets_an_empty_disk(cluster):
 def test_a_move_fills_a_new_shard_or_a_sole_survivor_starts_a_new_cluster(secured):
     secured.falconq("publish", "shop.orders", "kept")
     if secured.has_shards:
-        shards = secured.directory / "k8s/overlays/shards"
-        added = shutil.copytree(shards / "shard-2", shards / "shard-3") / "kustomization.yaml"
-        added.write_text(added.read_text().replace("shard-2", "shard-3"))
-        listed = shards / "kustomization.yaml"
-        listed.write_text(listed.read_text().replace("  - shard-2\n", "  - shard-2\n  - shard-3\n"))
-        secured.run(block(GUIDE, "certificates.sh"))
-        assert "shard-3 does not serve yet" in secured.run("make deploy")
-        secured.falconq("shard", "add", "shard-3")
-        secured.run("make deploy")  # It waits until the added shard is ready.
+        secured.run(block(GUIDE, "certificates.sh"), SHARD_COUNT="4")
+        secured.run(f"{UPGRADE} --set shards.count=4 --wait --timeout=15m")
         secured.falconq("shard", "move", "shop", "shard-3")
         assert json.loads(secured.falconq("shard", "place", "shop", "--json"))["shard"] == "shard-3"
     else:
@@ -265,8 +247,11 @@ def test_a_move_fills_a_new_shard_or_a_sole_survivor_starts_a_new_cluster(secure
     assert secured.messages("shop.orders") == ["kept"]
 
 
-def test_uninstalling_keeps_the_data_and_the_secrets(cluster):
-    before = cluster.k("get", "pvc,secrets", "-o", "name")
-    cluster.run(block(GUIDE, "kubectl delete -k"))
-    until("the pods are gone", lambda: not cluster.pods())
-    assert cluster.k("get", "pvc,secrets", "-o", "name") == before
+def test_uninstalling_keeps_the_data_and_the_secrets(secured):
+    def kept():
+        return [name for name in secured.k("get", "pvc,secrets", "-o", "name").split() if "sh.helm." not in name]
+
+    before = kept()
+    secured.run(block("operate/helm.md", "helm uninstall"))
+    until("the pods are gone", lambda: not secured.pods())
+    assert kept() == before

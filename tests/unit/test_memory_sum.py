@@ -35,8 +35,7 @@ def budgets_mib():
 
 
 def test_the_default_budgets_fit_the_memory_limit_of_the_manifest():
-    manifest = yaml.safe_load((ROOT / "k8s/base/statefulset.yaml").read_text())
-    limit = manifest["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+    limit = yaml.safe_load((ROOT / "k8s/chart/values.yaml").read_text())["resources"]["limits"]["memory"]
     assert sum(budgets_mib()) <= int(limit[:-2]) * {"Mi": 1, "Gi": 1024}[limit[-2:]]
 
 

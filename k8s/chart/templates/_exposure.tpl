@@ -74,3 +74,11 @@ Without tokens, anybody outside Kubernetes who reaches {{ . }} can read and dele
 {{- end -}}
 {{- end -}}
 {{- end -}}
+
+{{/* The type of a Service in extraObjects that is a load balancer. It refuses one that the network policy would block. */}}
+{{- define "falconq.admittedLoadBalancer" -}}
+{{- if and .Values.networkPolicy.enabled (not .Values.networkPolicy.extraClients) -}}
+{{- fail "The network policy would block the load balancer. List its subnets in networkPolicy.extraClients." -}}
+{{- end -}}
+LoadBalancer
+{{- end -}}

@@ -1,4 +1,4 @@
-{{/* Everything is named as in the kustomize overlays, with this name in place of "falconq". */}}
+{{/* The name of the Service, and the prefix of all other names. */}}
 {{- define "falconq.name" -}}
 {{- $chart := lower .Chart.Name -}}
 {{- $name := .Values.name | default (ternary .Release.Name (printf "%s-%s" .Release.Name $chart) (contains $chart .Release.Name)) -}}
@@ -43,6 +43,11 @@ labels: {{- toYaml $labels | nindent 2 }}
 
 {{- define "falconq.scheme" -}}
 {{ ternary "https" "http" .Values.tls.enabled }}
+{{- end -}}
+
+{{/* The name of the port that serves the roles manage, metrics and admin. */}}
+{{- define "falconq.managingPort" -}}
+{{ if .Values.adminPort }}admin{{ else }}http{{ end }}
 {{- end -}}
 
 {{- define "falconq.clusterSecret" -}}

@@ -77,7 +77,7 @@ containers:
     env:
       {{- with .env }}{{ toYaml . | nindent 6 }}{{ end }}
       - name: FALCONQ_URL
-        value: {{ include "falconq.scheme" $root }}://{{ $name }}:8080
+        value: {{ include "falconq.scheme" $root }}://{{ $name }}:{{ if $values.adminPort }}8081{{ else }}8080{{ end }}
       {{- if $values.tokens.enabled }}
       - name: FALCONQ_TOKEN_FILE
         value: /run/secrets/falconq-admin/token

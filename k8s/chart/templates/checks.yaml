@@ -48,6 +48,7 @@ cluster may exist. None can exist with the chart's own Ingress, which has always
 {{- if and (not .enabled) (or .existingSecret .certManager.enabled) }}{{ fail "tls.existingSecret and tls.certManager have no effect without tls.enabled=true." }}{{ end }}
 {{- if and .existingSecret .certManager.enabled }}{{ fail "Set either tls.existingSecret or tls.certManager.enabled, not both." }}{{ end }}
 {{- end }}
+{{- if and $values.adminPort (ne $values.service.type "ClusterIP") }}{{ fail "This service.type would expose the admin port too. Add a Service for the clients' port in extraObjects instead." }}{{ end }}
 {{- if and $values.placement.oneMachine $values.placement.requireZones }}{{ fail "Set either placement.oneMachine or placement.requireZones, not both." }}{{ end }}
 
 {{- range $shard := include "falconq.shards" . | fromJsonArray }}

@@ -1,6 +1,5 @@
 {{- define "falconq.objects.dashboards" }}
-{{- /* With --reuse-values, the values of an earlier chart have none of these fields, so the defaults are here. */}}
-{{- $values := .Values.dashboards | default dict }}
+{{- $values := .Values.dashboards }}
 {{- if $values.enabled }}
 {{- $labels := $values.labels | default (dict "grafana_dashboard" "1") }}
 {{- /* Each has its own ConfigMap, because "kubectl apply" repeats an object in an annotation of at most 256 KiB. */}}

@@ -10,7 +10,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: {{ $name }}-peers
   endpoints:
-    - port: http
+    - port: {{ include "falconq.managingPort" . }}
       path: /metrics
       interval: 15s
       scrapeTimeout: 10s

@@ -3,7 +3,9 @@
 {{- $name := include "falconq.name" . }}
 {{- $nodes := dict "matchLabels" (dict "falconq.io/cluster" $name) | toJson }}
 {{- $jobs := dict "matchExpressions" (list (dict "key" "app.kubernetes.io/name" "operator" "In" "values" (list (print $name "-setup") (print $name "-backup")))) | toJson }}
-{{- $dns := `{"to": [{"namespaceSelector": {}}], "ports": [{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP"}]}` }}
+{{- $managing := include "falconq.managingPort" . }}
+{{- /* The rule has no peer, because the name server is no pod on some platforms, such as EKS Auto Mode. */}}
+{{- $dns := `{"ports": [{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP"}]}` }}
 {{- range $number, $shard := include "falconq.shards" . | fromJsonArray }}
 {{- $members := dict "matchLabels" $shard.selector | toJson }}
 ---
@@ -36,13 +38,21 @@ spec:
         {{- if $.Values.sqs.enabled }}
         - {port: sqs, protocol: TCP}
         {{- end }}
+    {{- if $.Values.adminPort }}
+    - from:
+        - podSelector: {{ $jobs }}
+        - podSelector:
+            matchLabels:
+              falconq.io/operator: "true"
+      ports: [{port: admin, protocol: TCP}]
+    {{- end }}
     {{- if $.Values.monitoring.enabled }}
     - from:
         - namespaceSelector: {}
           podSelector:
             matchLabels:
               app.kubernetes.io/name: prometheus
-      ports: [{port: http, protocol: TCP}]
+      ports: [{port: {{ $managing }}, protocol: TCP}]
     {{- end }}
   egress:
     - to: [podSelector: {{ $members }}]
@@ -62,7 +72,7 @@ spec:
   policyTypes: [Ingress, Egress]
   egress:
     - to: [podSelector: {{ $nodes }}]
-      ports: [{port: http, protocol: TCP}]
+      ports: [{port: {{ $managing }}, protocol: TCP}]
     - {{ $dns }}
 {{- end }}
 {{- end }}

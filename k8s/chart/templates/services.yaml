@@ -19,6 +19,11 @@ spec:
       {{- if .Values.tls.enabled }}
       appProtocol: https
       {{- end }}
+    {{- if .Values.adminPort }}
+    - name: admin
+      port: 8081
+      targetPort: admin
+    {{- end }}
     {{- if .Values.sqs.enabled }}
     - name: sqs
       port: 9324
@@ -44,6 +49,11 @@ spec:
     - name: http
       port: 8080
       targetPort: http
+    {{- if $.Values.adminPort }}
+    - name: admin
+      port: 8081
+      targetPort: admin
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- include "falconq.render" (list $ "falconq.objects.services") }}

@@ -1,11 +1,11 @@
-# Instead of scaledobject.yaml: by how long the oldest message has waited, which Prometheus knows.
+# Scales the workers of deploy/production by how long the oldest job has waited, which Prometheus knows.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
-  name: billing
+  name: builder
 spec:
   scaleTargetRef:
-    name: billing
+    name: builder
   minReplicaCount: 1 # The age grows only while somebody works too slowly.
   maxReplicaCount: 20
   triggers:
@@ -16,7 +16,7 @@ spec:
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
         query: >-
-          clamp_max(max(falconq_consumer_oldest_age_seconds{topic="orders"}), 60)
-          and max(falconq_consumer_is_rate_limited{topic="orders"} + falconq_consumer_is_waiting_for_room{topic="orders"}) > 0
-          or max(falconq_consumer_oldest_age_seconds{topic="orders"})
+          clamp_max(max(falconq_consumer_oldest_age_seconds{topic="apps"}), 60)
+          and max(falconq_consumer_is_rate_limited{topic="apps"} + falconq_consumer_is_waiting_for_room{topic="apps"}) > 0
+          or max(falconq_consumer_oldest_age_seconds{topic="apps"})
         threshold: "60"

@@ -2,12 +2,12 @@
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
-  name: billing
+  name: builder
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
     kind: Deployment
-    name: billing
+    name: builder
   minReplicas: 1
   maxReplicas: 20
   # Kubernetes adds up the series of all priorities, and takes the larger answer: one worker for every 10 jobs that wait
@@ -19,7 +19,7 @@ spec:
           name: falconq_consumer_lag_messages
           selector:
             matchLabels:
-              topic: orders
+              topic: apps
         target:
           type: AverageValue
           averageValue: "10"
@@ -29,7 +29,7 @@ spec:
           name: falconq_consumer_in_flight_messages
           selector:
             matchLabels:
-              topic: orders
+              topic: apps
         target:
           type: AverageValue
           averageValue: "10"

@@ -32,7 +32,13 @@ from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 
-WORKERS = Path(__file__).parents[3] / "k8s/examples/workers"
+PRODUCTION = Path(__file__).parents[3] / "deploy/production"
+BUILDER = """\
+from falconq_cluster.client import Client
+
+handlers = Client.from_env().worker("apps")
+handlers.handler(lambda job: print("building", job.message, flush=True))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -289,11 +295,11 @@ def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_print_json(ur
     assert answer("topic", "delete", "letters", "--yes") == {"deleted": "letters"}
 
 
-async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_count_their_messages(
-    client: AsyncClient, url: str
+async def test_the_command_of_the_workers_manifest_works_and_the_autoscaler_can_count_their_jobs(
+    client: AsyncClient, url: str, tmp_path: Path
 ) -> None:
-    await client.publish("orders", {"order": 1})
-    scaled = yaml.safe_load((WORKERS / "scaledobject.yaml").read_text())
+    await client.publish("apps", {"app": 1})
+    _, scaled = yaml.safe_load_all((PRODUCTION / "autoscaler.yaml").read_text())
     counts = []
     for trigger in scaled["spec"]["triggers"]:
         answer = await asyncio.to_thread(urlopen, url + urlsplit(trigger["metadata"]["url"]).path)
@@ -304,15 +310,15 @@ async def test_the_workers_of_the_kubernetes_example_work_and_an_autoscaler_can_
         counts.append(found)
     assert counts == [1]
 
-    [container] = yaml.safe_load((WORKERS / "plain/deployment.yaml").read_text())["spec"]["template"]["spec"][
-        "containers"
-    ]
-    here = {"falconq": "falconq_cluster", "/worker": WORKERS / "plain", "0.0.0.0:8000": f"127.0.0.1:{free_ports(1)[0]}"}
-    command = (sys.executable, "-B", "-m", *(here.get(word, word) for word in container["command"]))
+    (tmp_path / "builder.py").write_text(BUILDER)
+    [container] = yaml.safe_load((PRODUCTION / "workers.yaml").read_text())["spec"]["template"]["spec"]["containers"]
+    here = {"falconq": "falconq_cluster", "0.0.0.0:8000": f"127.0.0.1:{free_ports(1)[0]}"}
+    words = [here.get(word, word) for word in container["command"]]
+    command = (sys.executable, "-B", "-m", *words, "--app-dir", tmp_path)
     worker = await asyncio.create_subprocess_exec(*command, stdout=PIPE, env={**os.environ, "FALCONQ_URL": url})
     try:
         assert worker.stdout is not None
-        assert await asyncio.wait_for(worker.stdout.readline(), DEADLINE_SECONDS) == b"billing {'order': 1}\n"
+        assert await asyncio.wait_for(worker.stdout.readline(), DEADLINE_SECONDS) == b"building {'app': 1}\n"
         worker.terminate()
         assert await asyncio.wait_for(worker.wait(), DEADLINE_SECONDS) == 0
     finally:

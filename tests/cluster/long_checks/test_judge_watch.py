@@ -122,7 +122,7 @@ async def test_a_kill_within_an_experiment_is_one_fault_with_the_pause_of_its_me
     assert "longest pause in kill: n1 " in output
 
 
-async def test_a_run_does_not_start_if_its_topics_would_get_the_defaults_of_the_nodes(tmp_path, make_cluster):
+async def test_a_run_does_not_start_if_it_cannot_declare_its_topics(tmp_path, make_cluster):
     cluster = make_cluster(count=1)
     cluster["n1"].settings |= {"topic_defaults": "workQueue=true", "admin_address": f"127.0.0.1:{free_ports(1)[0]}"}
     cluster.start()

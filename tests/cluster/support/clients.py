@@ -74,8 +74,9 @@ class Outcome:
 class Http:
     """One session for a test; every call has a deadline."""
 
-    def __init__(self, *, is_checked: bool = True) -> None:
+    def __init__(self, *, is_checked: bool = True, token: str | None = None) -> None:
         """`is_checked` is false for nodes of another release, whose responses have other fields."""
+        self._headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._is_checked = is_checked
         self._session: aiohttp.ClientSession | None = None
         self._mistakes: dict[str, None] = {}
@@ -83,7 +84,8 @@ class Http:
 
     async def __aenter__(self) -> Self:
         connector = aiohttp.TCPConnector(limit=0)
-        self._session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(REQUEST_SECONDS))
+        timeout = aiohttp.ClientTimeout(REQUEST_SECONDS)
+        self._session = aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self._headers)
         return self
 
     async def __aexit__(

@@ -24,9 +24,9 @@ MINUTES = 30
 
 
 def autoscalers():
-    """Returns the spec of each shipped autoscaler, with this queue's name in place of the example's."""
+    """Returns the spec of each shipped autoscaler."""
     files = [*(ROOT / "k8s/examples/workers").glob("*.yaml"), *(ROOT / "deploy/production").glob("*.yaml")]
-    documents = [each for file in files for each in yaml.safe_load_all(file.read_text().replace("orders", QUEUE))]
+    documents = [each for file in files for each in yaml.safe_load_all(file.read_text())]
     return [each["spec"] for each in documents if each.get("kind") in ("ScaledObject", "HorizontalPodAutoscaler")]
 
 

@@ -9,9 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-KUBECTL = "k8s.deploy.kubectl"
-"""The runs on Kubernetes share this module with `make deploy`, so it must keep the same rule."""
-SOURCES = [*sorted((ROOT / "chaos").rglob("*.py")), ROOT / "k8s/deploy/kubectl.py"]
+SOURCES = sorted((ROOT / "chaos").rglob("*.py"))
 LIBRARIES = {"aiohttp", "msgspec", "plyvel", "plyvel_next", "rich", "typer", "yaml"}
 PROGRAMS = {
     "chaos.clients.python_client": {"falconq_cluster.client"},
@@ -41,7 +39,7 @@ def imports_of(path: Path) -> set[str]:
 def test_a_module_imports_nothing_of_the_product(path: Path) -> None:
     name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
     imported = imports_of(path) - PROGRAMS.get(name, set())
-    tops = {module.split(".")[0] for module in imported - {KUBECTL}} - {"chaos"}
+    tops = {module.split(".")[0] for module in imported} - {"chaos"}
     assert tops <= LIBRARIES | sys.stdlib_module_names
     if any(name == part or name.startswith(f"{part}.") for part in PURE):
         assert tops <= PURE_MAY_IMPORT

@@ -93,7 +93,7 @@ def test_what_is_no_duration_is_refused(text: str) -> None:
 
 
 def test_the_labeller_may_only_patch_the_pods_of_members() -> None:
-    documents = list(yaml.safe_load_all((ROOT / "chaos" / "mesh" / "labeller" / "labeller.yaml").read_text()))
+    documents = list(yaml.safe_load_all((ROOT / "chaos" / "mesh" / "judge" / "labeller.yaml").read_text()))
     (rule,) = next(document for document in documents if document["kind"] == "Role")["rules"]
     assert (rule["apiGroups"], rule["resources"], rule["verbs"]) == ([""], ["pods"], ["patch"])
     assert {"falconq-0", "falconq-4", "falconq-shard-2-2"} <= set(rule["resourceNames"])

@@ -1,4 +1,4 @@
-# Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: kustomize can't embed a file.
+# Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: a chart can read only its own files.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

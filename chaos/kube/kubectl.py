@@ -5,15 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 Resource = dict[str, Any]
 COMMAND_TIMEOUT_S = 180
 
 
-class DeployError(Exception):
-    """A problem that ends the command. The message says what to do."""
+class RunError(Exception):
+    """A problem that ends the run. The message says what to do."""
 
 
 def run(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
@@ -24,21 +23,16 @@ def run(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
             command, input=stdin, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT_S
         )
     except FileNotFoundError as error:
-        raise DeployError("kubectl is not installed, or is not on the PATH.") from error
+        raise RunError("kubectl is not installed, or is not on the PATH.") from error
     except subprocess.TimeoutExpired as error:
-        raise DeployError(f"'{' '.join(command)}' did not end within {COMMAND_TIMEOUT_S} s.") from error
+        raise RunError(f"'{' '.join(command)}' did not end within {COMMAND_TIMEOUT_S} s.") from error
 
 
 def output_of(result: subprocess.CompletedProcess[str]) -> str:
-    """Returns what a command printed. Raises DeployError if it failed."""
+    """Returns what a command printed. Raises RunError if it failed."""
     if result.returncode:
-        raise DeployError(f"kubectl failed: {result.stderr.strip()}")
+        raise RunError(f"kubectl failed: {result.stderr.strip()}")
     return result.stdout
-
-
-def render(overlay: Path) -> list[Resource]:
-    """Returns the resources of an overlay. This needs no cluster."""
-    return parse(output_of(run("kustomize", str(overlay))))
 
 
 def parse(manifests: str) -> list[Resource]:

@@ -16,9 +16,7 @@ spec:
       ports:
         - port: http
           protocol: TCP
-    - to:
-        - namespaceSelector: {}
-      ports:
+    - ports:
         - port: 53
           protocol: UDP
         - port: 53
@@ -72,9 +70,7 @@ spec:
       ports:
         - port: http
           protocol: TCP
-    - to:
-        - namespaceSelector: {}
-      ports:
+    - ports:
         - port: 53
           protocol: UDP
         - port: 53
