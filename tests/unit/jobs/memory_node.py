@@ -54,6 +54,7 @@ def _running_cluster(settings: Settings) -> Loopback:
     member.request_step = lambda: loop.call_soon(cluster.settle)
     member.ask_read_index = lambda told: loop.call_soon(told, member.commit_index)
     cluster.elect("n1")
+    cluster.settle()
     return cluster
 
 
