@@ -228,7 +228,10 @@ class Settings(Tuning):
     )
     job_steps_max: int = Field(2_000, ge=1, le=10_000, description="Steps of a job in one response.")
     flow_steps_max: int = Field(
-        100_000, ge=1, le=1_000_000, description="Steps of a flow that has a final job (412 beyond it)."
+        100_000,
+        ge=1,
+        le=1_000_000,
+        description="Steps that a flow keeps. With a final job or a question, it gets 412 beyond them.",
     )
     schedules_max: int = Field(20_000, ge=0, description="Schedules in a shard (429 beyond it).")
     schedule_bytes_max: int = Field(64 * KIB, ge=KIB, le=MIB, description="Bytes of a schedule's message and headers.")

@@ -116,10 +116,10 @@ class UniqueKeysChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class FlowTaskAdded(msgspec.Struct, frozen=True, gc=False):
-    """The leader has a new task: to release a final job once its steps have ended, or to cancel a flow's steps."""
+    """The leader has a new `FlowTaskRow`."""
 
     key: bytes
-    """The key of the task's row."""
+    is_cancellation: bool
 
 
 class FlowsAdvanced(msgspec.Struct, frozen=True, gc=False):

@@ -120,6 +120,8 @@ class JobLookup(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     published_ms: int | None = None
     forwarded_by: tuple[str, str] | None = None
     first_job: tuple[str, str] | None = None
+    unique_key: str | None = None
+    """The unique key that the job's kept outcome records."""
     priority: str
     """Name of the level."""
     level: int

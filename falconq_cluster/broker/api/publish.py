@@ -168,7 +168,9 @@ class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True):
     sources: Sequence[int] = ()
     """For each message, the index in `lease_ids` of the job that forwards it. Empty means all those jobs together."""
     final: PublishBatch | None = None
-    """An atomic batch with only the final job, which becomes due once the jobs in `results` have ended."""
+    """An atomic batch with only the final job, which becomes due once the jobs in `results` have succeeded."""
+    despite_failures: bool = False
+    """Whether the final job becomes due after failures too."""
 
 
 class Published(msgspec.Struct, frozen=True, gc=False):

@@ -58,6 +58,7 @@ def report(engine: BrokerEngine, request: LookupRequest, job: JobView | None) ->
         partition_key=job.facts.key if body is None else body.key,
         published_ms=job.facts.published_ms or shown.timestamp_ms,
         forwarded_by=job.facts.forwarded_by,
+        unique_key=job.facts.unique_key,
         first_job=None if (first := job.facts.first) is None else (first.topic, first.id),
         expires_ms=(job.expires_ms if view is None else view.expires_ms) or None,
         keep_outcome_ms=job.keep_ms,
@@ -85,7 +86,7 @@ def consumer_not_found(request: LookupRequest) -> FalconQError:
 def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> JobLookup:
     """Describes a delayed message, which is the same for all consumers."""
     views, name = engine.views(), view.message.id
-    job = JobReport(JobState(consumer="", status="delayed", id=name, tries=0, due_ms=view.due_ms))
+    job = JobReport(views.jobs(engine.raft.elapsed_ms()).of_delayed(views.state.topics[topic], "", view))
     position = MessagePosition(view.message.partition, view.message.level, -1)
     shown = _explained(engine, topic, name, position, view.message, (job, DeliveryState("delayed", 0, view.due_ms)))
     keep_ms = views.messages.keep_ms(views.state.topics[topic], *map(int, name.split(".")))

@@ -27,12 +27,12 @@ from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.results import check_home
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
-from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer
+from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer, not_found
 from falconq_cluster.broker.jobs.tallies import POLL_WAIT_MS, Tallies, Tally
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
-from falconq_cluster.machine.format.job_rows import Awaited, Steps
+from falconq_cluster.machine.format.flow_rows import Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
@@ -57,7 +57,7 @@ class StepLookups:
 
     async def look_up(self, request: StepsRequest) -> JobSteps:
         """Returns steps once all have ended, or else when the wait is over."""
-        start, _ = await self._wait_for_end(request)
+        start, first = await self._wait_for_end(request)
         page = _Page(self._engine, request)
         walk = await self._walk_to(start, request)
         while not page.add_some(self._views(request.job.consumer), walk):
@@ -74,6 +74,7 @@ class StepLookups:
                     page.add_replaced(cause)
             tally.stages, tally.has_ended = whole.stages, tally.has_ended and whole.has_ended
         self._check(request, tally)
+        self._check_kept(request.job, tally, first)
         steps, following = page.finish(walk)
         return JobSteps(
             status=tally.status,
@@ -162,7 +163,14 @@ class StepLookups:
     ) -> FlowProgress:
         cancellation = self._cancellation(first)
         tally = await self._count(request.job, start, is_poll=is_poll)
+        self._check_kept(request.job, tally, first)
         return self._with_last(request, tally, self._shown(request, tally, cancellation))
+
+    def _check_kept(self, asked: LookupRequest, tally: Tally, first: JobRef) -> None:
+        """Raises: message_not_found if the flow's time is over, and its steps were forgotten before its first job."""
+        life = self._views(None).facts(first).life_of(first.number) if tally.status == "unknown" else None
+        if life is not None and 0 < life.until_ms <= self._engine.raft.elapsed_ms():
+            raise not_found(asked.topic, asked.id)
 
     def _with_last(self, request: StepsRequest, tally: Tally, shown: FlowProgress) -> FlowProgress:
         """Adds the job that has the flow's result, if the flow has succeeded and ends in one job."""
@@ -186,7 +194,7 @@ class StepLookups:
         views = self._views(None)
         if not views.flow_state(first).is_cancelled:
             return None
-        return "pending" if views.has_task(first) else "effective"
+        return "pending" if views.is_cancelling(first) else "effective"
 
     async def _wait_for_end(self, request: StepsRequest, *, is_poll: bool = False) -> tuple[Awaited, JobRef]:
         """Waits until all steps have ended, or the request's wait is over.

@@ -31,10 +31,12 @@ from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.events import Event, JobsChanged
-from falconq_cluster.machine.format.job_rows import PAGE_SIZE, Awaited, Steps
+from falconq_cluster.machine.format.flow_rows import Awaited, Steps
+from falconq_cluster.machine.format.job_rows import PAGE_SIZE
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.views.jobs import ENDED, Status
 from falconq_cluster.machine.views.steps import Branch, Followed, Seen, Stack, StepViews, Walk
+from falconq_cluster.machine.views.waiting_steps import BLOCKED
 
 SEGMENT_WORK = 250
 BURST_MS = 30_000
@@ -63,6 +65,8 @@ class Tally:
     rank: int = 0
     has_replaced_steps: bool = False
     """Whether a step has steps of an earlier run. They are not listed, but the flow lasts while one can run."""
+    has_blocked_job: bool = False
+    """Whether it has a blocked final job, which a retry of any step revives without an event for its page."""
     last_count: int = 0
     last: Branch | None = None
     """The position of one of the `last_count` steps whose results are the flow's."""
@@ -80,6 +84,7 @@ class Tally:
             old.dead + count * (status == "dead"),
         )
         self.has_ended &= seen.has_ended
+        self.has_blocked_job |= seen.state.reason is BLOCKED
         self.has_replaced_steps |= bool(seen.replaced)
         if seen.is_last:
             self.last_count, self.last = self.last_count + count, self.last or replace(seen.branch)
@@ -265,6 +270,7 @@ class Tallies:
             segment = segments[at]
             if (
                 segment.is_outdated
+                or segment.tally.has_blocked_job
                 or not (is_pending or segment.tally.status in ENDED)
                 or (segment.shared and not followed.keys().isdisjoint(segment.shared))
             ):

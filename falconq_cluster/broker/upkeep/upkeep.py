@@ -97,8 +97,7 @@ class Upkeep:
                 continue  # Fast path: most events don't concern upkeep, and `match` would try every case.
             match event:
                 case JobsChanged():
-                    if self._flows.watched:
-                        self._flows.changed(event)
+                    self._flows.changed(event)
                 case Erased():
                     self.retention.erased(event.count, keeps_up=event.keeps_up)
                     self._count_trimmed(event)
@@ -126,7 +125,7 @@ class Upkeep:
                 case DelayedReleased():
                     self._delayed.applied()
                 case FlowTaskAdded():
-                    self._flows.added(event.key)
+                    self._flows.added(event)
                 case FlowsAdvanced():
                     self._flows.applied()
                 case DirectoryChanged():

@@ -10,8 +10,10 @@ import msgspec
 from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.rendering.workers import WorkerAnswer, shown_worker
+from falconq_cluster.machine.operations.delayed.waiting import NEVER_MS
 from falconq_cluster.machine.views.jobs import ENDED, ORDER, Forwarded, JobState
 from falconq_cluster.machine.views.pauses import PauseView
+from falconq_cluster.machine.views.waiting_steps import Awaits
 from falconq_cluster.times import rfc3339
 
 
@@ -48,6 +50,11 @@ class ForwardedAnswer(msgspec.Struct, frozen=True):
     ids: Annotated[list[str], describe("Their ids in that topic, in the order of the forward.")]
 
 
+ShownAwaits = Annotated[
+    Awaits | None, describe("It is `steps` for a final job that waits for its steps, and so has no due time.")
+]
+
+
 class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """What has become of a job."""
 
@@ -63,7 +70,8 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ]
     error: Annotated[str | None, describe("The last error that a worker has reported.")]
     traceback: Annotated[str | None, describe("The end of that error's traceback.")]
-    reason: Annotated[str | None, describe("Why the job is `dead`, or why a step is `unknown`.")]
+    reason: Annotated[str | None, describe("Why the job is `dead`, a step is `unknown`, or a final job is `skipped`.")]
+    awaits: ShownAwaits
     lease_expired: Annotated[bool, describe("Whether it is `retrying` or `dead` because its lease ran out.")]
     started_at: Annotated[
         str | None, describe("When its `running` or last delivery began, if that is known.", format="date-time")
@@ -74,7 +82,11 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     earlier_error: Annotated[str | None, describe("The last error of a job that is `acked` since.")]
     cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")]
     abandoned: Annotated[
-        bool, describe("Whether it is `skipped` because its consumer was moved past it or deleted. That is no success.")
+        bool,
+        describe(
+            "Whether it is `skipped` because its consumer was moved past it or deleted, or because it is a final job "
+            "after a failed step. That is no success."
+        ),
     ]
     forwarded: Annotated[ForwardedAnswer | None, describe("The jobs that an `acked` job has forwarded, if it is kept.")]
     final_job: Annotated[JobAddressAnswer | None, describe("The final job that its forward has named.")]
@@ -115,6 +127,7 @@ def job_fields(
         "error": state.error or None,
         "traceback": state.traceback or None,
         "reason": state.reason or None,
+        "awaits": state.awaits,
         "lease_expired": state.is_lease_expired,
         "started_at": shown_time(state.started_ms),
         "running_ms": state.running_ms,
@@ -151,17 +164,18 @@ def duration_ms(state: JobState) -> int | None:
 
 _FOR_PUBLISHER = (
     *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "forwarded"),
-    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor"),
+    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor", "awaits"),
 )
 """The fields that a token without the role `consume` may see. Errors and reasons are hidden: they quote messages."""
 
 
 def for_publisher(job: JobReport) -> JobReport:
     """Keeps only what a token without the role `consume` may learn."""
-    reason = job.state.reason if job.state.status == "unknown" else ""  # The node writes this reason, not a worker.
+    # The node writes these reasons, not a worker.
+    reason = job.state.reason if job.state.status in ("unknown", "skipped") else ""
     state = JobState(consumer="", reason=reason, **{name: getattr(job.state, name) for name in _FOR_PUBLISHER})
     return JobReport(state, job.result, job.result_error)
 
 
 def shown_time(time_ms: int | None) -> str | None:
-    return rfc3339(time_ms) if time_ms else None
+    return rfc3339(time_ms) if time_ms and time_ms < NEVER_MS else None

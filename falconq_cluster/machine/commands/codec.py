@@ -73,7 +73,7 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged, RedriveInOrder, RedrivenInOrder
-from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps
+from falconq_cluster.machine.commands.flows import AdvanceFlowLives, AdvanceFlows, CancelFlow, ForwardFlow, ForwardSteps
 from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
@@ -128,6 +128,7 @@ ClientOperation = (
     | AckAndAppendKept
     | ForwardJobs
     | ForwardSteps
+    | ForwardFlow
     | CancelFlow
     | RetryJobs
     | GiveUpJobs
@@ -163,6 +164,7 @@ NodeOperation = (
     | RunDueSchedules
     | RewindSchedules
     | AdvanceFlows
+    | AdvanceFlowLives
     | Expire
     | ReleaseDelayed
     | WithinCapacity

@@ -12,6 +12,7 @@ import msgspec
 
 from falconq_cluster.machine.commands.deliver import WorkerName
 from falconq_cluster.machine.commands.flows import JobRef
+from falconq_cluster.machine.format.flow_rows import NO_LINKS, Awaited, Flow, FlowLife, FlowState, Links, Steps
 from falconq_cluster.machine.format.rows import Row, decode_row
 from falconq_cluster.machine.times import DurationMs, ElapsedMs, ElapsedMsOrZero, LogTimeMs
 
@@ -156,43 +157,6 @@ class EndsRow(Row, frozen=True):
     ends: list[End] = msgspec.field(default_factory=list)
 
 
-class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What each step stores about its flow."""
-
-    first: JobRef
-    """The job that began the flow, by the id that its publish returned."""
-    keep_ms: DurationMs
-    """The first job's outcome was to be kept for this long, which is also the longest wait of a final job."""
-    final: JobRef | None = None
-    """The outermost final job that waits for this step. A final job for which no other one waits names itself."""
-    is_cancelled: bool = False
-    """A copy of `FlowState.is_cancelled`, which the leader makes because a step may outlast the first job."""
-
-
-class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What is stored with the first job of a flow, once that has a final job or is cancelled."""
-
-    keep_ms: DurationMs = 0
-    """It is 0 until the flow gets its first final job, and then `Flow.keep_ms`."""
-    step_count: int = 0
-    """The number of steps that were forwarded since the flow got its first final job."""
-    revision: int = 0
-    """This rises when a step that had ended is redriven."""
-    is_cancelled: bool = False
-    final: JobRef | None = None
-    """The latest final job for which no other one waits."""
-    has_parallel_finals: bool = False
-    """Whether `final` has ever replaced one that could still run, so that its end need not be the flow's."""
-
-
-class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The steps for which a final job or a caller waits."""
-
-    steps: Steps | None
-    order: tuple[int, ...]
-    """The indexes in `steps` of those that are awaited, in the order of their forward. Empty means all, by id."""
-
-
 class FactsRow(Row, frozen=False):  # type: ignore[misc]
     """Facts about the jobs of one page of 64 ids, such as their keys and flows.
 
@@ -215,6 +179,19 @@ class FactsRow(Row, frozen=False):  # type: ignore[misc]
 
     They are stored here because the job that forwarded them may be deleted first.
     """
+    lives: tuple[tuple[int, FlowLife], ...] = ()
+    joints: tuple[tuple[int, JobRef], ...] = ()
+    """Each has a bitmap of positions in the page, and the nearest final job that waits for those messages.
+
+    It is left out if that is their `Flow.final`.
+    """
+    unique_keys: tuple[tuple[int, str], ...] = ()
+
+    def life_of(self, number: int) -> FlowLife | None:
+        return next((life for member, life in self.lives if member == number % PAGE_SIZE), None)
+
+    def joint_of(self, number: int) -> JobRef | None:
+        return next((final for members, final in self.joints if members >> number % PAGE_SIZE & 1), None)
 
     def source_of(self, number: int) -> tuple[str, str] | None:
         return next(((topic, job) for members, topic, job in self.sources if members >> number % PAGE_SIZE & 1), None)
@@ -251,46 +228,6 @@ class TriesRow(Row, frozen=False):  # type: ignore[misc]
 
     def of(self, number: int) -> Try | None:
         return next((each for each in self.tries if each.members >> number % PAGE_SIZE & 1), None)
-
-
-class Steps(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The messages that a job has forwarded, which have successive ids."""
-
-    topic: str
-    topic_number: int
-    """The topic's `receipt_number`, which tells it from other topics that have had its name, and survives a move."""
-    log_index: int
-    number: int
-    count: int
-
-    @classmethod
-    def of(cls, job: JobRef) -> Steps:
-        return cls(job.topic, job.topic_number, job.log_index, job.number, 1)
-
-    def job(self, place: int) -> JobRef:
-        return JobRef(self.topic, self.topic_number, self.log_index, self.number + place)
-
-
-class Links(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a forward stores beside the ids of its steps: their order, and its final job."""
-
-    order: tuple[int, ...] = ()
-    """The indexes in `Steps` of this job's own steps, in the order of the forward. Empty means all, in order of id."""
-    final: JobRef | None = None
-    is_shared: bool = False
-    """Whether the forward acknowledged several jobs, without saying which of them each step came from."""
-
-
-NO_LINKS = Links()
-
-
-class FlowTaskRow(Row, frozen=True):
-    """Work for the leader. It releases a final job once its steps have ended, or cancels the steps of a first job."""
-
-    job: JobRef
-    first: JobRef
-    awaited: Steps | None
-    """The steps before a final job. It is None for a cancellation."""
 
 
 class NotesRow(Row, frozen=True):

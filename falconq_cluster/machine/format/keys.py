@@ -14,7 +14,7 @@ from enum import IntEnum
 from hashlib import blake2b
 from typing import NamedTuple
 
-from falconq_cluster.machine.format import job_rows, rows
+from falconq_cluster.machine.format import flow_rows, job_rows, rows
 from falconq_cluster.machine.format.rows import DueRetry, ExpiringRetry, Timer
 from falconq_cluster.machine.format.tables import Owner, Room, Size, Table, new_table, whole_pair
 
@@ -215,9 +215,9 @@ UNIQUE = _table(
     0x4D, "unique key", Owner.TOPIC, "key", job_rows.UniqueRow, since=11, room=Room.OUTCOMES, size=job_rows.unique_size
 )
 FLOW_TASK = _table(
-    0x4E, "task of a flow", Owner.TOPIC, "index:Q number:I", job_rows.FlowTaskRow, since=12, room=Room.OVERHEAD
+    0x4E, "task of a flow", Owner.TOPIC, "index:Q number:I", flow_rows.FlowTaskRow, since=12, room=Room.OVERHEAD
 )
-"""There is one for each final job that waits, and for each cancellation that has not reached all steps."""
+"""There is one for each final job that waits, and for each flow that is not over or is being cancelled."""
 SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9, room=Room.OVERHEAD)
 SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9, room=Room.OVERHEAD)
 DEDUPE = _table(

@@ -101,8 +101,9 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
     """
     count, key = 0, keys.job_key(keys.JOB_FACTS, topic.number, *page)
     facts = tx.job_pages.read(key, FactsRow)
-    # `facts.awaited` needs no check: only a final job has an item there, and it is in `facts.flows` too.
-    if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states:
+    # `facts.awaited` needs no check: only a final job has an item there, and it is in `facts.flows` too. Likewise,
+    # `joints` goes with `flows`, and `lives` with `flow_states`.
+    if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states or facts.unique_keys:
         facts, count = tx.job_pages.change(key, FactsRow), 1
         facts.keys = [each for each in facts.keys if not members >> each[0] & 1]
         facts.job_ids = [each for each in facts.job_ids if not members >> each[0] & 1]
@@ -110,6 +111,9 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
         facts.flows = tuple((rest, flow) for own, flow in facts.flows if (rest := own & ~members))
         facts.flow_states = tuple(each for each in facts.flow_states if not members >> each[0] & 1)
         facts.awaited = tuple(each for each in facts.awaited if not members >> each[0] & 1)
+        facts.lives = tuple(each for each in facts.lives if not members >> each[0] & 1)
+        facts.joints = tuple((rest, final) for own, final in facts.joints if (rest := own & ~members))
+        facts.unique_keys = tuple(each for each in facts.unique_keys if not members >> each[0] & 1)
     for key in islice(tx.reader.scan_keys(*keys.job_range(keys.JOB_ENDS, topic.number, *page)), _CONSUMERS_MAX):
         ends, count = tx.job_pages.change(key, EndsRow).ends, count + 1
         ends[:] = [replace(each, members=rest) for each in ends if (rest := each.members & ~members)]

@@ -134,9 +134,8 @@ class JobListScan:
             self.scanned_count += 1
             self._cost += JOB_COST + BATCH_COST + _size_of(message) // BYTES_PER_COST
             if self._wanted.key in (None, message.key):
-                self._add(
-                    ListedJob(message, replace(self._undelivered_state(message), status="delayed", due_ms=view.due_ms))
-                )
+                self._cost += BATCH_COST if self._topic.has_flow_jobs else 0
+                self._add(ListedJob(message, self._views.of_delayed(self._topic, self._consumer.name, view)))
             first, _, second = message.id.partition(".")
             yield int(first), int(second) + 1
 

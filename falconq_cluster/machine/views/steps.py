@@ -27,17 +27,16 @@ from falconq_cluster.machine.delivery.flows import NO_STATE, facts_key, task_key
 from falconq_cluster.machine.delivery.starts import starts_of
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.flow_rows import FlowState, FlowTaskRow, Steps
 from falconq_cluster.machine.format.job_rows import (
     PAGE_BITS,
     PAGE_SIZE,
     Ending,
     EndsRow,
     FactsRow,
-    FlowState,
     JobsRow,
     NotesRow,
     Removal,
-    Steps,
     TriesRow,
 )
 from falconq_cluster.machine.format.rows import Row, decode_row
@@ -56,7 +55,7 @@ from falconq_cluster.machine.views.jobs import (
     overall_state,
     rank_of,
 )
-from falconq_cluster.machine.views.messages import kept_run
+from falconq_cluster.machine.views.waiting_steps import facts_of
 
 WORK_MAX = 1000
 """A walk through steps does at most this much work in one iteration of the event loop, which takes about 5 ms."""
@@ -65,7 +64,7 @@ _FOLLOWED_MAX = 1000
 """A walk remembers this many forwards, so that it visits the steps of a forward only once if several jobs share it."""
 _MOVED = "its topic has moved to another shard than the first step's, so look this step up by its own topic and id"
 _DELETED = "its topic was deleted"
-_FORGOTTEN = "its keepOutcomeMs is over, which counts from the end of each step, or its outcome was deleted"
+_FORGOTTEN = "its keepOutcomeMs is over, or its outcome was deleted"
 RowT = TypeVar("RowT", bound=Row)
 
 Path = tuple[tuple[int, int], ...]
@@ -251,7 +250,7 @@ class StepViews:
     def __init__(self, jobs: JobViews, consumer: str | None = None) -> None:
         self._jobs, self._consumer = jobs, consumer
         self._state, self._reader = jobs.machine.state, jobs.machine.reader
-        self.log_time_ms, self.version = jobs.passed_ms, jobs.machine.cluster.version
+        self.log_time_ms = jobs.passed_ms
         self.work = 0
         self.may_guess = False
         """Whether a step without a recorded end may be reported as waiting without a lookup.
@@ -264,18 +263,16 @@ class StepViews:
         self._checked_marks: dict[tuple[int, int, int, JobRef], None] = {}
         self._has_succeeded: dict[JobRef, bool] = {}
 
+    def facts(self, job: JobRef) -> FactsRow:
+        return facts_of(self._state, self._reader, job)
+
     def flow_state(self, first: JobRef) -> FlowState:
+        return self.facts(first).state_of(first.number) or NO_STATE
+
+    def is_cancelling(self, first: JobRef) -> bool:
         topic = topic_of(self._state, first)
-        facts = None if topic is None else self._row(facts_key(topic, first.log_index, first.number), FactsRow)
-        return (facts and facts.state_of(first.number)) or NO_STATE
-
-    def is_kept(self, job: JobRef) -> bool:
-        topic = topic_of(self._state, job)
-        return topic is not None and kept_run(self._reader, topic, job.log_index, job.number) is not None
-
-    def has_task(self, job: JobRef) -> bool:
-        topic = topic_of(self._state, job)
-        return topic is not None and self._reader.get(task_key(topic, job)) is not None
+        task = None if topic is None else self._row(task_key(topic, first), FlowTaskRow)
+        return task is not None and task.is_cancellation
 
     def unmarked(self, seen: Seen, first: JobRef) -> Iterator[JobRef]:
         """Yields one of these steps for each page that does not say yet that the flow of `first` is cancelled."""

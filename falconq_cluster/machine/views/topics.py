@@ -18,7 +18,7 @@ from falconq_cluster.machine.delivery.rates import next_allowed_ms, total_allowe
 from falconq_cluster.machine.delivery.retries import due_retry_count, next_return_ms
 from falconq_cluster.machine.delivery.retry_index import has_unsorted
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import FlowTaskRow
+from falconq_cluster.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import TokenRow, decode_row

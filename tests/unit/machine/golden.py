@@ -10,7 +10,7 @@ from falconq_cluster.machine.commands.deliver import Pull, Range, WorkerName
 from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
-from falconq_cluster.machine.format import job_rows, rows
+from falconq_cluster.machine.format import flow_rows, job_rows, rows
 from falconq_cluster.machine.stored_settings import Rate, TopicConfig
 
 EVERYTHING = Command(
@@ -166,21 +166,21 @@ ROWS = [
     (
         job_rows.FactsRow(
             7,
-            flows=((3, job_rows.Flow(_JOB, 6, _JOB, True)),),
-            flow_states=((1, job_rows.FlowState(6, 2, 1, True, _JOB, True)),),
-            awaited=((0, job_rows.Awaited(None, (1, 0))),),
+            flows=((3, flow_rows.Flow(_JOB, 6, _JOB, True)),),
+            flow_states=((1, flow_rows.FlowState(6, 2, 1, True, _JOB, True)),),
+            awaited=((0, flow_rows.Awaited(None, (1, 0))),),
         ),
         "0197079090909192039494a1740907020694a174090702c391920196060201c394a174090702c391920092c0920100",
     ),
     (
-        job_rows.NotesRow(steps=job_rows.Steps.of(_JOB), links=job_rows.Links((1, 0), _JOB, True)),
+        job_rows.NotesRow(steps=flow_rows.Steps.of(_JOB), links=flow_rows.Links((1, 0), _JOB, True)),
         "0196a0a0c40095a17409070201c39392010094a174090702c3",
     ),
-    (job_rows.FlowTaskRow(_JOB, _JOB, job_rows.Steps.of(_JOB)), "019394a17409070294a17409070295a17409070201"),
+    (flow_rows.FlowTaskRow(_JOB, _JOB, flow_rows.Steps.of(_JOB)), "019394a17409070294a17409070295a17409070201"),
     (rows.KeyUsageRow(1, 2), "01920102"),
     (rows.KeyUsageRow(1, 2, rows.Pause(3, "r", "k")), "019301029303a172a16b"),
     (job_rows.UniqueRow(1, 2, 3, -1, 5, 6, 7, 8, (9, 1, 2, 3, 4)), "0199010203ff05060708950901020304"),
-    (job_rows.NotesRow("e", "t", b"5", job_rows.Steps("t", 1, 2, 3, 4)), "0194a165a174c4013595a17401020304"),
+    (job_rows.NotesRow("e", "t", b"5", flow_rows.Steps("t", 1, 2, 3, 4)), "0194a165a174c4013595a17401020304"),
     (
         job_rows.DeadRow(_STORED, 1, 2, 3, 4, "", "", "", "", 0, _STORED, 6, None, False, True, True, True, b"5"),
         "01dc001295070201000901020304a0a0a0a00095070201000906c0c2c3c3c3c40135",

@@ -43,11 +43,14 @@ Each takes less than 100 ms for this many. The limits on the entry's bytes and r
 Message = Annotated[msgspec.Raw, describe("", **reference(PublishBody))]
 
 
-class FinalJobBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """A job that is due once all steps of the forward have ended, and at the latest at the flow's deadline."""
+class FinalJobBody(msgspec.Struct, rename="camel", forbid_unknown_fields=True, frozen=True):
+    """A job that is due once all steps of the forward have succeeded."""
 
     topic: Annotated[str, describe("Topic to publish it to.")]
     job: Annotated[msgspec.Raw, describe("Its message, without a delay or `expiresAt`.", **reference(PublishBody))]
+    despite_failures: Annotated[bool, describe("Whether it is due once all steps have ended, even with failures.")] = (
+        False
+    )
 
 
 class ForwardBody(msgspec.Struct, rename="camel", forbid_unknown_fields=True, frozen=True):
@@ -68,7 +71,8 @@ class ForwardBody(msgspec.Struct, rename="camel", forbid_unknown_fields=True, fr
         describe("For each message, the position in `ack` of the job whose step it is; default: all jobs share it."),
     ] = None
     final_job: Annotated[
-        FinalJobBody | None, describe("The final job. `ack` must be one lease, of a job with `keepOutcomeMs`.")
+        FinalJobBody | None,
+        describe("The final job. `ack` must be one lease. If that job's outcome was not kept, it now is, for a day."),
     ] = None
 
 
@@ -119,7 +123,13 @@ class ForwardRoutes(Routes):
         final = None if body.final_job is None else await self._final(request, body.final_job)
         await self._wait_min_index(request)
         forward = ForwardRequest(
-            topic=topic, consumer=consumer, lease_ids=body.ack, results=batch, sources=body.sources or (), final=final
+            topic=topic,
+            consumer=consumer,
+            lease_ids=body.ack,
+            results=batch,
+            sources=body.sources or (),
+            final=final,
+            despite_failures=body.final_job is not None and body.final_job.despite_failures,
         )
         result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
         first = result.ranges[0].first

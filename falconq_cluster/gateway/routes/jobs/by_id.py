@@ -134,7 +134,7 @@ class ExplainedMessageAnswer(JobFields, frozen=True, rename="camel"):
     first_job: Annotated[JobAddressAnswer | None, describe("The first job of its flow, if it is a step of one flow.")]
     headers: Headers
     partition_key: Annotated[str | None, describe("Key that determined its partition. A kept outcome keeps it.")]
-    unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish; null if `hasMessage` is false.")]
+    unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish. A kept outcome keeps it.")]
     state: Annotated[str, describe("Delivery state for the requested consumer, or for all together.", enum=STATES)]
     ahead: Annotated[
         int | None, describe("Number of messages before this one or its redrive; null unless `ready` and counted.")
@@ -199,7 +199,7 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         timestamp=shown_time(message.timestamp_ms),
         headers=msgspec.Raw(message.headers or b"null"),
         partition_key=message.partition_key,
-        unique_key=read_headers(message.headers).get(UNIQUE_KEY),
+        unique_key=read_headers(message.headers).get(UNIQUE_KEY, message.unique_key),
         state=message.delivery.state,
         ahead=message.delivery.wait.ahead,
         waits_for=message.delivery.wait.waits_for,

@@ -35,7 +35,7 @@ from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.flows import FlowSummaryAnswer, flow_fields
-from falconq_cluster.gateway.rendering.jobs import duration_ms, shown_time
+from falconq_cluster.gateway.rendering.jobs import ShownAwaits, duration_ms, shown_time
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page
@@ -52,6 +52,7 @@ from falconq_cluster.gateway.routes.jobs.selections import (
     selection_of,
 )
 from falconq_cluster.gateway.routes.jobs.steps import reader_check
+from falconq_cluster.machine.format.records import UNIQUE_KEY, read_headers
 from falconq_cluster.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX, job_id_of
 from falconq_cluster.machine.views.job_lists import ListedJob, LiveStatus
 from falconq_cluster.times import rfc3339
@@ -94,13 +95,15 @@ class ListedJobAnswer(msgspec.Struct, frozen=True, kw_only=True, rename="camel")
     ]
     tries: Annotated[int | None, describe("Number of deliveries to the consumer.")]
     error: Annotated[str | None, describe("The last error that a worker gave.")]
-    reason: Annotated[str | None, describe("Why it is dead.")]
+    reason: Annotated[str | None, describe("Why it is dead, or why a final job can't become due.")]
     next_try_at: Annotated[str | None, describe("When it is due.", format="date-time")]
     started_at: Annotated[str | None, describe("When its worker got it.", format="date-time")]
     running_ms: Annotated[int | None, describe("Time since then, in ms, while it is running.")]
     worker: Annotated[WorkerAnswer | None, describe("Its worker, if that has named itself.")]
     died_at: Annotated[str | None, describe("When it became a dead letter.", format="date-time")]
     dead_letter: Annotated[StoredDeadLetterAnswer | None, describe("Its dead letter.")]
+    awaits: ShownAwaits = None
+    unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish.")] = None
     ended_at: Annotated[str | None, describe("When it was `acked`.", format="date-time")] = None
     duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")] = None
     cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")] = False
@@ -296,7 +299,9 @@ class JobRoutes(Routes):
             published_at=shown_time(job.facts.published_ms or message.timestamp_ms),
             tries=state.tries,
             error=state.error or state.earlier_error or None,
-            reason=None,
+            reason=state.reason or None,
+            awaits=state.awaits,
+            unique_key=read_headers(message.headers).get(UNIQUE_KEY, job.facts.unique_key),
             next_try_at=shown_time(state.due_ms),
             started_at=shown_time(state.started_ms),
             running_ms=state.running_ms,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.delivery.flows import facts_key, is_in_cancelled_flow, state_of
+from falconq_cluster.machine.delivery.flows import facts_key, is_in_cancelled_flow, note_awaited_job, state_of
 from falconq_cluster.machine.delivery.outcomes import pages_of, runs_at
 from falconq_cluster.machine.delivery.queue import Taken
 from falconq_cluster.machine.events import LeftUndone
@@ -38,11 +38,21 @@ def _in_cancelled_flows(tx: Transaction, topic: TopicState, taken: Taken) -> Ite
         for run, skipped, count in runs_at(tx, topic, each.partition, each.offset, each.count):
             for _, first, own_count in pages_of(run.number + skipped, count):
                 facts = tx.job_pages.read(facts_key(topic, run.log_index, first), FactsRow)
-                if not _may_have_cancelled(tx, facts, (1 << own_count) - 1 << first % PAGE_SIZE):
+                members = (1 << own_count) - 1 << first % PAGE_SIZE
+                if tx.keeps_flows:
+                    _renew_awaited(tx, topic, facts, members)
+                if not _may_have_cancelled(tx, facts, members):
                     continue
                 for number in range(first, first + own_count):
                     if is_in_cancelled_flow(tx, topic, run.log_index, number):
                         yield each.partition, run.offset + number - run.number
+
+
+def _renew_awaited(tx: Transaction, topic: TopicState, facts: FactsRow, members: int) -> None:
+    """A step may wait for longer than its forward has marked the topic as awaited, so its delivery renews that mark."""
+    for own, flow in facts.flows:
+        if own & members and flow.final is not None and not topic.is_awaited(tx.elapsed_ms + flow.keep_ms):
+            note_awaited_job(tx, topic, flow)
 
 
 def _may_have_cancelled(tx: Transaction, facts: FactsRow, members: int) -> bool:

@@ -9,7 +9,7 @@ from falconq_cluster.machine.commands.consumers import Expire, Redrive
 from falconq_cluster.machine.commands.deliver import SettleKind
 from falconq_cluster.machine.commands.flows import AdvanceFlows, ForwardSteps
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import FlowTaskRow
+from falconq_cluster.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import decode_row
 from tests.unit.machine.dead_topics import NONCE, lease, settle

@@ -25,7 +25,8 @@ from falconq_cluster.machine.delivery.facts import REPLACED_MAX
 from falconq_cluster.machine.delivery.flows import task_key
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, JobsRow, Steps
+from falconq_cluster.machine.format.flow_rows import Steps
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, JobsRow
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.transaction import index_of

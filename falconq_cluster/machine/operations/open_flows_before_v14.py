@@ -1,18 +1,39 @@
-"""Finds the jobs whose flow has a final job that may still run, so that `DeleteOutcomes` spares them (P33)."""
+"""How cluster versions 12 and 13 keep the jobs that a final job needs, which stored journals still replay (P33).
+
+A final job is due at a deadline, and its steps are kept for twice as long. `DeleteOutcomes` spares the jobs of a flow
+whose final job may still run.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.delivery.flows import facts_key, state_of, topic_of
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.flow_rows import FlowState
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, DeadRow, Ending, EndsRow, FactsRow, JobsRow
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.dead_letters.history import may_have_letter
 from falconq_cluster.machine.state.state import TopicState
+from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 from falconq_cluster.machine.transaction import Transaction
 
 _READS_MAX = 32
 """A final job with so many consumers or redrives that it needs more reads than this is taken to be unfinished."""
+
+
+def outlasting_deadline_ms(states: Iterable[FlowState]) -> int:
+    """Returns for how long new steps of these flows are kept at least."""
+    return min(2 * max((each.keep_ms for each in states), default=0), KEEP_MS_MAX)
+
+
+def with_final(tx: Transaction, state: FlowState, final: JobRef) -> FlowState:
+    """Returns the state of a flow that has got another outermost final job."""
+    is_parallel = state.has_parallel_finals or (state.final is not None and _may_run(tx, state.final))
+    return replace(state, final=final, has_parallel_finals=is_parallel)
 
 
 def in_open_flows(
@@ -35,12 +56,12 @@ def in_open_flows(
         if state.has_parallel_finals and not is_result:
             spared |= own & members
     for own, final in [(own, flow.final) for own, flow in flows] + [(own, state.final) for own, state in states]:
-        if own & members & ~spared and final is not None and may_run(tx, final):
+        if own & members & ~spared and final is not None and _may_run(tx, final):
             spared |= own & members
     return spared, len(tx.job_pages) - pages_before
 
 
-def may_run(tx: Transaction, final: JobRef) -> bool:
+def _may_run(tx: Transaction, final: JobRef) -> bool:
     """Whether the job has not ended for some consumer, or is dead and may be retried."""
     if (topic := topic_of(tx.state, final)) is None:
         return False
