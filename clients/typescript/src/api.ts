@@ -313,8 +313,12 @@ export interface components {
             error: string | null;
             /** @description The end of that error's traceback. */
             traceback: string | null;
-            /** @description Why the job is `dead`, or why a step is `unknown`. */
+            /** @description Why the job is `dead`, a step is `unknown`, or a final job is `skipped`. */
             reason: string | null;
+            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
+            awaits: ("answer" | "steps") | null;
+            /** @description The name of the question, while it awaits its answer. */
+            question: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
             /**
@@ -332,7 +336,7 @@ export interface components {
             earlierError: string | null;
             /** @description Whether it is `running`, and was cancelled. */
             cancelRequested: boolean;
-            /** @description Whether it is `skipped` because its consumer was moved past it or deleted. That is no success. */
+            /** @description Whether it is `skipped` because its consumer was moved past it or deleted, or because it is a final job after a failed step. That is no success. */
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
@@ -544,7 +548,7 @@ export interface components {
             } | null;
             /** @description Key that determined its partition. A kept outcome keeps it. */
             partitionKey: string | null;
-            /** @description The `uniqueKey` of its publish; null if `hasMessage` is false. */
+            /** @description The `uniqueKey` of its publish. A kept outcome keeps it. */
             uniqueKey: string | null;
             /**
              * @description Delivery state for the requested consumer, or for all together.
@@ -603,8 +607,12 @@ export interface components {
             error: string | null;
             /** @description The end of that error's traceback. */
             traceback: string | null;
-            /** @description Why the job is `dead`, or why a step is `unknown`. */
+            /** @description Why the job is `dead`, a step is `unknown`, or a final job is `skipped`. */
             reason: string | null;
+            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
+            awaits: ("answer" | "steps") | null;
+            /** @description The name of the question, while it awaits its answer. */
+            question: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
             /**
@@ -622,7 +630,7 @@ export interface components {
             earlierError: string | null;
             /** @description Whether it is `running`, and was cancelled. */
             cancelRequested: boolean;
-            /** @description Whether it is `skipped` because its consumer was moved past it or deleted. That is no success. */
+            /** @description Whether it is `skipped` because its consumer was moved past it or deleted, or because it is a final job after a failed step. That is no success. */
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;
@@ -893,7 +901,7 @@ export interface components {
             tries: number | null;
             /** @description The last error that a worker gave. */
             error: string | null;
-            /** @description Why it is dead. */
+            /** @description Why it is dead, or why a final job can't become due. */
             reason: string | null;
             /**
              * Format: date-time
@@ -916,6 +924,12 @@ export interface components {
             diedAt: string | null;
             /** @description Its dead letter. */
             deadLetter: components["schemas"]["StoredDeadLetterAnswer"] | null;
+            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
+            awaits?: ("answer" | "steps") | null;
+            /** @description The name of the question, while it awaits its answer. */
+            question?: string | null;
+            /** @description The `uniqueKey` of its publish. */
+            uniqueKey?: string | null;
             /**
              * Format: date-time
              * @description When it was `acked`.
@@ -1637,8 +1651,12 @@ export interface components {
             error: string | null;
             /** @description The end of that error's traceback. */
             traceback: string | null;
-            /** @description Why the job is `dead`, or why a step is `unknown`. */
+            /** @description Why the job is `dead`, a step is `unknown`, or a final job is `skipped`. */
             reason: string | null;
+            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
+            awaits: ("answer" | "steps") | null;
+            /** @description The name of the question, while it awaits its answer. */
+            question: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
             leaseExpired: boolean;
             /**
@@ -1656,7 +1674,7 @@ export interface components {
             earlierError: string | null;
             /** @description Whether it is `running`, and was cancelled. */
             cancelRequested: boolean;
-            /** @description Whether it is `skipped` because its consumer was moved past it or deleted. That is no success. */
+            /** @description Whether it is `skipped` because its consumer was moved past it or deleted, or because it is a final job after a failed step. That is no success. */
             abandoned: boolean;
             /** @description The jobs that an `acked` job has forwarded, if it is kept. */
             forwarded: components["schemas"]["ForwardedAnswer"] | null;

@@ -171,6 +171,8 @@ class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True):
     """An atomic batch with only the final job, which becomes due once the jobs in `results` have succeeded."""
     despite_failures: bool = False
     """Whether the final job becomes due after failures too."""
+    questions: Sequence[str] = ()
+    """For each message, the name under which it waits for an answer, or empty."""
 
 
 class Published(msgspec.Struct, frozen=True, gc=False):

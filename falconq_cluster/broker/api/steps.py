@@ -27,6 +27,16 @@ class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
     limit: int | None = None
 
 
+class AnswerRequest(msgspec.Struct, frozen=True):
+    job: LookupRequest
+    """The first job of the flow."""
+    topic: str
+    """The topic of the question's step."""
+    name: str
+    answer: str
+    """This is JSON without white space."""
+
+
 class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A job, or one that descends from it by forwards."""
 

@@ -1,4 +1,4 @@
-"""Lists, counts and cancels a kept job together with its steps (machine/views/steps.py).
+"""Lists, counts, answers and cancels a kept job together with its steps (machine/views/steps.py).
 
 Each request first catches up with the leader. It then walks through the steps in parts, and other work runs in between.
 The reported status always covers all steps, even if the response lists only some of them.
@@ -16,6 +16,7 @@ from falconq_cluster.broker.api.job_lists import SELECTION_MAX
 from falconq_cluster.broker.api.message import JobReport, LookupRequest, MessageId
 from falconq_cluster.broker.api.steps import (
     FIRST_PAGE,
+    AnswerRequest,
     Cancellation,
     DeadSteps,
     FlowProgress,
@@ -29,11 +30,14 @@ from falconq_cluster.broker.engine import BrokerEngine
 from falconq_cluster.broker.jobs.lookups import Lookups
 from falconq_cluster.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer, not_found
 from falconq_cluster.broker.jobs.tallies import POLL_WAIT_MS, Tallies, Tally
+from falconq_cluster.broker.proposals.waiters import error_of
+from falconq_cluster.broker.quotas.token_quotas import Account
 from falconq_cluster.errors import FalconQError, bad_field
 from falconq_cluster.machine.commands.base import NO_DEADLINE
-from falconq_cluster.machine.commands.flows import CancelFlow, JobRef
+from falconq_cluster.machine.commands.flows import AnswerFlow, CancelFlow, JobRef
 from falconq_cluster.machine.format.flow_rows import Awaited, Steps
 from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.machine.operations.questions import ENDED
 from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
 
@@ -151,6 +155,30 @@ class StepLookups:
                 break
             await self._waits.rest(CANCEL_POLL_MS)
         return await self._progress(request, start, first)
+
+    async def answer(self, request: AnswerRequest, account: Account | None = None) -> int:
+        """Answers a question of the job's flow, and returns the log index."""
+        asked, usage, size = request.job, None if account is None else account.usage, len(request.answer.encode())
+        start, first = await self._wait_for_end(StepsRequest(job=asked, check_topic=lambda _: None))
+        if (step_of := self._first(asked).facts.first) is not None:
+            raise bad_field("id", f"job {asked.id} is a step; name the first job of its flow, which is {step_of.id}")
+        is_early = not self._views(None).has_question(first, request.topic, request.name)
+        if usage is not None:
+            usage.check_rates()
+            if is_early:  # Only the end of a flow frees its room, so a waiting question always gets its answer.
+                usage.check_stored(size)
+        if is_early and self._cancellation(first) is None:
+            # The state machine learns of a flow's end only a moment later, and never if the job has forwarded nothing.
+            tally = await self._tallies.count(start, None)
+            is_over = tally.has_ended and tally.status != "dead"
+            if is_over and not self._views(None).has_question(first, request.topic, request.name):
+                raise error_of(ENDED)
+        named = asked.topic, first.topic_number, asked.id.log_index, asked.id.number
+        operation = AnswerFlow(NO_DEADLINE, *named, request.topic, request.name, request.answer)
+        index = await self._waits.apply(operation, asked.deadline_ms)
+        if usage is not None:
+            usage.take(1, size)
+        return index
 
     async def _count(self, asked: LookupRequest, start: Awaited, *, is_poll: bool) -> Tally:
         if not is_poll:

@@ -22,13 +22,13 @@ from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
 from falconq_cluster.gateway.parsing.raw import read_times
 from falconq_cluster.gateway.parsing.units import plain_fields
 from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
-from falconq_cluster.machine.format.records import JOB_ID, UNIQUE_KEY, read_headers, write_headers
+from falconq_cluster.machine.format.records import ANSWER, JOB_ID, UNIQUE_KEY, read_headers, write_headers
 from falconq_cluster.machine.format.sqs_messages import SYSTEM_HEADERS
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.machine.stored_settings import KEEP_MS_MAX
 
 PARTITION_KEY_CHARS_MAX = 256
-_BROKER_HEADERS = SYSTEM_HEADERS | {JOB_ID, UNIQUE_KEY}
+_BROKER_HEADERS = SYSTEM_HEADERS | {ANSWER, JOB_ID, UNIQUE_KEY}
 REPLACE_WITHIN_MS = 2**53 - 1
 """The default is longer than any job can wait, so that a waiting job can always be replaced."""
 HEADER_COUNT_MAX = 64

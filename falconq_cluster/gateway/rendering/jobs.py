@@ -51,8 +51,10 @@ class ForwardedAnswer(msgspec.Struct, frozen=True):
 
 
 ShownAwaits = Annotated[
-    Awaits | None, describe("It is `steps` for a final job that waits for its steps, and so has no due time.")
+    Awaits | None,
+    describe("It is `steps` for a final job that waits, which has no due time, and `answer` for an open question."),
 ]
+ShownQuestion = Annotated[str | None, describe("The name of the question, while it awaits its answer.")]
 
 
 class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -72,6 +74,7 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     traceback: Annotated[str | None, describe("The end of that error's traceback.")]
     reason: Annotated[str | None, describe("Why the job is `dead`, a step is `unknown`, or a final job is `skipped`.")]
     awaits: ShownAwaits
+    question: ShownQuestion
     lease_expired: Annotated[bool, describe("Whether it is `retrying` or `dead` because its lease ran out.")]
     started_at: Annotated[
         str | None, describe("When its `running` or last delivery began, if that is known.", format="date-time")
@@ -128,6 +131,7 @@ def job_fields(
         "traceback": state.traceback or None,
         "reason": state.reason or None,
         "awaits": state.awaits,
+        "question": state.question,
         "lease_expired": state.is_lease_expired,
         "started_at": shown_time(state.started_ms),
         "running_ms": state.running_ms,
@@ -164,7 +168,7 @@ def duration_ms(state: JobState) -> int | None:
 
 _FOR_PUBLISHER = (
     *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "forwarded"),
-    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor", "awaits"),
+    *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor", "awaits", "question"),
 )
 """The fields that a token without the role `consume` may see. Errors and reasons are hidden: they quote messages."""
 

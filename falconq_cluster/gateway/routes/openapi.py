@@ -150,8 +150,9 @@ def each_operation(routes: Sequence[Route]) -> Iterator[tuple[Route, str, HttpOp
 def _operation(route: Route, method: str, operation: HttpOperation) -> dict[str, object]:
     is_first = method == route.methods[0] or not isinstance(route.describes, HttpOperation)
     variables = [segment[1:-1] for segment in route.pattern.split("/") if segment.startswith("{")]
+    own_variables = {**VARIABLES, **{each.name: each for each in operation.variables}}
     parameters = [
-        *(_parameter(VARIABLES[name], "path") for name in variables),
+        *(_parameter(own_variables[name], "path") for name in variables),
         *(_parameter(parameter, "query") for parameter in operation.parameters),
         *(_alias(parameter) for parameter in operation.parameters if parameter.alias),
         *(_parameter(header, "header") for header in operation.headers),

@@ -28,6 +28,7 @@ from falconq_cluster.gateway.routes.jobs.by_id import SingleMessageRoutes
 from falconq_cluster.gateway.routes.jobs.by_keys import UniqueKeysRoutes
 from falconq_cluster.gateway.routes.jobs.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.jobs.lists import JobRoutes
+from falconq_cluster.gateway.routes.jobs.questions import QuestionRoutes
 from falconq_cluster.gateway.routes.jobs.steps import StepRoutes
 from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
@@ -59,6 +60,7 @@ def all_routes(
         SingleMessageRoutes(backend),
         UniqueKeysRoutes(backend),
         StepRoutes(backend),
+        QuestionRoutes(backend),
         DelayedRoutes(backend),
         BatchRoutes(backend),
         ConsumerRoutes(backend),

@@ -73,7 +73,14 @@ from falconq_cluster.machine.commands.deliver import (
 )
 from falconq_cluster.machine.commands.directory import DirectoryOperation
 from falconq_cluster.machine.commands.edit import EditOperation, MessageChanged, RedriveInOrder, RedrivenInOrder
-from falconq_cluster.machine.commands.flows import AdvanceFlowLives, AdvanceFlows, CancelFlow, ForwardFlow, ForwardSteps
+from falconq_cluster.machine.commands.flows import (
+    AdvanceFlowLives,
+    AdvanceFlows,
+    AnswerFlow,
+    CancelFlow,
+    ForwardFlow,
+    ForwardSteps,
+)
 from falconq_cluster.machine.commands.imports import ImportOperation
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
@@ -130,6 +137,7 @@ ClientOperation = (
     | ForwardSteps
     | ForwardFlow
     | CancelFlow
+    | AnswerFlow
     | RetryJobs
     | GiveUpJobs
     | CancelJobs

@@ -117,3 +117,10 @@ class FlowTaskRow(Row, frozen=True):
     @property
     def is_cancellation(self) -> bool:
         return self.awaited is None and not self.closes_flow
+
+
+class QuestionRow(Row, frozen=True):
+    """A question's step and its answer (machine/operations/questions.py)."""
+
+    step: JobRef | None = None
+    answer: str = ""

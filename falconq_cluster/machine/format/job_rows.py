@@ -186,6 +186,8 @@ class FactsRow(Row, frozen=False):  # type: ignore[misc]
     It is left out if that is their `Flow.final`.
     """
     unique_keys: tuple[tuple[int, str], ...] = ()
+    questions: tuple[tuple[int, str], ...] = ()
+    """The name of each step that is a question."""
 
     def life_of(self, number: int) -> FlowLife | None:
         return next((life for member, life in self.lives if member == number % PAGE_SIZE), None)

@@ -218,6 +218,16 @@ FLOW_TASK = _table(
     0x4E, "task of a flow", Owner.TOPIC, "index:Q number:I", flow_rows.FlowTaskRow, since=12, room=Room.OVERHEAD
 )
 """There is one for each final job that waits, and for each flow that is not over or is being cancelled."""
+QUESTION = _table(
+    0x4F,
+    "question of a flow",
+    Owner.TOPIC,
+    "index:Q number:I name",
+    flow_rows.QuestionRow,
+    since=14,
+    room=Room.OUTCOMES,
+)
+"""The key has the id of the flow's first job, and then the step's topic and the question's name."""
 SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9, room=Room.OVERHEAD)
 SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9, room=Room.OVERHEAD)
 DEDUPE = _table(

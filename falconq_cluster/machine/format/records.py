@@ -31,6 +31,8 @@ BINARY = b"\0"
 """Precedes the bytes of a binary message; no JSON begins with it."""
 UNIQUE_KEY = "falconq-unique-key"
 """This header has the `uniqueKey` of the message's publish. Only the gateway sets it."""
+ANSWER = "falconq-answer"
+"""This header has the JSON with which somebody has answered a question. No publisher can set it."""
 JOB_ID = "falconq-job-id"
 """In this header, a dead letter or a redriven message has the id of its publish. No publisher can set it."""
 

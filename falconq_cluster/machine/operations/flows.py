@@ -13,6 +13,7 @@ from falconq_cluster.machine.delivery.flows import (
     add_task,
     facts_key,
     flow_of_step,
+    is_job_id,
     note_flow_job,
     published_as,
     put_state,
@@ -23,7 +24,6 @@ from falconq_cluster.machine.delivery.flows import (
 )
 from falconq_cluster.machine.delivery.outcomes import announce
 from falconq_cluster.machine.events import FlowsAdvanced
-from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.flow_rows import FlowTaskRow, Phase
 from falconq_cluster.machine.format.job_rows import PAGE_BITS, FactsRow
 from falconq_cluster.machine.format.rows import encode_row
@@ -44,7 +44,7 @@ def cancel_flow(tx: Transaction, operation: CancelFlow) -> Done | Refused:
         return refused_early(tx, operation.not_after_ms, operation.topic)
     ids, name = (operation.log_index, operation.number), f"{operation.log_index}.{operation.number}"
     missing = Refused("message_not_found", f"topic {topic.name!r} keeps no outcome of job {name}")
-    if not _is_id(*ids):
+    if not is_job_id(*ids):
         return missing
     if (flow := flow_of_step(tx, topic, *ids)) is not None:
         text = f"job {name} is a step of job {flow.first.id} in topic {flow.first.topic!r}"
@@ -87,7 +87,7 @@ def advance_flows(tx: Transaction, operation: AdvanceFlows) -> None:
 def refusal_of_final_job(tx: Transaction, operation: ChangeMessage) -> Refused | None:
     """Refuses a due time for a final job that waits, because only its steps make it due."""
     topic, ids = tx.state.topics.get(operation.topic), (operation.log_index, operation.number)
-    if not tx.keeps_flows or topic is None or max(operation.delay_ms, operation.due_ms) < 0 or not _is_id(*ids):
+    if not tx.keeps_flows or topic is None or max(operation.delay_ms, operation.due_ms) < 0 or not is_job_id(*ids):
         return None
     task = task_of(tx, job := JobRef(topic.name, topic.receipt_number, *ids))
     if task is None or task.awaited is None:
@@ -165,9 +165,5 @@ def _end_wait(tx: Transaction, topic: TopicState, final: JobRef, *, is_cancelled
 
 
 def _writable_topic(tx: Transaction, job: JobRef) -> TopicState | None:
-    is_writable = misplaced(tx.state, job.topic) is None and _is_id(job.log_index, job.number)
+    is_writable = misplaced(tx.state, job.topic) is None and is_job_id(job.log_index, job.number)
     return topic_of(tx.state, job) if is_writable else None
-
-
-def _is_id(log_index: int, number: int) -> bool:
-    return 0 <= log_index <= keys.INDEX_MAX and 0 <= number <= keys.NUMBER_MAX

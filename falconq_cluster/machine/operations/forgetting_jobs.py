@@ -53,6 +53,8 @@ def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int,
         members, cost = members & ~member, cost + 1
     if not members:
         return max(keys_left - cost, 1)
+    if tx.keeps_flows and (keys_left := forget_questions(tx, topic, page, members, keys_left)) < 1:
+        return 0
     wanted, last = members, 0
     for member, key in _keys_of(tx, topic, keys.JOB_NOTES, page, members):
         # Stop only between two jobs, because a job without its notes would seem to have forwarded nothing.
@@ -70,6 +72,19 @@ def forget_members(tx: Transaction, topic: TopicState, page: Page, members: int,
     note_jobs_gone(tx, topic, members.bit_count())
     keys_left -= cost + _forget_facts(tx, topic, page, members) + 3 * SEEK_KEYS
     return max(keys_left, 1) if members == wanted else 0
+
+
+def forget_questions(tx: Transaction, topic: TopicState, page: Page, members: int, keys_left: int) -> int:
+    """Deletes the questions of the flows that begin with these jobs.
+
+    Returns the remaining budget of keys, or 0 if the budget ran out and the call must be repeated.
+    """
+    lives = tx.job_pages.read(keys.job_key(keys.JOB_FACTS, topic.number, *page), FactsRow).lives
+    for _, key in _keys_of(tx, topic, keys.QUESTION, page, members & sum(1 << member for member, _ in lives)):
+        tx.put_outcome(topic, key, None)
+        if (keys_left := keys_left - 1) < 1:
+            return 0
+    return keys_left
 
 
 def release_ended(tx: Transaction, topic: TopicState, page: Page, consumer: str, members: int) -> int:
@@ -102,7 +117,7 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
     count, key = 0, keys.job_key(keys.JOB_FACTS, topic.number, *page)
     facts = tx.job_pages.read(key, FactsRow)
     # `facts.awaited` needs no check: only a final job has an item there, and it is in `facts.flows` too. Likewise,
-    # `joints` goes with `flows`, and `lives` with `flow_states`.
+    # `joints` and `questions` go with `flows`, and `lives` with `flow_states`.
     if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states or facts.unique_keys:
         facts, count = tx.job_pages.change(key, FactsRow), 1
         facts.keys = [each for each in facts.keys if not members >> each[0] & 1]
@@ -114,6 +129,7 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
         facts.lives = tuple(each for each in facts.lives if not members >> each[0] & 1)
         facts.joints = tuple((rest, final) for own, final in facts.joints if (rest := own & ~members))
         facts.unique_keys = tuple(each for each in facts.unique_keys if not members >> each[0] & 1)
+        facts.questions = tuple(each for each in facts.questions if not members >> each[0] & 1)
     for key in islice(tx.reader.scan_keys(*keys.job_range(keys.JOB_ENDS, topic.number, *page)), _CONSUMERS_MAX):
         ends, count = tx.job_pages.change(key, EndsRow).ends, count + 1
         ends[:] = [replace(each, members=rest) for each in ends if (rest := each.members & ~members)]

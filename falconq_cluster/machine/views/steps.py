@@ -23,7 +23,7 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.flows import JobRef
-from falconq_cluster.machine.delivery.flows import NO_STATE, facts_key, task_key, topic_of
+from falconq_cluster.machine.delivery.flows import NO_STATE, facts_key, question_key, task_key, topic_of
 from falconq_cluster.machine.delivery.starts import starts_of
 from falconq_cluster.machine.events import JobsChanged
 from falconq_cluster.machine.format import keys
@@ -268,6 +268,11 @@ class StepViews:
 
     def flow_state(self, first: JobRef) -> FlowState:
         return self.facts(first).state_of(first.number) or NO_STATE
+
+    def has_question(self, first: JobRef, step_topic: str, name: str) -> bool:
+        """Whether the flow has asked this question, or has its answer."""
+        topic = topic_of(self._state, first)
+        return topic is not None and self._reader.get(question_key(topic, first, step_topic, name)) is not None
 
     def is_cancelling(self, first: JobRef) -> bool:
         topic = topic_of(self._state, first)

@@ -7,12 +7,12 @@ from typing import Literal, NamedTuple
 from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.delivery.flows import NO_STATE, facts_key, task_key, topic_of
 from falconq_cluster.machine.format.flow_rows import FlowTaskRow
-from falconq_cluster.machine.format.job_rows import FactsRow
+from falconq_cluster.machine.format.job_rows import PAGE_SIZE, FactsRow
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.storage.store import Reader
 
-Awaits = Literal["steps"]
+Awaits = Literal["steps", "answer"]
 BLOCKED = "a step before this final job has failed; the job runs once a retry of that step has succeeded"
 
 
@@ -20,6 +20,8 @@ class Awaiting(NamedTuple):
     awaits: Awaits | None = None
     is_blocked: bool = False
     """Whether it is a final job that only a retry of a failed step can make due."""
+    question: str | None = None
+    """The name of the question."""
 
 
 def facts_of(state: State, reader: Reader, job: JobRef) -> FactsRow:
@@ -36,7 +38,8 @@ def awaiting(state: State, reader: Reader, topic: TopicState, log_index: int, nu
     job = JobRef(topic.name, topic.receipt_number, log_index, number)
     value = reader.get(task_key(topic, job))
     if value is None or (task := decode_row(value, FlowTaskRow)).awaited is None:
-        return Awaiting()
+        name = dict(facts_of(state, reader, job).questions).get(number % PAGE_SIZE)
+        return Awaiting() if name is None else Awaiting("answer", question=name)
     if task.blocked_in is None:
         return Awaiting("steps")
     flow = facts_of(state, reader, task.first).state_of(task.first.number) or NO_STATE

@@ -30,8 +30,10 @@ from falconq_cluster.gateway.rendering.jobs import JobAddressAnswer
 from falconq_cluster.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.gateway.routes.base import Routes
 from falconq_cluster.gateway.routes.consuming.ack import LEASES_MAX, LeaseId
+from falconq_cluster.gateway.routes.jobs.questions import QuestionName
 from falconq_cluster.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
 from falconq_cluster.gateway.routes.publish_batch import RANGES_PER_ITERATION
+from falconq_cluster.machine.commands.flows import QUESTIONS_MAX
 
 MESSAGES_MAX = 10_000
 """A forward is one log entry, whose planning and applying cost time for each message, however small it is.
@@ -70,6 +72,13 @@ class ForwardBody(msgspec.Struct, rename="camel", forbid_unknown_fields=True, fr
         | None,
         describe("For each message, the position in `ack` of the job whose step it is; default: all jobs share it."),
     ] = None
+    questions: Annotated[
+        Annotated[list[QuestionName], msgspec.Meta(max_length=QUESTIONS_MAX)],
+        describe(
+            "For each message, the name under which it waits for an answer, which may be empty. Its `delayMs` is the "
+            "timeout. `ack` must be one lease."
+        ),
+    ] = []
     final_job: Annotated[
         FinalJobBody | None,
         describe("The final job. `ack` must be one lease. If that job's outcome was not kept, it now is, for a day."),
@@ -130,6 +139,7 @@ class ForwardRoutes(Routes):
             sources=body.sources or (),
             final=final,
             despite_failures=body.final_job is not None and body.final_job.despite_failures,
+            questions=body.questions,
         )
         result = await self._service.forward(forward, account=request.caller, deadline_ms=request.deadline_ms)
         first = result.ranges[0].first

@@ -35,7 +35,7 @@ from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.flows import FlowSummaryAnswer, flow_fields
-from falconq_cluster.gateway.rendering.jobs import ShownAwaits, duration_ms, shown_time
+from falconq_cluster.gateway.rendering.jobs import ShownAwaits, ShownQuestion, duration_ms, shown_time
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page
@@ -103,6 +103,7 @@ class ListedJobAnswer(msgspec.Struct, frozen=True, kw_only=True, rename="camel")
     died_at: Annotated[str | None, describe("When it became a dead letter.", format="date-time")]
     dead_letter: Annotated[StoredDeadLetterAnswer | None, describe("Its dead letter.")]
     awaits: ShownAwaits = None
+    question: ShownQuestion = None
     unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish.")] = None
     ended_at: Annotated[str | None, describe("When it was `acked`.", format="date-time")] = None
     duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")] = None
@@ -301,6 +302,7 @@ class JobRoutes(Routes):
             error=state.error or state.earlier_error or None,
             reason=state.reason or None,
             awaits=state.awaits,
+            question=state.question,
             unique_key=read_headers(message.headers).get(UNIQUE_KEY, job.facts.unique_key),
             next_try_at=shown_time(state.due_ms),
             started_at=shown_time(state.started_ms),

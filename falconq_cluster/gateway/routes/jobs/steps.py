@@ -14,7 +14,6 @@ import msgspec
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX
-from falconq_cluster.broker.api.message import LookupRequest
 from falconq_cluster.broker.api.response import Response
 from falconq_cluster.broker.api.steps import FIRST_PAGE, FlowProgress, JobStep, StepsRequest
 from falconq_cluster.errors import FalconQError, bad_field, quoted
@@ -43,7 +42,8 @@ from falconq_cluster.gateway.rendering.jobs import (
     shown_time,
 )
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
-from falconq_cluster.gateway.routes.jobs.by_id import PARTITION_KEY, check_may_learn, read_message_id, wait_parameter
+from falconq_cluster.gateway.routes.jobs.by_id import PARTITION_KEY, check_may_learn, wait_parameter
+from falconq_cluster.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job
 from falconq_cluster.gateway.routes.jobs.selections import FailedJobAnswer, selection_of
 from falconq_cluster.machine.views.jobs import Forwarded
 from falconq_cluster.machine.views.steps import Path
@@ -132,6 +132,7 @@ _read = partial(
     role=Role.CONSUME,
     limited_roles=(Role.PUBLISH, Role.TRACK),
     may_wait=True,
+    variables=(FIRST_JOB,),
     headers=(MIN_INDEX,),
     problems=(*_NOT_FOUND, "consumer_not_found", *PROBLEMS_OF_READS),
 )
@@ -141,7 +142,7 @@ STEPS = _read(
     has_large_responses=True,
     text="The job needs `keepOutcomeMs`, which its steps inherit. The read is linearizable. A token needs the role "
     "`consume`, `publish` or `track` for the topic of every step, and sees what that step's own lookup shows it.",
-    parameters=(CONSUMER, PARTITION_KEY, OF, MAX, AFTER),
+    parameters=(CONSUMER, PARTITION_KEY, UNIQUE_KEY, OF, MAX, AFTER),
     replies=(HttpReply(text="The steps.", body=StepsAnswer, headers=("Link",)),),
 )
 PROGRESS = _read(
@@ -152,7 +153,7 @@ PROGRESS = _read(
     "A token needs the role `track` for the "
     "job's topic, or else `consume` or `publish` for the topic of every step. For the result, it needs one of those "
     "roles for the topic of the final job.",
-    parameters=(CONSUMER, PARTITION_KEY),
+    parameters=(CONSUMER, PARTITION_KEY, UNIQUE_KEY),
     replies=(HttpReply(text="The counts.", body=FlowProgressAnswer),),
 )
 CANCEL = HttpOperation(
@@ -166,7 +167,8 @@ CANCEL = HttpOperation(
     "repeat the request while `cancellation` is `pending`. A running step is told to stop, and can still succeed. "
     "A flow that has succeeded stays as it is. "
     "The role `manage` for the topic of every step is enough too.",
-    parameters=(PARTITION_KEY,),
+    variables=(FIRST_JOB,),
+    parameters=(PARTITION_KEY, UNIQUE_KEY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The counts after the cancellation.", body=FlowProgressAnswer),),
     problems=(*_NOT_FOUND, "request_timeout", "body_too_large", "index_not_reached", *PROBLEMS_OF_WRITES),
@@ -180,7 +182,8 @@ RETRY = HttpOperation(
     text=f"The job needs `keepOutcomeMs`. One request retries up to {SELECTION_MAX} steps, each for the consumers in "
     "which it has died, so repeat it with `next` until that is null. A final job that has succeeded does not run "
     "again. A token needs the role `manage` for the topic of each dead step too.",
-    parameters=(PARTITION_KEY, AFTER),
+    variables=(FIRST_JOB,),
+    parameters=(PARTITION_KEY, UNIQUE_KEY, AFTER),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="The outcome.", body=RetriedStepsAnswer),),
     problems=(
@@ -212,7 +215,7 @@ class StepRoutes(Routes):
     async def steps(self, request: Request) -> Response:
         query, limit = request.parameters, request.parameters.number(MAX)
         asked = StepsRequest(
-            job=self._lookup(request, query.name(CONSUMER), query.number_or_default(self._wait)),
+            job=await first_job(self._service, request, query.name(CONSUMER), query.number_or_default(self._wait)),
             check_topic=partial(_check_topic, request.caller, _READERS),
             is_awaited=query.choice(OF) == "awaited",
             start=_read_path(query.text(AFTER)) or (None if limit is None else FIRST_PAGE),
@@ -228,25 +231,27 @@ class StepRoutes(Routes):
         following = None if found.following is None else _path_text(found.following)
         cause = None if found.cause is None else show(found.cause)
         shown = StepsAnswer(found.status, found.has_ended, cause, found.is_truncated, steps, following)
-        link = next_page(request, limit or MAX.most, following, CONSUMER, PARTITION_KEY, OF)
+        link = next_page(request, limit or MAX.most, following, CONSUMER, PARTITION_KEY, UNIQUE_KEY, OF)
         return Response(encode(shown), index=found.index, headers=link)
 
     async def progress(self, request: Request) -> Response:
         query = request.parameters
-        job = self._lookup(request, query.name(CONSUMER), query.number_or_default(self._wait))
+        job = await first_job(self._service, request, query.name(CONSUMER), query.number_or_default(self._wait))
         asked = StepsRequest(job=job, check_topic=reader_check(request))
         return _progress_response(request, await self._asked(request, self._service.steps.progress, asked))
 
     async def cancel(self, request: Request) -> Response:
         await refuse_body(request)
-        asked = StepsRequest(job=self._lookup(request), check_topic=_unless_tracking(request, (Role.MANAGE,)))
+        asked = StepsRequest(
+            job=await first_job(self._service, request), check_topic=_unless_tracking(request, (Role.MANAGE,))
+        )
         await self._confirm_token(request)
         return _progress_response(request, await self._asked(request, self._service.steps.cancel, asked))
 
     async def retry(self, request: Request) -> Response:
         await refuse_body(request)
         asked = StepsRequest(
-            job=self._lookup(request),
+            job=await first_job(self._service, request),
             check_topic=partial(_check_topic, request.caller, (Role.MANAGE,)),
             start=_read_path(request.parameters.text(AFTER)),
         )
@@ -261,19 +266,6 @@ class StepRoutes(Routes):
             count, index = count + result.count, result.index
         following = None if dead.following is None else _path_text(dead.following)
         return Response(encode(RetriedStepsAnswer(count, failed, following)), index=index)
-
-    @staticmethod
-    def _lookup(request: Request, consumer: str | None = None, wait_ms: int = 0) -> LookupRequest:
-        return LookupRequest(
-            topic=request.topic,
-            id=read_message_id(request.variable("id")),
-            consumer=consumer,
-            partition_key=request.parameters.text(PARTITION_KEY),
-            deadline_ms=request.deadline_ms,
-            wait_ms=wait_ms,
-            wait=request.wait,
-            token_quota=request.caller.token_quota,
-        )
 
     async def _asked(self, request: Request, ask: Callable[[StepsRequest], Awaitable[T]], asked: StepsRequest) -> T:
         await self._wait_min_index(request)

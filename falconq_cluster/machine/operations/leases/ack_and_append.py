@@ -27,7 +27,7 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
     WorkerName,
 )
-from falconq_cluster.machine.commands.flows import ForwardSteps
+from falconq_cluster.machine.commands.flows import ForwardFlow, ForwardSteps
 from falconq_cluster.machine.delivery.facts import kept_at
 from falconq_cluster.machine.format.job_rows import JobRun
 from falconq_cluster.machine.operations.append import append_many
@@ -63,7 +63,8 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
         for place, (partition, offset, _) in enumerate(operation.leases)
         for job in kept_at(tx, topic, (partition, offset, 1))
     }
-    if jobs or (isinstance(operation, ForwardSteps) and (operation.final or operation.is_only_final)):
+    asks = isinstance(operation, ForwardFlow) and operation.questions
+    if jobs or asks or (isinstance(operation, ForwardSteps) and (operation.final or operation.is_only_final)):
         return _forward_kept(tx, topic, operation, jobs)
     result = _append_steps(tx, topic, operation, kept_like(tx, operation.append, ()))
     if not isinstance(result, Refused):
@@ -74,7 +75,7 @@ def ack_and_append(tx: Transaction, operation: AckAndAppend) -> Appended | Appen
 def _forward_kept(
     tx: Transaction, topic: TopicState, operation: AckAndAppend, jobs: Mapping[int, JobRun]
 ) -> Appended | AppendedMany | Duplicate | Refused:
-    """Applies a forward with kept jobs or a final job. `jobs` has the kept jobs, by their index in the leases."""
+    """Applies a forward that concerns flows. `jobs` has the kept jobs, by their index in the leases."""
     forward = KeptForward(tx, topic, operation, jobs)
     if forward.cancelled:
         return _end_cancelled(tx, topic, operation, forward.cancelled)
