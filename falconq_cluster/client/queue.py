@@ -195,6 +195,7 @@ class Queue(Generic[Body, Result]):
         job: Job[Any],
         message: Body,
         *,
+        despite_failures: bool = False,
         keep_key: bool = False,
         keep_priority: bool = False,
         **options: Unpack[MessageOptions],
@@ -203,7 +204,9 @@ class Queue(Generic[Body, Result]):
         # A final job is due when its steps have ended, so the queue's times don't apply to it.
         new = self._new(message, options, is_forwarded=True)
         final = replace(new, delay_ms=options.get("delay_ms"), ttl_ms=options.get("ttl_ms"))
-        job.set_final_job(self.name, final, keep_key=keep_key, keep_priority=keep_priority)
+        job.set_final_job(
+            self.name, final, despite_failures=despite_failures, keep_key=keep_key, keep_priority=keep_priority
+        )
         job.__dict__["final_job"] = FinalJob(self.name, message)
 
     @overload

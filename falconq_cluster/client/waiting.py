@@ -302,8 +302,7 @@ def last_of_awaited() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
 
 
 def _too_early(step: JobInfo) -> WaitTimeout:
-    why = "because it was retried or the flow's time is over"
-    return WaitTimeout(f"{job_name(step)} is still {step.status}, {why}{_last_failure(step)}", step)
+    return WaitTimeout(f"{job_name(step)} is still {step.status}, because it was retried{_last_failure(step)}", step)
 
 
 def _error_of_end(name: str, job: JobInfo) -> JobError | None:

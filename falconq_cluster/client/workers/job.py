@@ -16,7 +16,14 @@ from msgspec.structs import astuple, force_setattr, replace
 
 from falconq_cluster.client.answers import Lease, Message
 from falconq_cluster.client.calls.building import listed
-from falconq_cluster.client.calls.messages import NewMessage, encode_message, forward_encoded, in_trace, new_message
+from falconq_cluster.client.calls.messages import (
+    NewMessage,
+    encode_final_job,
+    encode_message,
+    forward_encoded,
+    in_trace,
+    new_message,
+)
 from falconq_cluster.client.calls.queues import Completion, Progress
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.job_info import JobStep, JobSteps, Result
@@ -73,7 +80,7 @@ class JobState(TypedDict, total=False):
     encoded: list[bytes]
     """The forwarded messages as JSON."""
     final_job: FinalJob
-    encoded_final: bytes
+    encoded_final: msgspec.Raw
     queues: set[str]
     """The topics of the steps and of the final job that belong to a `Queue`, and must exist before the forward."""
     failure: Exception
@@ -128,18 +135,27 @@ class Job(Message, Generic[Body], frozen=True):
             self.__dict__["forwarded"] = before
             self.__dict__.setdefault("encoded", []).extend(encoded)
 
-    def set_final_job(self, to: str, message: Any, *, keep_key: bool = False, keep_priority: bool = False) -> None:
-        """Names a final job in the topic `to`, which runs once all steps of this job have ended, in whichever way.
+    def set_final_job(
+        self,
+        to: str,
+        message: Any,
+        *,
+        despite_failures: bool = False,
+        keep_key: bool = False,
+        keep_priority: bool = False,
+    ) -> None:
+        """Names a final job in the topic `to`, which runs once all steps of this job have succeeded.
 
         The steps are what this job forwards, and all that those forward. The final job is published together with
-        them, and reads their results with `step_results`. This job needs a kept outcome. The final job runs at the
-        latest when the `keep_outcome_ms` of the flow's first job has passed since this job's end.
+        them, and reads their results with `step_results`. A failed step holds it back until a retry of that step has
+        succeeded. With `despite_failures`, as for a report, it runs once all steps have ended, in whichever way.
         """
         _refuse_copy(self, "set_final_job")
         _refuse_queue(to, "TOTALS.set_final_job(job, message)")
         if (before := self.final_job) is not None:
             raise ValueError(f"job {self.id} already has a final job in {before.topic!r}, and can have only one")
-        [self.__dict__["encoded_final"]] = self._encoded([message], keep_key=keep_key, keep_priority=keep_priority)
+        [encoded] = self._encoded([message], keep_key=keep_key, keep_priority=keep_priority)
+        self.__dict__["encoded_final"] = encode_final_job(to, encoded, despite_failures)
         self.__dict__["final_job"] = FinalJob(to, message)
         self.__dict__.setdefault("forwarded", None)
 
@@ -164,7 +180,7 @@ class Job(Message, Generic[Body], frozen=True):
         that has forwarded others, those are yielded with its `item_index`. Errors need the role `consume` for the
         step's topic.
         If several consumers process the steps, `consumer` names the one that counts.
-        Raises: WaitTimeout at a step that has not ended, as after a retry or at the flow's deadline.
+        Raises: WaitTimeout at a step that has not ended, as after a retry.
         """
         _refuse_copy(self, "steps")
         last_of = last_of_awaited()
@@ -322,10 +338,10 @@ def targets_of(job: Job) -> list[str]:
 
 def forward_of(job: Job, topic: str, consumer: str) -> Call[Any]:
     """Returns the job's forward, with the messages as they were when the handler passed them."""
-    state, final = job.__dict__, job.final_job
+    state = job.__dict__
     messages = b"[%b]" % b",".join(state.get("encoded", ()))
-    encoded = None if final is None else (final.topic, state["encoded_final"])
-    return forward_encoded(topic, consumer, [job.lease.id], targets_of(job)[0], messages, final=encoded)
+    final = state.get("encoded_final")
+    return forward_encoded(topic, consumer, [job.lease.id], targets_of(job)[0], messages, final=final)
 
 
 def _refuse_queue(to: object, example: str) -> None:
