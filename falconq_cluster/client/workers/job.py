@@ -155,7 +155,7 @@ class Job(Message, Generic[Body], frozen=True):
         if (before := self.final_job) is not None:
             raise ValueError(f"job {self.id} already has a final job in {before.topic!r}, and can have only one")
         [encoded] = self._encoded([message], keep_key=keep_key, keep_priority=keep_priority)
-        self.__dict__["encoded_final"] = encode_final_job(to, encoded, despite_failures)
+        self.__dict__["encoded_final"] = encode_final_job(to, encoded, despite_failures=despite_failures)
         self.__dict__["final_job"] = FinalJob(to, message)
         self.__dict__.setdefault("forwarded", None)
 
