@@ -175,7 +175,6 @@ def page_rules(settings: Settings) -> PageRules:
         own_hosts=frozenset(name.lower() for name in names),
         hosts=frozenset(settings.http_hosts),
         cors_origins=frozenset(settings.cors_origins),
-        is_loopback=all(address.is_loopback for address in served),
     )
 
 

@@ -497,9 +497,14 @@ class Settings(Tuning):
             return address and (self.shard_advertise or address)
         return Address(self.peers.get(self.node_id, self.advertised_http).host, address.port)
 
+    @property
+    def requires_tokens(self) -> bool:
+        """Whether these settings turn access control on. A token that the cluster has stored does so too."""
+        return bool(self.admin_tokens or self.jwt_issuer)
+
     def _check_exposure(self) -> None:
         if not self.insecure:
-            has_tls, has_tokens = self.http_tls is not None, bool(self.admin_tokens or self.jwt_issuer)
+            has_tls, has_tokens = self.http_tls is not None, self.requires_tokens
             check_for_clients("http_address", self.http_address, has_tls=has_tls, has_tokens=has_tokens)
             check_for_clients("admin_address", self.admin_address, has_tls=has_tls, has_tokens=has_tokens)
             check_for_clients("sqs_address", self.sqs_address, has_tls=has_tls, has_tokens=has_tokens)

@@ -104,7 +104,7 @@ class Gateway:
         self._node, self._clock = node, clock
         self._metrics, self._limits = metrics, limits
         self._pages = pages
-        self._origins = self._endpoint_origins = Origins(pages)
+        self._origins = self._endpoint_origins = Origins(pages, lambda: self.access.is_on)
         self._recorder = Recorder(
             metrics=metrics,
             clock=clock,
@@ -198,7 +198,7 @@ class Gateway:
         """
         self._endpoint, self._endpoint_router = endpoint, EndpointRouter(endpoint.route, self.router)
         self._endpoint_lane = self._new_lane(self._endpoint_router)
-        self._endpoint_origins = Origins(self._pages, endpoint.response_headers)
+        self._endpoint_origins = Origins(self._pages, lambda: self.access.is_on, endpoint.response_headers)
 
     async def start_endpoint(self, address: Address) -> Address:
         """Listens for clients of the protocol that `use_endpoint` has added. Raises: OSError."""

@@ -45,6 +45,8 @@ class _Content(msgspec.Struct, frozen=True):
 
     Only those since its last report are listed.
     """
+    requires_tokens: bool = False
+    """Whether the sender's own settings turn access control on."""
 
 
 class Bulletins(Periodic):
@@ -59,12 +61,16 @@ class Bulletins(Periodic):
         report: Callable[[], ReportAnswer],
         workers: Workers,
         clock: Clock,
+        requires_tokens: bool = False,
     ) -> None:
         super().__init__(clock, REPORT_MS)
         self._history = history
         self._mailbox = mailbox
         self._send = send
         self._workers = workers
+        self._requires_tokens = requires_tokens
+        self.members_with_tokens: set[str] = set()
+        """The members whose last bulletin said that they require tokens. One that is disconnected stays here."""
         self.own_report = report
         self._reports: dict[str, tuple[ReportAnswer, int]] = {}
         """Maps each member to its last report, and the monotonic time at which that arrived."""
@@ -139,6 +145,10 @@ class Bulletins(Periodic):
     def _read(self, member: str, data: bytes) -> None:
         content = msgspec.msgpack.decode(data, type=_Content)
         self._reports[member] = content.report, self._clock.monotonic_ms()
+        if content.requires_tokens:
+            self.members_with_tokens.add(member)
+        else:
+            self.members_with_tokens.discard(member)
         if content.wants_check:
             self.on_check_wanted()
         self._workers.heard(content.pulling)
@@ -168,5 +178,14 @@ class Bulletins(Periodic):
         for member, takes_bulletins in self._mailbox.takers.items():
             if takes_bulletins:
                 sent = events.kept if member in all_events_to else new
-                content = _Content(report, digest, sent, list(pulling), list(named), wants_check, list(room_waits))
+                content = _Content(
+                    report,
+                    digest,
+                    sent,
+                    list(pulling),
+                    list(named),
+                    wants_check,
+                    list(room_waits),
+                    self._requires_tokens,
+                )
                 self._send(member, Bulletin(msgspec.msgpack.encode(content)))

@@ -80,7 +80,7 @@ class Follower:
             present=local.present_members(),
         )
         followed = await pool.call(follow, Followed, FOLLOW_MS)
-        page = followed.page
+        page, local.first_shard_requires_tokens = followed.page, followed.requires_tokens
         if self._trouble:
             log.info("directory_reached")
             self._trouble = ""

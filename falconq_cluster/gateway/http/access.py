@@ -2,7 +2,7 @@
 
 Rules:
 - Access control is on once the node has an admin token or a JWT issuer, or the cluster has a token. Until then,
-  everybody may do everything.
+  everybody may do everything, unless another member requires tokens. The node then lacks a setting, and serves nobody.
 - Secrets are compared by their SHA-256, so neither the stored state nor the response time reveals them.
 - A JSON web token is verified once and then cached for a few minutes.
 - Each request counts toward the usage of its token (`broker/quotas/token_quotas.py`).
@@ -83,11 +83,18 @@ class Access:
         """The caller for each `Authorization` value. Only valid tokens are cached."""
         self.refusals = RefusalLog()
         self.has_operators_address = False
+        self.peer_with_tokens: Callable[[], str | None] = lambda: None
+        """Returns the name of another member or shard whose settings require tokens, if there is one."""
 
     @property
     def is_on(self) -> bool:
         """Whether a token is needed."""
         return bool(self._current()) or self._web_tokens is not None
+
+    @property
+    def lacks_admin_token(self) -> bool:
+        """Whether this node would let everybody in, although others require tokens."""
+        return not self.is_on and self.peer_with_tokens() is not None
 
     def _now_ms(self) -> int:
         """Returns the cluster's time, or this node's while there is no leader."""
@@ -172,15 +179,17 @@ class Access:
     def authorize_at_once(self, request: Request) -> bool:
         """Authorises and counts a request without waiting, unless that is done already.
 
-        Returns False if the token is unknown or lacks the role. `authorize` must then check further, or refuse.
+        Returns False if the caller is unknown or may not proceed. `authorize` must then check further, or refuse.
 
         Raises: quota_exceeded, overloaded.
         """
         if not request.is_authorized and request.role is not _EVERYBODY:
             caller = request.caller if request.is_signed else self.caller(request.all_headers)
-            if caller is not ANYONE and (
-                caller is None
-                or not (caller.may(request.role, request.topic) or self._has_limited_role(caller, request))
+            if caller is ANYONE:
+                if self.peer_with_tokens() is not None:
+                    return False
+            elif caller is None or not (
+                caller.may(request.role, request.topic) or self._has_limited_role(caller, request)
             ):
                 return False
             self._count(request, caller)
@@ -204,8 +213,10 @@ class Access:
             caller = caller or await self._look_further(headers)
             if caller is None:
                 raise _unauthenticated(headers)
+            if caller is ANYONE and (peer := self.peer_with_tokens()) is not None:
+                raise _without_admin_token(peer)
             if not caller.may(request.role, request.topic) and not self._has_limited_role(caller, request):
-                raise forbidden(caller, request.role, request.topic)
+                raise _lacks_role(caller, request)
         except FalconQError as error:
             self.refusals.add(request, error, "" if caller is None else caller.name)
             raise
@@ -278,10 +289,26 @@ def _unauthenticated(headers: Mapping[str, str]) -> FalconQError:
     return FalconQError("unauthenticated", text)
 
 
-def forbidden(caller: Caller, role: str, topic: str) -> FalconQError:
-    """Returns the error for a caller whose token lacks the role for this topic."""
+def _without_admin_token(peer: str) -> FalconQError:
+    """The error is retryable, so that clients move to the nodes that a rolling restart has given the token."""
+    text = f"this node has no admin token, but {peer} requires tokens; try another node, and restart this one with"
+    return FalconQError("not_ready", f"{text} the same admin_token")
+
+
+def _lacks_role(caller: Caller, request: Request) -> FalconQError:
+    """Names the role `track` first where it is enough, because it grants the least."""
+    role, limited = request.role, request.operation.limited_roles
+    if Role.TRACK in limited:
+        return forbidden(caller, Role.TRACK, request.topic, alternative=role)
+    return forbidden(caller, role, request.topic)
+
+
+def forbidden(caller: Caller, role: str, topic: str, *, alternative: str | None = None) -> FalconQError:
+    """Returns the error for a caller whose token lacks the role for this topic, and an alternative to that role."""
     details: dict[str, object] = {"role": str(role)}
     needed = f"the role '{role}'" if role != Role.ANY else "any role"
+    if alternative is not None:
+        needed += f" or '{alternative}'"
     if topic:
         needed += f" for the topic '{topic[:200]}'"
         details["topic"] = topic[:200]

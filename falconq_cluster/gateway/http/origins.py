@@ -5,15 +5,16 @@ Rules:
 - The browser's own headers decide: `Sec-Fetch-Site`, and `Origin` on all methods except GET and HEAD.
 - A page behind a proxy that changes `Host` is admitted if the browser states that it is of the same origin.
 - A browser that sends neither header may not use a GET that changes something.
-- A name that only foreign DNS points at the node (DNS rebinding) is refused.
 - Programs send no such headers and are admitted. Why: docs/internals/design.md.
+- A name that only foreign DNS points at the node (DNS rebinding) is refused for every client, because a page can pose
+  as a program. A node with tokens checks names only if `http_hosts` is set, since such a page has no token.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from aiohttp.hdrs import HOST, ORIGIN
@@ -54,21 +55,20 @@ class PageRules:
     hosts: frozenset[str]
     """The names in `http_hosts`. `*.example.org` matches all names below that domain, and `*` matches all names."""
     cors_origins: frozenset[str]
-    is_loopback: bool
-    """Whether the node listens only on the loopback interface."""
 
 
 class Origins:
     """Admits or refuses requests by their headers, and responds to preflights."""
 
-    def __init__(self, rules: PageRules, further_headers: Sequence[str] = ()) -> None:
+    def __init__(
+        self, rules: PageRules, requires_token: Callable[[], bool], further_headers: Sequence[str] = ()
+    ) -> None:
         """Admitted pages may read the response headers of the native API, and these further ones."""
         readable = ", ".join((READABLE, *further_headers))
         self._names = rules.own_hosts | rules.hosts
         self._suffixes = tuple(name[1:] for name in rules.hosts if name.startswith("*."))
         self._is_any_host = ANY in rules.hosts
-        self._is_list_whole = bool(rules.hosts) or rules.is_loopback
-        """Whether unknown host names are refused for all clients; otherwise only for browsers."""
+        self._has_list, self._requires_token = bool(rules.hosts), requires_token
         self._allowed = rules.cors_origins
         self._known: dict[str, bool] = {}
         self._heads = {
@@ -82,6 +82,7 @@ class Origins:
         get = headers.get
         origin, site, host = get(ORIGIN), get(_FETCH_SITE), get(HOST)
         is_known = host is None or self._known.get(host) or self._knows(host)
+        is_known = is_known or (not self._has_list and self._requires_token())
         if origin is None and site is None and is_known and not (method in SAFE_METHODS and operation.changes):
             return  # Fast path: most requests come from programs.
         if operation.is_open or (origin is not None and self._allows(origin)):
@@ -93,9 +94,9 @@ class Origins:
                 raise _foreign_origin(origin, host or "")
         if site is not None and site not in OWN_SITES and not _is_link(operation, headers):
             raise _foreign_site(site)
-        is_browser = origin is not None or site is not None or headers.get("User-Agent", "").startswith(BROWSER)
-        if not is_known and (self._is_list_whole or is_browser):
+        if not is_known:
             raise _unknown_host(host or "")
+        is_browser = headers.get("User-Agent", "").startswith(BROWSER)
         if is_browser and origin is None and site is None and operation.changes and method in SAFE_METHODS:
             self._check_referrer(headers.get("Referer", ""), host or "")
 
@@ -124,7 +125,8 @@ class Origins:
         name = _name_of(host)
         if self._is_any_host or name in self._names or name.endswith(self._suffixes):
             return True
-        return name == "localhost" or name.endswith(".localhost") or _is_address(name)
+        # Nobody can register a name without a dot, such as that of a container, in public DNS.
+        return (name != "" and "." not in name) or name.endswith(".localhost") or _is_address(name)
 
     def preflight(self, route: Route, headers: Mapping[str, str]) -> Response:
         """Responds to a CORS preflight (Fetch, section 4.8). Raises: foreign_page."""
@@ -170,7 +172,7 @@ def _foreign_site(site: str) -> FalconQError:
 def _unknown_host(host: str) -> FalconQError:
     text = (
         f"the node is not known as '{_name_of(host)[:200]}': use its address, localhost or a member's name, or add "
-        "this name to http_hosts"
+        "this name to the node's setting http_hosts"
     )
     return FalconQError("unknown_host", text, details={"field": "Host", "host": host[:200]})
 

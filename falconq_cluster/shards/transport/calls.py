@@ -60,6 +60,8 @@ class Followed(msgspec.Struct, frozen=True):
 
     The receiver raises its own ids above it. Releases before 0.5.0 send none.
     """
+    requires_tokens: bool = False
+    """Whether the settings of the responding member turn access control on."""
 
 
 class GetStatus(_Call, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ config node_id data_dir http_address http_advertise http_hosts admin_address raf
 {{/* The nodes' settings, as a JSON map of variables. Those of extraEnv take precedence, so they are left out. */}}
 {{- define "falconq.settings" -}}
 {{- $data := dict "FALCONQ_HTTP_ADDRESS" "0.0.0.0:8080" "FALCONQ_RAFT_ADDRESS" "0.0.0.0:7000" "FALCONQ_DATA_DIR" "/var/lib/falconq/data" "FALCONQ_INSECURE" "true" -}}
-{{- if or .Values.hosts .Values.ingress.enabled -}}
+{{- if or .Values.hosts .Values.ingress.enabled (not .Values.tokens.enabled) -}}
 {{- $hosts := include "falconq.serviceHosts" . | fromJsonArray -}}
 {{- $hosts = concat $hosts (list (printf "*.%s.svc" .Release.Namespace) (printf "*.%s.svc.%s" .Release.Namespace .Values.clusterDomain)) -}}
 {{- if .Values.ingress.enabled }}{{ $hosts = concat $hosts (compact (list .Values.ingress.host .Values.ingress.sqsHost)) }}{{ end -}}

@@ -201,15 +201,16 @@ def rules(**settings: object) -> PageRules:
 SERVICE = {"Host": "falconq.falconq.svc:8080", "User-Agent": "curl/8.5.0"}
 
 
-async def test_a_page_reaches_an_exposed_node_under_its_names_and_a_program_under_any() -> None:
+async def test_an_exposed_node_is_reached_under_its_names_and_with_tokens_under_any() -> None:
     async with running_gateway(pages=rules(**EXPOSED)) as rig:
-        for headers in REBOUND[1:5]:
+        for headers in (*REBOUND, SERVICE):
             await refused_on_every_route(rig, headers, "unknown_host")
-        for host in ("n2", "n1.raft:8080", "N2.raft"):
+        for host in ("n2", "n1.raft:8080", "N2.raft", "a-container:8080"):
             headers = {"Host": host, "Origin": f"http://{host.lower()}", "User-Agent": FIREFOX}
             rig.service.add_topic("orders")
             response, problem = await ask(rig, "DELETE", "/v1/topics/orders", headers)
             assert response.status == 200, problem
+        rig.tokens.give("app-1", "publish")
         for route, method, _ in each_operation(rig.gateway.router.routes):
             response, problem = await ask(rig, method, path_of(route.pattern), SERVICE)
             assert response.status != 403, (method, route.pattern, problem)
@@ -222,6 +223,7 @@ async def test_names_that_are_set_are_known_to_pages_and_are_then_all_there_are(
             for host in ("falconq.example", "FalconQ.example:80", "falconq.falconq.svc", "a.b.falconq.svc:1"):
                 _, problem = await ask(rig, "GET", "/topics", {"Host": host, "Origin": f"http://{host}"})
                 assert not problem
+            rig.tokens.give("app-1", "publish")  # A list that is set holds with tokens too.
             for host in ("falconq.svc", "other.example", "notfalconq.example", "evilfalconq.svc"):
                 _, problem = await ask(rig, "GET", "/topics", {"Host": host, "User-Agent": "curl/8.5.0"})
                 assert problem["code"] == "unknown_host"
@@ -302,7 +304,7 @@ async def test_a_page_that_is_not_on_the_list_is_refused_beside_one_that_is() ->
 
 
 async def test_hosts_that_clients_make_up_take_no_memory() -> None:
-    origins = Origins(rules(**EXPOSED))
+    origins = Origins(rules(**EXPOSED), lambda: False)
     for number in range(3 * KNOWN_MAX):
         origins._knows(f"{number}.example")
     assert len(origins._known) <= KNOWN_MAX

@@ -1,0 +1,115 @@
+"""A node without tokens is hard to reach by accident: under a foreign name, or beside members that require tokens."""
+
+import asyncio
+
+import pytest
+import urllib3
+
+from falconq_cluster.client import AsyncClient
+from tests.cluster.support.shards import running_shards
+from tests.cluster.support.single import single_node
+from tests.cluster.support.sqs import open_endpoints, refused, sqs_address, sqs_client, sqs_url
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+
+ADMIN = "the-admin-token-of-these-tests"
+AUTHORIZED = {"Authorization": f"Bearer {ADMIN}"}
+ROUTES = (
+    ("POST", "/topic/orders/publish"),
+    ("GET", "/topic/orders/consume?consumerID=c"),
+    ("GET", "/topic/orders/peek"),
+    ("GET", "/topics"),
+    ("POST", "/v1/topics/orders/messages"),
+    ("POST", "/v1/topics/orders/consumers/c/pull"),
+    ("GET", "/v1/topics/orders/consumers/c/events"),
+    ("GET", "/v1/cluster/backup"),
+)
+
+
+def code_of(url, method, path, **headers):
+    """Returns the code of the response's error, or None if it is a success."""
+    body = {"message": 1} if path.endswith(("publish", "messages")) else None
+    with urllib3.PoolManager(retries=False) as pool:
+        response = pool.request(method, url + path, json=body, headers=headers, preload_content=False)
+        code = None if response.status < 300 else response.json()["code"]
+        response.close()
+    return code
+
+
+@pytest.mark.parametrize("token", [None, ADMIN])
+def test_a_node_without_tokens_refuses_a_foreign_name_from_every_client(tmp_path, token):
+    settings = {"insecure": True, "sqs_address": sqs_address()} | ({"admin_token": token} if token else {})
+    with single_node(tmp_path, token=token, **settings) as node:
+        own = AUTHORIZED if token else {}
+        for method, path in ROUTES:
+            assert code_of(node.url, method, path, Host="falconq-0:8080", **own) is None
+            assert code_of(node.url, method, path, Host="evil.example", **own) == (None if token else "unknown_host")
+        for probe in ("/livez", "/readyz"):
+            assert code_of(node.url, "GET", probe, Host="evil.example") is None
+        listed = urllib3.request("GET", f"{sqs_url(node)}/?Action=ListQueues", headers={"Host": "evil.example"})
+        assert (listed.status, b"http_hosts" in listed.data) == (403, token is None)
+
+
+async def test_a_member_without_the_admin_token_serves_nobody_while_tokens_are_turned_on(make_cluster):
+    cluster = make_cluster()
+    open_endpoints(cluster)
+    cluster.start()
+    await cluster.wait_ready()
+
+    async def codes(node):
+        return {await asyncio.to_thread(code_of, node.url, *route) for route in ROUTES}
+
+    async def is_closed(node):
+        return await asyncio.to_thread(code_of, node.url, "GET", "/topics") == "not_ready"
+
+    urls, lacking = [node.url for node in cluster.running], cluster.running
+    async with AsyncClient(urls, token=ADMIN, timeout_s=DEADLINE_SECONDS) as client:
+        await client.publish("orders", "before")
+        while lacking:
+            node = lacking.pop()
+            await asyncio.to_thread(node.terminate)
+            await client.publish("orders", f"while {node.name} is down")
+            node.settings["admin_token"] = ADMIN
+            node.start()
+            await cluster.wait_ready()  # A rolling restart goes on only while all members are ready.
+            assert await codes(node) == {"unauthenticated"}
+            for other in lacking:
+                await until(f"{other.name} refuses clients", lambda other=other: is_closed(other))
+                assert await codes(other) == {"not_ready"}
+                with refused("ServiceUnavailable", 503):
+                    await asyncio.to_thread(sqs_client(sqs_url(other)).list_queues)
+            await client.publish("orders", f"after {node.name}")
+        assert (await client.topic("orders", fresh=True)).stored_count == 7
+        assert [len(each.members) for each in (await client.shards()).shards] == [3]
+
+    # One member loses the setting. It stays closed when the others are gone.
+    node, *others = cluster.running
+    node.kill()
+    del node.settings["admin_token"]
+    node.start()
+    await cluster.wait_ready()
+    assert await codes(node) == {"not_ready"}
+    for other in others:
+        other.kill()
+    assert await is_closed(node)
+
+    # Without the token on any member, the cluster is open again.
+    for other in others:
+        del other.settings["admin_token"]
+        other.start()
+    await cluster.wait_ready()
+    assert await asyncio.to_thread(code_of, node.url, "GET", "/topics") is None
+
+
+async def test_a_shard_without_the_admin_token_serves_nobody_while_the_first_requires_tokens(tmp_path, http):
+    async with running_shards(tmp_path, http, 1, 1, admin_token=ADMIN) as shards:
+        await shards.place(orders="shard-1")
+        node = shards.node("shard-1")
+        node.kill()
+        del node.settings["admin_token"]
+        node.start()
+        await shards["shard-1"].wait_ready()
+
+        async def is_closed():
+            return "shard-0 requires tokens" in (await http.get(node, "/topic/orders/peek")).body.get("detail", "")
+
+        await until("the shard refuses clients", is_closed)
