@@ -18,10 +18,13 @@ from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 
+import msgspec
+
 from falconq_cluster import min_release
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.publish import Published, PublishResult
 from falconq_cluster.broker.api.response import Response
+from falconq_cluster.broker.api.wait import Wait
 from falconq_cluster.broker.broker import Broker
 from falconq_cluster.broker.quotas.token_quotas import Usage
 from falconq_cluster.errors import ERROR_CODES, FalconQError, detached, quoted
@@ -42,9 +45,14 @@ from falconq_cluster.telemetry import Metrics
 
 _RENDERERS = {BASIC_PUBLISH.id: published_response, PUBLISH.id: created_response}
 """The function that builds the response, for each operation that `begin_publish` takes."""
+_UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE.value
 _ABSENCES = frozenset(code for code, row in ERROR_CODES.items() if row.status == HTTPStatus.NOT_FOUND) - {
     "route_not_found"
 }
+
+
+class _Pull(msgspec.Struct):
+    ack: list[str] | dict[str, list[str]] = []
 
 
 class Pipeline:
@@ -105,8 +113,12 @@ class Pipeline:
             self._check(request)
             if request.hop is not None:
                 await self._relay.catch_up(request, request.hop)
-            if not self._access.authorize_at_once(request):
-                await self._access.authorize(request)
+            try:
+                if not self._access.authorize_at_once(request):
+                    await self._access.authorize(request)
+            except FalconQError as refusal:
+                if refusal.code.code != QUOTA_EXCEEDED or not await self._admit_settlement(request):
+                    raise
             return await self._relay.serve(request)
         except FalconQError as error:
             # A node that can't serve clients may have stale data, so a write gets its trouble instead of a 404.
@@ -126,6 +138,22 @@ class Pipeline:
             self.leave(request.connection)  # While it sleeps, the request must not count toward any limit.
             await asyncio.sleep(pause_ms / 1000)
         return response
+
+    async def _admit_settlement(self, request: Request) -> bool:
+        """Admits a request that its token's quotas have refused, if it settles leases. Raises: FalconQError.
+
+        Otherwise waiting requests could use up the quota, and the token's running jobs would lose their leases.
+        """
+        operation, usage = request.operation, request.caller.usage
+        if usage is None or not (operation.settles or operation.may_acknowledge):
+            return False
+        self._access.usages.begin_beyond_quotas(request.connection, usage)
+        if operation.may_acknowledge:
+            if not _has_acks(await request.body()):
+                return False
+            request.wait = Wait(self._limits.long_poll_ms_max)  # Beyond the quota, a pull has no time left to wait.
+        request.is_authorized = True
+        return True
 
     def begin_publish(
         self, request: Request, head: Head, body: bytes, done: Callable[[Response | None], None]
@@ -206,6 +234,15 @@ class Pipeline:
             return True
         if request is None or request.hop is not None:
             return False
+        if response.status == _UNAVAILABLE and self._access.lacks_admin_token:
+            return True
+        if (
+            (usage := request.caller.usage) is not None
+            and usage.connections_max
+            and request.is_authorized
+            and request.connection.owner is not usage
+        ):
+            return True  # It has carried a settlement beyond its token's limit on connections.
         return "Connection" in response.headers or not (self._service.unfit is None or request.operation.is_diagnostic)
 
     def refusal(self, error: FalconQError) -> Response:
@@ -227,6 +264,14 @@ def _refuse_later_client(request: Request) -> None:
         name, own = min_release.HEADER, min_release.RELEASE
         text = f"header '{name}' is {quoted(wanted)}; it must be {own} or an earlier release"
         raise FalconQError("bad_request", text, details={"field": name})
+
+
+def _has_acks(pull: bytes) -> bool:
+    try:
+        ack = msgspec.json.decode(pull, type=_Pull).ack
+    except (ValueError, RecursionError):
+        return False
+    return any(ack.values() if isinstance(ack, dict) else ack)
 
 
 def _relayed(done: Callable[[Response | None], None], result: Response | FalconQError | None) -> None:

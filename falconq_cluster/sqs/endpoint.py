@@ -244,6 +244,7 @@ def _operation(action: str, role: Role) -> HttpOperation:
         has_large_responses=action == RECEIVE,
         may_wait=action == RECEIVE,
         publishes=role == Role.PUBLISH,
+        settles=role == Role.CONSUME and action != RECEIVE,
         is_hot=True,
     )
 

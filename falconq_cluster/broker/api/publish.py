@@ -100,6 +100,8 @@ class PublishBatch(msgspec.Struct):
     """How far the batch may go beyond limits on room. `Publisher` derives it from `uses_reserve` and `source`."""
     traces: dict[int, tuple[str, str | None]] | None = None
     """By index, the `traceparent` and `tracestate` of the messages that have their own instead of the batch's."""
+    is_divisible: bool = False
+    """Whether the messages are publishes of their own, of which a rate limit accepts only as many as it allows."""
 
     def add(
         self,
@@ -128,6 +130,11 @@ class PublishBatch(msgspec.Struct):
         self.records.append(b"")
         self.priorities.append(None)
         self.partition_keys.append(None)
+
+    def refuse(self, indexes: Sequence[int], error: FalconQError) -> None:
+        """Turns valid messages into errors."""
+        for index in indexes:
+            self.errors[index], self.records[index] = error, b""
 
     @property
     def payload_bytes(self) -> int:

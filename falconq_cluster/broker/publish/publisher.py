@@ -142,10 +142,12 @@ class Publisher:
     def _charge(self, batch: PublishBatch, account: Account | None) -> None:
         if account is not None and (usage := account.usage) is not None:
             usage.check_rates()
+            if batch.is_divisible:
+                usage.refuse_excess(batch)
             if not usage.has_room(size := batch.payload_bytes):
                 views = self._engine.views()
                 usage.check_claim(batch, claim_of_batch(views, batch), views.sizes)
-            usage.take(len(batch.records), size)
+            usage.take(len(batch.records) - len(batch.errors), size)
 
 
 def _disclose(account: Account, done: Done, result: PublishResult | FalconQError) -> None:

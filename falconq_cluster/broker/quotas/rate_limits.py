@@ -4,12 +4,15 @@ Rules:
 - A quota fills a bucket (a token bucket), which holds what one second allows.
 - A publish of any size is allowed while the bucket is not empty, and later publishes wait until its debt is paid. So a
   large batch is never split or refused forever, and over time no more is published than the quota allows.
+- Clients send overlapping publishes as one batch, which their program has not chosen. Such a batch is *divisible*:
+  each of its messages counts as a publish of its own, so that it leaves no debt that shuts out other programs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.clock import Clock
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.append import Append, AppendMany
@@ -41,10 +44,15 @@ class Bucket:
         """Returns how long the bucket will be empty; 0 if it is not."""
         self._left = min(self._left + (now_ms - self._at_ms) * self.rate, self.rate * 1000)
         self._at_ms = now_ms
-        return 0 if self._left > 0 else 1 - self._left // self.rate
+        return 0 if self._left > 0 else self.wait_ms_after(0)
 
     def take(self, count: int) -> None:
         self._left -= count * 1000
+
+    def wait_ms_after(self, count: int) -> int:
+        """Returns how long the bucket would be empty after `count` more units; 0 if it would not."""
+        left = self._left - count * 1000
+        return 0 if left > 0 else 1 - left // self.rate
 
 
 class PublishLimiter:
@@ -68,8 +76,24 @@ class PublishLimiter:
         for name, bucket in ((PUBLISHES, self._messages), (BYTES, self._bytes)):
             wait_ms = 0 if bucket is None else bucket.wait_ms(now_ms)
             if bucket is not None and wait_ms:
-                advice = f"repeat in {wait_ms} ms"
-                raise refusal(self._whose, name, bucket.rate, advice, retry_ms=wait_ms)
+                raise self._refusal(name, bucket, wait_ms)
+
+    def refuse_excess(self, batch: PublishBatch, now_ms: int) -> None:
+        """Marks as refused the messages of a divisible batch that would find a bucket empty. It charges nothing."""
+        if self._messages is None and self._bytes is None:
+            return
+        self.wait_ms(now_ms)  # This refills the buckets.
+        indexes = [index for index in range(len(batch.records)) if index not in batch.errors]
+        size = 0
+        for count, index in enumerate(indexes):
+            for name, bucket, taken in ((PUBLISHES, self._messages, count), (BYTES, self._bytes, size)):
+                if bucket is not None and (wait_ms := bucket.wait_ms_after(taken)):
+                    batch.refuse(indexes[count:], self._refusal(name, bucket, wait_ms))
+                    return
+            size += len(batch.records[index])
+
+    def _refusal(self, name: str, bucket: Bucket, wait_ms: int) -> FalconQError:
+        return refusal(self._whose, name, bucket.rate, f"repeat in {wait_ms} ms", retry_ms=wait_ms)
 
     def take(self, count: int, size: int) -> None:
         """Counts published messages and their total size in bytes."""
@@ -96,6 +120,11 @@ class TopicLimiters:
         limiter = self._of(topic)
         if limiter is not None:
             limiter.check(self._clock.monotonic_ms())
+
+    def refuse_excess(self, batch: PublishBatch) -> None:
+        """Marks the messages of a divisible batch that the topic's rates don't allow now."""
+        if (limiter := self._of(batch.topic)) is not None:
+            limiter.refuse_excess(batch, self._clock.monotonic_ms())
 
     def spend(self, operation: ClientOperation, *, is_promised: bool) -> None:
         """Charges the operation's messages to their topic's rate limit.

@@ -2,6 +2,7 @@
 
 Rules:
 - Requests and rates are counted at this node alone; stored bytes are those of the cluster.
+- Quotas limit new work. A settlement counts as a request, but the quotas on requests and connections don't refuse it.
 - A token's requests in progress may number up to `SHARE` times the node's free places for requests (dynamic thresholds:
   Choudhury and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998). A full node refuses the token with most requests
   first.
@@ -108,6 +109,10 @@ class Usage:
     def check_rates(self) -> None:
         """Raises: quota_exceeded if its rates allow no publish now."""
         self._limiter.check(self._now_ms())
+
+    def refuse_excess(self, batch: PublishBatch) -> None:
+        """Marks the messages of a divisible batch that the token's rates don't allow now."""
+        self._limiter.refuse_excess(batch, self._now_ms())
 
     def check(self, size: int) -> None:
         """Raises: quota_exceeded if no new work of `size` bytes may be published now."""
@@ -284,6 +289,10 @@ class Usages:
         most = usage.quotas.requests
         if most and usage.requests >= most:
             raise refusal(usage.whose, REQUESTS, most, "wait until one of its requests has ended")
+        self.begin_beyond_quotas(connection, usage)
+
+    def begin_beyond_quotas(self, connection: Counted, usage: Usage) -> None:
+        """Works like `begin`, but checks only the token's share of a full node. Raises: overloaded."""
         if usage.requests >= SHARE * (self._requests_max - self._requests):
             text = f"{self._requests} requests are in progress, {usage.requests} of them with {usage.whose}"
             raise FalconQError("overloaded", f"{text}, which leaves little room for others; try again shortly")

@@ -132,7 +132,8 @@ BATCH = HttpOperation(
     creates_topic=True,
     text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a retried "
     "batch appends no message twice. The key of a batch is never that of a single message, but a message's own "
-    "`idempotencyKey` is, and takes the place of the batch's.",
+    "`idempotencyKey` is, and takes the place of the batch's. If every message has its own key and the batch has none, "
+    "a rate quota accepts only the first messages that it allows, so send only the refused ones again.",
     parameters=(ATOMIC, PRIORITY),
     headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, PREFER, USE_RESERVE),
     refused_headers=RAW_HEADERS,
@@ -196,6 +197,7 @@ class BatchRoutes(Routes):
         await self._wait_min_index(request)
         async with self._admitted.passed(min(len(body), ADMITTED_BYTES // 2), deadline_ms=self._queue_until(request)):
             await self._read(request, batch, body, kind, query)
+            batch.is_divisible = _is_divisible(batch, kind)
             per_unit = (
                 MESSAGES_PER_UNIT if batch.idempotency_key is None or batch.is_atomic else KEYED_MESSAGES_PER_UNIT
             )
@@ -250,6 +252,14 @@ class BatchRoutes(Routes):
                     await asyncio.sleep(0)
         headers = answers.REPLAYED if batch.is_atomic and firsts[0].duplicate else {}
         return Response(answers.join_results(texts), index=index, headers=headers, about=about)
+
+
+def _is_divisible(batch: PublishBatch, kind: str) -> bool:
+    """Whether the batch stands for single publishes, each with its own key. A sender of events reads no results."""
+    if batch.is_atomic or batch.idempotency_key is not None or kind.startswith(CLOUDEVENT):
+        return False
+    keyed_count = sum(each.idempotency_key is not None for each in batch.options.values())
+    return keyed_count >= len(batch.records) - len(batch.errors)
 
 
 def _read_key(request: Request, *, is_atomic: bool) -> str | None:

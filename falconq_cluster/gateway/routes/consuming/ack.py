@@ -236,6 +236,7 @@ _OVER_QUOTA = "the worker's token had used up its quota storedBytes"
 
 ACK = HttpOperation(
     id="ack",
+    settles=True,
     is_hot=True,
     summary="Settle or extend leases",
     on_retry="`lease_lost`",

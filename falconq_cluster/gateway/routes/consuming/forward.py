@@ -99,6 +99,7 @@ _HINT = '{"ack": [id], "topic": "invoices", "messages": [{"message": …}]}'
 
 FORWARD = HttpOperation(
     id="forward",
+    settles=True,
     summary="Acknowledge messages and publish their results atomically",
     on_retry="the first results, which it finds by `ack`",
     tag="Queues",

@@ -274,6 +274,7 @@ _PULL_ID = re.compile(PULL_ID.pattern)
 
 PULL = HttpOperation(
     id="pull",
+    may_acknowledge=True,
     is_hot=True,
     summary="Lease the next messages of a consumer",
     on_retry="other messages, unless it has an `attempt` or a `Pull-Id`",
@@ -301,6 +302,7 @@ PULL = HttpOperation(
 )
 PULL_TOPICS = HttpOperation(
     id="pullTopics",
+    may_acknowledge=True,
     scope=Scope.BODY,
     is_hot=True,
     summary="Pull from several topics",
