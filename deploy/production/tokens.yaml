@@ -2,7 +2,7 @@
 tokens:
   declared:
     # It publishes jobs, and waits for their results.
-    web: {roles: ["publish:apps"]}
+    web: {roles: ["publish:apps", "track:apps"]}
     # It runs jobs. To forward steps, it also needs `publish` for the topic that receives them.
     builder: {roles: ["consume:apps"]}
     # It publishes the rows of the outbox.

@@ -39,7 +39,7 @@ from falconq_cluster.broker.consumers import (
     topic_workload,
 )
 from falconq_cluster.broker.dead_letter_queues import dead_letter_queue_of, with_queue
-from falconq_cluster.broker.dead_letters import check_none_hidden, dead_letter_page, redrive_operation
+from falconq_cluster.broker.dead_letters import check_may_take, check_none_hidden, dead_letter_page, redrive_operation
 from falconq_cluster.broker.delivery import retried_pulls
 from falconq_cluster.broker.delivery.dispatcher import Dispatcher
 from falconq_cluster.broker.delivery.forwards import Forwarding
@@ -402,6 +402,7 @@ class Broker:
         if (keep_ms := request.later.keep_outcome_ms or 0) > self._engine.limits.keep_outcome_ms_max:
             raise keeps_too_long(keep_ms, self._engine.limits)
         if (target := request.given.dead_letter_topic) is not None:
+            await check_may_take(self._engine, self._waits, request.topic, target)
             await check_none_hidden(self._engine, self._waits, request.topic, target)
         return topic_operation(operation, request.later, self._engine.views().version)
 
@@ -417,6 +418,11 @@ class Broker:
             await homes.place(request.topic, named, request.deadline_ms)
         result = await self._waits.propose(operation, request.deadline_ms)
         return self._described(topic_info(accepted(result, TopicSet), result.index))
+
+    async def holds_dead_letters(self, topic: str) -> bool:
+        """Whether the topic is a dead-letter topic. This node's state is refreshed first if it is missing there."""
+        await self.confirm_absence(topic)
+        return (found := self._engine.topic_row(topic)) is not None and found.is_dead_letters
 
     def topic_before(self, name: str) -> TopicBefore:
         """Describes the topic as this node has it, or a new topic if it is missing."""

@@ -1,12 +1,12 @@
 """Reads pages of dead letters, and turns redrives into log operations.
 
-A message that was published directly to a dead-letter topic is listed too, without a reason. For an SQS queue, the list
-has the messages of its dead-letter topic first, and then those of its dead-letter queue.
+A message that was published to a dead-letter topic before release 0.9.0 is listed too, without a reason. For an SQS
+queue, the list has the messages of its dead-letter topic first, and then those of its dead-letter queue.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 from msgspec.structs import replace
 
@@ -30,7 +30,7 @@ from falconq_cluster.machine.format.records import read_headers
 from falconq_cluster.machine.operations.dead_letters import dead_letters as marks
 from falconq_cluster.machine.operations.topics import dead_letter_count
 from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, NEW_TOPIC, dead_letter_topic
 from falconq_cluster.machine.views.reading import DeliveredMessage, ReadUnfinishedError
 from falconq_cluster.machine.views.topics import Views
 
@@ -70,14 +70,15 @@ async def dead_letter_page(engine: BrokerEngine, waits: AsyncEngine, request: De
         await waits.rest(0)
 
 
-async def letter_origins(engine: BrokerEngine, waits: AsyncEngine, topic: str, deadline_ms: int) -> AsyncIterator[str]:
-    """Yields the origins of the messages in the topic's dead-letter topic. Raises: topic_not_found, overloaded.
+async def letter_origins(
+    engine: BrokerEngine, waits: AsyncEngine, topic: str, holder: str, deadline_ms: int
+) -> AsyncIterator[str]:
+    """Yields the origins of the messages in `holder`, for a caller who lacks the role `manage` for that topic.
 
-    The default dead-letter topic is rarely shared, and its size must not keep its owner from emptying it. So it is read
-    for only half of the remaining time, the oldest messages first, and the rest count as the topic's own.
+    It reads for half of the remaining time, which leaves the rest to the action.
+    Raises: topic_not_found, and forbidden if some messages are still unread then.
     """
-    is_default = dead_letter_topic(topic, known_topic(engine.views(), topic).config) == topic + DEAD_SUFFIX
-    until_ms = (engine.clock.monotonic_ms() + deadline_ms) // 2 if is_default else deadline_ms
+    until_ms = (engine.clock.monotonic_ms() + deadline_ms) // 2
     request = DeadLettersRequest(topic=topic, after=_START, limit=FILTERED_MAX)
     while engine.clock.monotonic_ms() < until_ms:
         page = await dead_letter_page(engine, waits, request)
@@ -87,8 +88,33 @@ async def letter_origins(engine: BrokerEngine, waits: AsyncEngine, topic: str, d
             return
         request = replace(request, after=page.following)
         await waits.rest(0)
-    if not is_default:
-        raise FalconQError("overloaded", "the dead letters were not checked in time; redrive some by their ids first")
+    text = (
+        f"the token needs the role 'manage' for the topic {holder!r}, which has too many dead letters to check in time "
+        f"that all belong to {topic!r}; without that role, name dead letters by their ids"
+    )
+    raise FalconQError("forbidden", text, details={"role": "manage", "topic": holder})
+
+
+async def check_may_take(engine: BrokerEngine, waits: AsyncEngine, topic: str, name: str) -> None:
+    """Raises: bad_request if `topic` can't take `name` as its dead-letter topic."""
+    if name.endswith(DEAD_SUFFIX) and name != topic + DEAD_SUFFIX:
+        await waits.confirm()  # Its owner may just have been created through another node.
+    if reason := why_not_dead_letter_topic(engine.views().state.topics.get, topic, name):
+        raise bad_field("deadLetterTopic", reason)
+
+
+def why_not_dead_letter_topic(find: Callable[[str], TopicState | None], topic: str, name: str) -> str | None:
+    """Returns why `topic` can't take `name` as its dead-letter topic, or None. A stored setting stays valid."""
+    own = find(topic)
+    if name in (dead_letter_topic(topic, NEW_TOPIC), own and own.config.dead_letter_topic):
+        return None
+    if name.endswith(DEAD_SUFFIX) and (owner := find(name.removesuffix(DEAD_SUFFIX))) is not None:
+        return f"'deadLetterTopic' is {name!r}, which belongs to the topic {owner.name!r}; choose another name"
+    if (found := find(name)) is not None and found.schedules:
+        return (
+            f"'deadLetterTopic' is {name!r}, a topic with schedules; name a new topic or an existing dead-letter topic"
+        )
+    return None
 
 
 async def check_none_hidden(engine: BrokerEngine, waits: AsyncEngine, name: str, new_target: str) -> None:

@@ -30,7 +30,7 @@ LAG_REPORTS = 3
 """Within this many reports, a healthy member applies what is committed and says so."""
 
 
-class _Content(msgspec.Struct, frozen=True):
+class _Content(msgspec.Struct, frozen=True, omit_defaults=True):
     report: ReportAnswer
     digest: bytes
     events: list[ClusterEvent]

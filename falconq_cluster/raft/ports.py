@@ -103,6 +103,13 @@ class RaftView(Protocol):
         """The leader's name, None when this node knows of none."""
 
     @property
+    def members(self) -> tuple[str, ...]:
+        """All member ids, sorted."""
+
+    def http_address(self, member: str) -> str:
+        """The member's address for clients, or "" if it was never heard."""
+
+    @property
     def unfit(self) -> Unfit | None:
         """Why clients should use another node, or None if this one is fit."""
 

@@ -789,7 +789,8 @@ async def test_a_token_sees_and_does_only_what_its_roles_allow(browser: Browser,
 async def test_a_publishers_token_follows_its_job_and_is_refused_nothing(
     browser: Browser, shop: Shop, scratch: str
 ) -> None:
-    secret = (await shop.call("POST", "tokens", {"name": "web", "roles": [f"publish:{scratch}"]}))["token"]
+    roles = [f"publish:{scratch}", f"track:{scratch}"]
+    secret = (await shop.call("POST", "tokens", {"name": "web", "roles": roles}))["token"]
     job = await shop.call("POST", f"topics/{scratch}/messages", {"message": "private", "keepOutcomeMs": 600_000})
     async with browsing(browser, shop.url) as (page, complaints):
         await page.add_init_script(f"sessionStorage.setItem('falconq-token', '{secret}')")
@@ -800,6 +801,31 @@ async def test_a_publishers_token_follows_its_job_and_is_refused_nothing(
         await act(page, "Cancel job")
         await expect(page.locator(".title .badge")).to_have_text("Cancelled")
     assert complaints.console == []
+
+
+async def test_a_token_for_one_topic_sees_no_other_through_a_flow_or_the_shards(
+    browser: Browser, shop: Shop, scratch: str
+) -> None:
+    secret = (await shop.call("POST", "tokens", {"name": "one-topic", "roles": [f"consume:{scratch}"]}))["token"]
+    job = await shop.call("POST", f"topics/{scratch}/messages", {"message": 1, "keepOutcomeMs": 600_000})
+    [leased] = (await shop.call("POST", f"topics/{scratch}/consumers/c/pull", {}))["deliveries"]
+    forward = {"ack": [leased["lease"]["id"]], "topic": "payroll", "messages": [{"message": 2}]}
+    await shop.call("POST", f"topics/{scratch}/consumers/c/forward", forward)
+    async with browsing(browser, shop.url) as (page, _):
+        refused: list[str] = []
+        page.on("response", lambda response: refused.append(response.url) if response.status == 403 else None)
+        await page.add_init_script(f"sessionStorage.setItem('falconq-token', '{secret}')")
+        await opened(page, shop.url, f"#/topics/{scratch}/messages/{job['id']}")
+        for _ in range(3):
+            await page.wait_for_event("response", lambda response: response.url.endswith(job["id"]))
+        await expect(page.locator("main")).to_contain_text("in another topic")
+        await expect(page.get_by_role("region", name="Steps")).to_contain_text("the role track or consume")
+        assert ("payroll" in await page.content(), len(refused)) == (False, 1)
+        await opened(page, shop.url, "#/shards")
+        await expect(page.locator("main")).to_contain_text("All shards")
+        await expect(page.locator("main")).not_to_contain_text("Messages")
+    await shop.call("DELETE", "topics/payroll")
+    await shop.call("DELETE", "tokens/one-topic")
 
 
 @pytest.mark.parametrize(

@@ -796,7 +796,7 @@ export interface components {
          * @description The next steps of a job.
          */
         ForwardedAnswer: {
-            /** @description The topic to which it has forwarded them. */
+            /** @description The topic to which it has forwarded them; empty if the token has no role for it. */
             topic: string;
             /** @description Their ids in that topic, in the order of the forward. */
             ids: string[];
@@ -806,7 +806,7 @@ export interface components {
          * @description Names a job.
          */
         JobAddressAnswer: {
-            /** @description Topic name. */
+            /** @description Topic name; empty if the token has no role for it. */
             topic: string;
             /** @description The job's id. */
             id: string;

@@ -6,7 +6,9 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import replace
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.message import JobReport
 from falconq_cluster.gateway.declarations import describe
 from falconq_cluster.gateway.rendering.workers import WorkerAnswer, shown_worker
@@ -27,7 +29,7 @@ class JobDeadLetterAnswer(msgspec.Struct, frozen=True):
 class JobAddressAnswer(msgspec.Struct, frozen=True):
     """Names a job."""
 
-    topic: Annotated[str, describe("Topic name.")]
+    topic: Annotated[str, describe("Topic name; empty if the token has no role for it.")]
     id: Annotated[str, describe("The job's id.")]
 
 
@@ -46,7 +48,7 @@ def shown_pause(pause: PauseView | None) -> PauseAnswer | None:
 class ForwardedAnswer(msgspec.Struct, frozen=True):
     """The next steps of a job."""
 
-    topic: Annotated[str, describe("The topic to which it has forwarded them.")]
+    topic: Annotated[str, describe("The topic to which it has forwarded them; empty if the token has no role for it.")]
     ids: Annotated[list[str], describe("Their ids in that topic, in the order of the forward.")]
 
 
@@ -111,12 +113,18 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ] = msgspec.UNSET
 
 
-def shown_forward(forwarded: Forwarded) -> ForwardedAnswer | None:
-    return None if forwarded.steps is None else ForwardedAnswer(forwarded.steps.topic, forwarded.ids)
+def shown_address(caller: Caller, topic: str, job_id: str) -> JobAddressAnswer:
+    return JobAddressAnswer(topic if caller.sees(topic) else "", job_id)
+
+
+def shown_forward(caller: Caller, forwarded: Forwarded) -> ForwardedAnswer | None:
+    if (steps := forwarded.steps) is None:
+        return None
+    return ForwardedAnswer(steps.topic if caller.sees(steps.topic) else "", forwarded.ids)
 
 
 def job_fields(
-    job: JobReport, show_forward: Callable[[Forwarded], ForwardedAnswer | None] = shown_forward
+    caller: Caller, job: JobReport, show_forward: Callable[[Caller, Forwarded], ForwardedAnswer | None] = shown_forward
 ) -> dict[str, Any]:
     """Returns the values of `JobFields`."""
     state = job.state
@@ -140,8 +148,8 @@ def job_fields(
         "earlier_error": state.earlier_error or None,
         "cancel_requested": state.is_cancelling,
         "abandoned": state.is_abandoned,
-        "forwarded": None if state.forwarded is None else show_forward(state.forwarded),
-        "final_job": None if final is None else JobAddressAnswer(final.topic, final.id),
+        "forwarded": None if state.forwarded is None else show_forward(caller, state.forwarded),
+        "final_job": None if final is None else shown_address(caller, final.topic, final.id),
         "progress": msgspec.Raw(state.progress) if state.progress else msgspec.UNSET,
         "postponed_for": state.postponed_for or None,
         "replaced_by": state.successor or None,
@@ -166,19 +174,24 @@ def duration_ms(state: JobState) -> int | None:
     )
 
 
-_FOR_PUBLISHER = (
+_FOR_TRACKER = (
     *("status", "id", "tries", "redrive_count", "started_ms", "due_ms", "ended_ms", "progress", "forwarded"),
     *("running_ms", "is_cancelling", "is_abandoned", "is_lease_expired", "successor", "awaits", "question"),
 )
 """The fields that a token without the role `consume` may see. Errors and reasons are hidden: they quote messages."""
 
 
-def for_publisher(job: JobReport) -> JobReport:
+def for_tracker(job: JobReport) -> JobReport:
     """Keeps only what a token without the role `consume` may learn."""
     # The node writes these reasons, not a worker.
     reason = job.state.reason if job.state.status in ("unknown", "skipped") else ""
-    state = JobState(consumer="", reason=reason, **{name: getattr(job.state, name) for name in _FOR_PUBLISHER})
+    state = JobState(consumer="", reason=reason, **{name: getattr(job.state, name) for name in _FOR_TRACKER})
     return JobReport(state, job.result, job.result_error)
+
+
+def for_publisher(job: JobReport) -> JobReport:
+    """Also leaves out what workers have reported, which a token without the role `track` may not read."""
+    return replace(job, state=replace(job.state, progress=b"", forwarded=None), result=None, result_error="")
 
 
 def shown_time(time_ms: int | None) -> str | None:

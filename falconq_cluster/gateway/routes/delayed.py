@@ -68,5 +68,5 @@ class DelayedRoutes(Routes):
             end = end or self._service.list_end()
             page, has_more = self._service.delayed_messages(topic, after, limit, end)
             following = token_of(page[-1].id if has_more else None, end)
-            body = encode(DelayedPage([shown_message(each) for each in page], following))
+            body = encode(DelayedPage([shown_message(request.caller, each) for each in page], following))
         return Response(body, headers=next_page(request, limit, following))

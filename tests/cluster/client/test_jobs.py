@@ -505,7 +505,7 @@ def test_the_commands_need_only_the_role_of_their_action(tmp_path):
             assert done.exit_code == 0, done.output
             return done
 
-        assert "role consume" in run("publish", "job", "show", "t", publish(client, "t", 1, 2)[0]).stdout
+        assert "role consume" in run("track", "job", "show", "t", publish(client, "t", 1, 2)[0]).stdout
         for each in client.pull("t", "c", count=2):
             each.reject()
         first, second = (each.id for each in client.dead_letters("t").dead_letters)

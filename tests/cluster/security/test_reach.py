@@ -11,15 +11,17 @@ import pytest
 import urllib3
 
 from falconq_cluster.client import Client, Completion, NewMessage, ProblemError
+from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import wait_for
 from tests.fuzz.examples import examples
 
 ADMIN = "the-admin-token-of-these-tests"
-OWN = "own.mails", "own.uploads", "own.alerts"
+OWN = "own.mails", "own.uploads", "own.alerts", "own.reports"
 QUEUE = {"workQueue": True, "leaseMs": "1h", "keepOutcomeMs": "1h"}
 CARD, SALARY, KEY, QUOTA = "card-4242", "salary-of-anna", "anna@customer.example", 31_337
+RESULT = "report-of-another-publisher"
 
 
 @pytest.fixture(scope="module")
@@ -68,8 +70,8 @@ def holder():
 @pytest.fixture
 def letters(url, admin, holder):
     """The topics `own.mails` and `payments` share a dead-letter topic, and each has a dead job."""
+    admin.put_topic("payments", QUEUE | {"deadLetterTopic": holder})  # Later, `own.mails.dead` would be refused.
     admin.put_topic("own.mails", QUEUE | ({} if holder == "own.mails.dead" else {"deadLetterTopic": holder}))
-    admin.put_topic("payments", QUEUE | {"deadLetterTopic": holder})
     for topic, message in (("payments", CARD), ("own.mails", "welcome")):
         admin.publish(topic, message)
         [job] = admin.pull(topic, "c")
@@ -117,6 +119,19 @@ def paused_key(url, admin):
     return lambda: wait_for("an administrator sees the paused key", is_shown)
 
 
+@pytest.fixture
+def finished(url, admin):
+    """Returns a job of `own.reports` that has a result for one consumer, while another waits to retry it."""
+    admin.put_topic("own.reports", {"keepOutcomeMs": "1h"})
+    job = admin.publish("own.reports", 1, unique_key="doc-7").id
+    [first], [second] = admin.pull("own.reports", "c"), admin.pull("own.reports", "slow")
+    admin.settle("own.reports", "c", complete=[Completion(first.lease.id, RESULT)])
+    lease = second.lease.id
+    body = {"progress": [{"id": lease, "progress": RESULT}], "nack": [{"id": lease, "delayMs": 3_600_000}]}
+    assert send(url, ADMIN, "POST", "topics/own.reports/consumers/slow/ack", body)[0] == 200
+    return job
+
+
 def others(url):
     """Returns what the topics of other teams hold."""
     stored = {name: send(url, ADMIN, "GET", f"topics/{name}")[1]["stored"] for name in ("payments", "events")}
@@ -130,10 +145,12 @@ def dead_messages(url, token, topic):
 
 
 @pytest.mark.parametrize("roles", ["publish", "consume", "track", "manage", "publish consume track manage"])
-def test_no_operation_shows_or_changes_what_belongs_to_other_topics(node, url, admin, letters, flow, paused_key, roles):
+def test_no_operation_shows_or_changes_what_belongs_to_other_topics(
+    node, url, admin, letters, flow, paused_key, finished, roles
+):
     token = token_with(admin, *(f"{role}:own.*" for role in roles.split()))
-    hidden = [CARD, SALARY, str(QUOTA), *[KEY] * ("consume" not in roles)]
-    ids = letters.payment, letters.payment_job, flow[0]
+    hidden = [CARD, SALARY, str(QUOTA), *[KEY] * ("consume" not in roles), *[RESULT] * (roles == "publish")]
+    ids = letters.payment, letters.payment_job, flow[0], finished
     wait_for("the upkeep has trimmed the dead payment", lambda: not others(url)[0]["payments"]["messages"])
     before, statuses = others(url), set()
     paused_key()
@@ -198,7 +215,7 @@ def test_a_token_redrives_its_own_letters_from_a_shared_topic_and_no_others(url,
 
 @pytest.mark.parametrize("holder", ["own.mails.dead"])
 def test_a_token_does_not_delete_what_another_topic_has_left_in_its_default_dead_letter_topic(url, admin, letters):
-    admin.put_topic("payments", {"deadLetterTopic": "failures"})
+    admin.delete_topic("payments")
     token, path = token_with(admin, "manage:own.mails"), "topics/own.mails/dead-letters/delete"
     assert send(url, token, "POST", path, {"all": True})[0] == 403
     deleted = send(url, token, "POST", path, {"ids": [letters.payment, letters.mail]})[1]
@@ -239,6 +256,143 @@ def test_a_refusal_has_the_figures_of_a_full_stage_only_for_a_token_that_sees_it
     assert (status, refusal["code"]) == (429, "quota_exceeded")
     assert refusal["details"] == {"storedBytes": quota, "laterStage": "payroll"}
     assert (str(QUOTA) in refusal["detail"]) == (quota is not None)
+
+
+@pytest.mark.parametrize(
+    "path", ["messages/{id}", "messages/{id}/steps", "messages/{id}/steps/progress", "unique?key=doc-7"]
+)
+def test_reading_an_outcome_needs_the_role_track_which_the_refusal_names(url, admin, finished, path):
+    path = "topics/own.reports/" + path.format(id=finished)
+    status, refusal = send(url, token_with(admin, "publish:own.*"), "GET", path)
+    assert (status, refusal["details"]) == (403, {"role": "track", "topic": "own.reports"})
+    assert "the role 'track' or 'consume'" in refusal["detail"]
+    assert send(url, token_with(admin, "track:own.*"), "GET", path)[0] == 200
+
+
+@pytest.mark.parametrize(("further_roles", "is_shown"), [([], False), (["track:own.*"], True)])
+def test_changing_a_job_shows_its_outcome_only_to_the_role_track(url, admin, finished, further_roles, is_shown):
+    token = token_with(admin, "publish:own.*", *further_roles)
+    status, job = send(url, token, "PATCH", f"topics/own.reports/messages/{finished}", {"delayMs": 0})
+    assert (status, RESULT in json.dumps(job)) == (200, is_shown)
+
+
+def test_a_job_names_only_the_topics_of_its_flow_for_which_the_token_has_a_role(url, admin, flow):
+    def names(*roles):
+        job = send(url, token_with(admin, *roles), "GET", f"topics/own.uploads/messages/{flow[0]}")[1]
+        return {
+            each["topic"]
+            for each in (job["forwardedBy"], job["firstJob"], job["forwarded"], job["consumers"][0]["forwarded"])
+        }
+
+    assert names("consume:own.*") == {""}
+    assert names("consume:own.*", "track:start", "publish:payroll") == {"start", "payroll"}
+
+
+@pytest.mark.usefixtures("letters")
+@pytest.mark.parametrize(("role", "is_shown"), [("consume:own.*", False), ("consume", True), ("metrics", True)])
+def test_the_totals_of_a_shard_are_hidden_from_a_token_for_some_topics(url, admin, role, is_shown):
+    [shard] = send(url, token_with(admin, role), "GET", "shards")[1]["shards"]
+    assert [shard["status"][name] > 0 for name in ("topics", "messages", "bytes")] == [is_shown] * 3
+
+
+@pytest.mark.usefixtures("letters")
+def test_a_dead_letter_topic_takes_no_message_by_any_route(url, admin):
+    admin.publish("own.mails", "next")
+    ack, forward = [admin.pull("own.mails", "c")[0].lease.id], "/v1/topics/own.mails/consumers/c/forward"
+    one = {"message": "forged"}
+    for method, path, body in (
+        ("POST", "/topic/failures/publish", one),
+        ("POST", "/v1/topics/failures/messages", one),
+        ("POST", "/v1/topics/failures/messages", one | {"delayMs": 1}),
+        ("POST", "/v1/topics/failures/sink", one),
+        ("POST", "/v1/topics/failures/messages:batch?atomic=true", [one]),
+        ("POST", "/v1/topics/failures/messages:batch", [one, one]),
+        ("POST", forward, {"ack": ack, "topic": "failures", "messages": [one]}),
+        ("POST", forward, {"ack": ack, "finalJob": {"topic": "failures", "job": one}}),
+        (
+            "POST",
+            forward,
+            {"ack": ack, "topic": "own.mails", "messages": [one], "finalJob": {"topic": "failures", "job": one}},
+        ),
+        ("PUT", "/v1/topics/failures/schedules/often", one | {"everyMs": 1000}),
+    ):
+        shown = urllib3.request(method, url + path, json=body, headers={"Authorization": f"Bearer {ADMIN}"}).json()
+        for refusal in shown.get("results", [shown]):
+            assert (refusal["status"], "holds dead letters" in refusal["detail"]) == (400, True), path
+    assert dead_messages(url, ADMIN, "payments") == [CARD, "welcome"]
+
+
+@pytest.mark.parametrize("holder", ["own.failures"])
+def test_the_role_publish_neither_changes_nor_cancels_a_dead_letter(url, admin, letters):
+    token, path = token_with(admin, "publish:own.*"), f"topics/own.failures/messages/{letters.payment}"
+    for method, body in (("PATCH", {"delayMs": 3_600_000}), ("DELETE", None)):
+        status, refusal = send(url, token, method, path, body)
+        assert (status, refusal["details"]) == (403, {"role": "manage", "topic": "own.failures"})
+    assert send(url, token, "DELETE", f"topics/own.mails/messages/{letters.mail}")[0] == 404
+    assert dead_messages(url, ADMIN, "payments") == [CARD, "welcome"]
+    assert send(url, token_with(admin, "publish:own.*", "manage:own.*"), "DELETE", path)[0] == 200
+
+
+@pytest.mark.parametrize("name", ["orders.dead", "nightly"])
+def test_a_topic_takes_neither_another_s_dead_letter_topic_nor_one_with_schedules(url, admin, name):
+    admin.put_topic("orders")
+    admin.put_topic("nightly")
+    assert send(url, ADMIN, "PUT", "topics/nightly/schedules/s", {"cron": "0 0 29 2 *", "message": 1})[0] == 201
+    status, refusal = send(url, ADMIN, "PUT", "topics/payments", {"deadLetterTopic": name})
+    assert (status, refusal["details"]) == (400, {"field": "deadLetterTopic"})
+    assert [each.name for each in admin.topics(fresh=True)] == ["nightly", "orders"]
+
+
+def test_a_topic_file_that_takes_another_s_dead_letter_topic_changes_nothing(url, admin, tmp_path):
+    file = tmp_path / "topics.yaml"
+    file.write_text("topics: {orders: {}, payments: {deadLetterTopic: orders.dead}}")
+    applied = Cluster.cli("apply", "-f", str(file), "--yes", "--url", url, token=ADMIN)
+    assert "belongs to the topic 'orders'" in applied.stderr
+    assert admin.topics(fresh=True) == []
+
+
+@pytest.mark.parametrize("holder", ["own.mails.dead"])
+@pytest.mark.usefixtures("letters")
+def test_a_stored_setting_that_names_another_s_dead_letter_topic_stays_valid(admin, holder):
+    changed = admin.put_topic("payments", admin.topic("payments").settings | {"maxDeliveries": 3})
+    assert (changed.settings["deadLetterTopic"], changed.settings["maxDeliveries"]) == (holder, 3)
+
+
+@pytest.mark.usefixtures("letters")
+def test_exported_dead_letters_can_be_published_to_an_ordinary_topic(url, admin, tmp_path):
+    for words in (
+        ("topic", "export", "failures", str(tmp_path / "out")),
+        ("publish", "own.mails", "--batch", "-f", str(tmp_path / "out" / "messages.jsonl")),
+    ):
+        done = Cluster.cli(*words, "--url", url, token=ADMIN)
+        assert done.returncode == 0, done.stderr
+    assert [admin.pull("own.mails", "c")[0].message for _ in range(2)] == [CARD, "welcome"]
+
+
+def test_a_check_of_dead_letters_that_runs_out_of_time_refuses(tmp_path):
+    with single_node(tmp_path, token=ADMIN, admin_token=ADMIN) as node, Client(node.url, token=ADMIN) as admin:
+
+        def fail(topic, count):
+            admin.publish_batch(topic, range(count))
+            body = {"reject": [{"id": each.lease.id} for each in admin.pull(topic, "c", count=count)]}
+            assert send(node.url, ADMIN, "POST", f"topics/{topic}/consumers/c/ack", body)[0] == 200
+
+        admin.put_topic("payments", {"deadLetterTopic": "orders.dead"})
+        admin.put_topic("orders", QUEUE)
+        for _ in range(100):
+            fail("orders", 400)
+        fail("payments", 1)
+        admin.delete_topic("payments")
+        token = token_with(admin, "manage:orders")
+        node.terminate()
+        node.settings["request_timeout_ms"] = 200
+        node.start()
+        admin.topics(fresh=True)
+        for path, body in (("dead-letters/delete", {"all": True}), ("dead-letters:redrive", {})):
+            status, refusal = send(node.url, token, "POST", f"topics/orders/{path}", body)
+            assert (status, refusal["details"]) == (403, {"role": "manage", "topic": "orders.dead"})
+            assert "in time" in refusal["detail"]
+        assert admin.topic("orders.dead").stored_count == 40_001
 
 
 def test_the_role_manage_cancels_a_flow_only_at_the_admin_address_and_the_log_names_the_job(node, url, admin):

@@ -83,6 +83,13 @@ class Member:
     def disks_low(self, allowed=Depth.WITHIN) -> list[str]:
         return self.log.disks_low if self.log.disk_depth > allowed else []
 
+    @property
+    def members(self) -> tuple[str, ...]:
+        return tuple(self.log.nodes)
+
+    def http_address(self, member: str) -> str:
+        return f"{member}:8080"
+
     def awaited_upgrades(self) -> list[str]:
         return [name for name in self.log.nodes if name != self.node_id]
 

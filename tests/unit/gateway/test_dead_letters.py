@@ -7,6 +7,8 @@ from unittest.mock import ANY
 import pytest
 
 from falconq_cluster.broker.api.dead_letters import DeadLettersRequest
+from falconq_cluster.machine.commands.append import Append
+from falconq_cluster.machine.format.records import pack_record
 from tests.unit.gateway.observed_broker import LEASE, TIME
 from tests.unit.gateway.rig import Rig, ask
 
@@ -43,13 +45,14 @@ DIED = {
 
 
 async def add_dead_letters(rig: Rig) -> list[dict[str, object]]:
-    """Rejects one message and publishes another to the dead-letter topic. Returns how they must be listed."""
+    """Rejects one message, and appends another as a publish of release 0.8.0 did. Returns how they must be listed."""
     origin = {"topic": "orders", "id": rig.service.store(b'{"a":  1}'), "partitionID": 0, "offset": 4}
     billing = "/v1/topics/orders/consumers/billing"
     await ask(rig, "POST", f"{billing}/pull")
     await ask(rig, "POST", f"{billing}/ack", {"reject": [{"id": LEASE, "reason": "no such address"}]})
-    _, published, _ = await ask(rig, "POST", "/v1/topics/orders.dead/messages", {"message": 1})
-    return [DIED | {"origin": origin}, PUBLISHED | {"id": published["id"]}]
+    published_id = f"{rig.service.next_index}.0"
+    rig.service.apply(Append(0, "orders.dead", 0, 0, 1, pack_record(b"1"), False))
+    return [DIED | {"origin": origin}, PUBLISHED | {"id": published_id}]
 
 
 async def test_dead_letters_are_listed_with_reason_consumer_and_origin(rig: Rig) -> None:

@@ -305,11 +305,15 @@ async def test_a_node_that_is_cut_off_tells_no_outcome_but_an_ack(rig: Rig, monk
     has(await job(rig, expired), status="waiting", ended=False)
 
 
-async def test_a_publisher_learns_only_the_status_and_result_of_kept_jobs() -> None:
+async def test_the_role_track_learns_only_the_status_and_result_of_kept_jobs() -> None:
     async with running_gateway(admin_tokens=[SECRET]) as rig:
         tokens = {}
-        for name, role in (("web", "publish:orders"), ("other", "publish:a"), ("manager", "manage")):
-            _, shown = await asked(rig, "POST", "/v1/tokens", ADMIN, {"name": name, "roles": [role]})
+        for name, *roles in (
+            ("web", "publish:orders", "track:orders"),
+            ("other", "publish", "track:a"),
+            ("manager", "manage"),
+        ):
+            _, shown = await asked(rig, "POST", "/v1/tokens", ADMIN, {"name": name, "roles": roles})
             tokens[name] = {"Authorization": f"Bearer {shown['token']}"}
         done, dead = await publish(rig, partitionKey="secret", headers={"secret": "1"}), await publish(rig)
         retrying, plain = await publish(rig), await publish(rig, keepOutcomeMs=0)
@@ -324,8 +328,13 @@ async def test_a_publisher_learns_only_the_status_and_result_of_kept_jobs() -> N
             ("retrying", None),
         ]
         assert "secret" not in str(shown)
-        for token, name in (("web", plain), ("web", "999.0"), ("other", done), ("manager", done)):
-            assert (await asked(rig, "GET", f"{TOPIC}/messages/{name}", tokens[token]))[0] == 403
+        for token, name, status in (
+            ("web", plain, 404),
+            ("web", "999.0", 404),
+            ("other", done, 403),
+            ("manager", done, 403),
+        ):
+            assert (await asked(rig, "GET", f"{TOPIC}/messages/{name}", tokens[token]))[0] == status
 
 
 async def test_a_result_counts_toward_quotas_and_never_fails_the_ack() -> None:
@@ -347,7 +356,7 @@ async def test_a_result_counts_toward_quotas_and_never_fails_the_ack() -> None:
 
 async def test_a_waiting_lookup_counts_toward_its_token_and_ends_with_it() -> None:
     async with running_gateway(admin_tokens=[SECRET], token_polls_max=1) as rig:
-        web, path = rig.tokens.give("web-1", "publish"), f"{TOPIC}/messages/{await publish(rig)}?waitMs=20000"
+        web, path = rig.tokens.give("web-1", "track"), f"{TOPIC}/messages/{await publish(rig)}?waitMs=20000"
         first = asyncio.create_task(asked(rig, "GET", path, web))
         await until(lambda: rig.service.job_waits.count == 1)
         has((await asked(rig, "GET", path, web))[1], code="quota_exceeded")

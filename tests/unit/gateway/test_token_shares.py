@@ -362,8 +362,8 @@ async def test_a_token_can_not_make_the_dead_letters_of_others_its_own(tenants: 
     tenants.tokens.give("owner", "manage:shop.0", "consume:shop.0")
     tenants.tokens.give("reader", "manage", "consume:shop.*")
     await tenants.fill("shop.0", count=1)
-    assert [await named("bank.dead", token) for token in ("owner", "reader", "root", "owner")] == [403, 403, 200, 200]
-    assert tenants.cluster.lead.machine.state.topics["shop.0"].config.dead_letter_topic == "bank.dead"
+    assert [await named("bank.failed", token) for token in ("owner", "reader", "root", "owner")] == [403, 403, 200, 200]
+    assert tenants.cluster.lead.machine.state.topics["shop.0"].config.dead_letter_topic == "bank.failed"
     assert [await named("shop.failed", "reader"), await named("shop.0.dead", "owner")] == [200, 200]
     assert (await tenants.patch("bank", {"deadLetterTopic": "shop.failed"}, token="reader"))[0] == 403
 

@@ -364,14 +364,15 @@ def test_a_forward_beyond_the_limit_or_without_a_kept_outcome_is_refused_whole(a
 def test_a_web_front_follows_and_cancels_only_its_customers_jobs_and_can_delete_nothing(album):
     first = album.begin([0, 1], key="acme")
     with album.as_token(f"track:{album.albums}") as web, album.as_token(f"publish:{album.albums}") as publisher:
-        for look_up in (web.job, web.flow_progress, web.steps, web.cancel_flow, publisher.job, album.client.job):
+        for look_up in (web.job, web.flow_progress, web.steps, web.cancel_flow, album.client.job):
             with pytest.raises(MessageNotFound):
                 look_up(album.albums, first, partition_key="globex")
-        assert publisher.job(album.albums, first, partition_key="acme").status == "acked"
+        assert web.job(album.albums, first, partition_key="acme").status == "acked"
         assert not web.job(album.albums, first, partition_key="acme").has_message
         stages = web.flow_progress(album.albums, first, partition_key="acme").stages
         assert [(each.topic, each.total) for each in stages] == [(album.albums, 1), (None, 2), (None, 1)]
         for refused in (
+            lambda: publisher.job(album.albums, first),
             lambda: publisher.cancel_flow(album.albums, first),
             lambda: publisher.flow_progress(album.albums, first),
             lambda: web.steps(album.albums, first),

@@ -125,7 +125,9 @@ def test_a_token_with_one_role_creates_the_work_queue(caplog, first):
                 assert (handlers.drain(builder), admin.topic("apps").settings["workQueue"]) == (0, True)
             published = BUILDS.publish(web, Build(number=1))
             assert (admin.topic("apps").settings["workQueue"], handlers.drain(builder)) == (True, 1)
-            assert (BUILDS.wait(web, published.id).result, complaints(caplog)) == (UUID(int=1), [])
+            assert (BUILDS.wait(builder, published.id).result, complaints(caplog)) == (UUID(int=1), [])
+            with pytest.raises(Forbidden, match="'track'"):
+                BUILDS.wait(web, published.id)
             with pytest.raises(Forbidden):
                 handling(TEXTS, print).drain(builder)
             assert [each.name for each in admin.topics()] == ["apps"]

@@ -105,7 +105,7 @@ export function explain(error) {
 // Resolves to the promise's result, or to { error } if a request failed.
 export const settled = (promise) =>
   promise.catch((error) => {
-    if (error instanceof Problem || error instanceof NoResponse) return { error: explain(error) };
+    if (error instanceof Problem || error instanceof NoResponse) return { error: explain(error), isForbidden: error.status === 403 };
     throw error;
   });
 

@@ -3,6 +3,7 @@
 import { get, shard } from "./api.js";
 import { make } from "./dom.js";
 import { bytes, count, duration, number } from "./format.js";
+import { store } from "./store.js";
 import { badge, card, dimZero, empty, link, muted, pageTitle, table, tile, tiles } from "./widgets.js";
 
 const STALE_COPY_MS = 30000;
@@ -30,16 +31,22 @@ function attention(row) {
   return total ? link(`${addressOf(row, "topics")}&status=needs_attention`, badge(count(total, "topic"), "warn")) : muted("0");
 }
 
-const COLUMNS = [
+// A token that is limited to some topics gets no totals.
+const seesTotals = () => ["publish", "consume", "track", "manage", "metrics"].some((role) => store.may(role, "*"));
+const TOTAL_COLUMNS = [
+  reported("Topics", (status) => dimZero(status.topics)),
+  reported("Messages", (status) => dimZero(status.messages)),
+  reported("Stored", (status) => dimZero(status.bytes, bytes)),
+];
+
+const columns = () => [
   { title: "Shard", class: "first", cell: (row) => link(addressOf(row), row.name, { class: "name", title: row.name }) },
   { title: "Status", cell: (row) => badge(...condition(row)) },
   { title: "Need attention", class: "n", cell: attention },
   { title: "New families", cell: (row) => (row.open ? "Open" : muted("Closed")) },
   { title: "Nodes", class: "n", cell: (row) => link(addressOf(row, "cluster"), count(row.members.length, "node")) },
   reported("Leader", (status) => status.leader ?? muted("None")),
-  reported("Topics", (status) => dimZero(status.topics)),
-  reported("Messages", (status) => dimZero(status.messages)),
-  reported("Stored", (status) => dimZero(status.bytes, bytes)),
+  ...(seesTotals() ? TOTAL_COLUMNS : []),
   reported("Directory age", (status) => (status.copyAgeMs ? duration(status.copyAgeMs, 1) : muted("–"))),
 ];
 
@@ -90,11 +97,9 @@ export const shardsPage = {
       notices(found),
       tiles(
         tile("Serving", `${servingCount} of ${shards.length}`, "shards", { tone: servingCount < shards.length ? "bad" : "" }),
-        tile("Topics", number(sum("topics")), scope),
-        tile("Messages", number(sum("messages")), scope),
-        tile("Stored", bytes(sum("bytes")), scope),
+        ...(seesTotals() ? [tile("Topics", number(sum("topics")), scope), tile("Messages", number(sum("messages")), scope), tile("Stored", bytes(sum("bytes")), scope)] : []),
       ),
-      card("All shards", muted(`The other pages show ${shard.chosen ?? found.shard}. Click a shard to switch.`), table(COLUMNS, shards, { key: (row) => row.name })),
+      card("All shards", muted(`The other pages show ${shard.chosen ?? found.shard}. Click a shard to switch.`), table(columns(), shards, { key: (row) => row.name })),
       moves(shards),
     ];
   },

@@ -30,12 +30,15 @@ export async function readFlow({ topic, id }, { consumer, from, status }, previo
     } while (status && found.next && !found.steps.some((step) => shownStatus(step) === status));
     return { ...found, from, wanted: status, staleAt: Date.now() + pauseMs };
   };
-  const progress = await get(`${path}/progress`, { consumer }, { raw: { 1: ["result"] } });
+  // A refusal for lack of a role would only be repeated.
+  const progress = previous?.progress.isForbidden ? previous.progress : await get(`${path}/progress`, { consumer }, { raw: { 1: ["result"] } });
+  if (progress.isForbidden || previous?.listed.isForbidden) return { progress, listed: { isForbidden: true } };
   const isCurrent = previous?.listed.staleAt > Date.now() && previous.listed.from === from && previous.listed.wanted === status && previous.listed.status === progress.status;
   return { progress, listed: isCurrent ? previous.listed : await readSteps() };
 }
 
-export const stepLink = ({ topic, id }) => link(jobHref({ topic }, id), `${id} in ${topic}`);
+// The topic is empty if the token has no role for it.
+export const stepLink = ({ topic, id }) => (topic ? link(jobHref({ topic }, id), `${id} in ${topic}`) : muted(`${id} in another topic`));
 
 function outcome(step) {
   if (step.error || step.status === "dead") return make("span", { class: "error" }, failure(step));
@@ -62,7 +65,8 @@ export function flowCard({ progress, listed }, job) {
   );
 }
 
-export function stepsCard({ progress, listed: { steps, after, next, error } }, query) {
+export function stepsCard({ progress, listed: { steps, after, next, error, isForbidden } }, query) {
+  if (isForbidden) return card("Steps", null, empty("The steps are shown only to tokens with the role track or consume for the topic of every step."));
   if (error) return card("Steps", null, empty(error));
   const isPart = Boolean(after || next);
   const counts = new Map([query.status, progress.dead > 0 && "dead"].filter(Boolean).map((status) => [status, 0]));

@@ -9,6 +9,7 @@ from typing import Annotated, get_args
 import msgspec
 from msgspec.structs import replace
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.message import (
     CONSUMERS_SHOWN,
@@ -46,7 +47,9 @@ from falconq_cluster.gateway.rendering.jobs import (
     JobFields,
     PauseAnswer,
     for_publisher,
+    for_tracker,
     job_fields,
+    shown_address,
     shown_pause,
     shown_time,
 )
@@ -181,7 +184,7 @@ def read_message_id(value: str) -> MessageId:
     return MessageId(int(match[1]), int(match[2]))
 
 
-def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
+def shown_message(caller: Caller, message: JobLookup) -> ExplainedMessageAnswer:
     """Converts a message and its delivery state to their JSON form."""
     return ExplainedMessageAnswer(
         topic=message.topic,
@@ -189,8 +192,8 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         job_id=message.job_id,
         has_message=message.has_message,
         published_at=shown_time(message.published_ms),
-        forwarded_by=None if message.forwarded_by is None else JobAddressAnswer(*message.forwarded_by),
-        first_job=None if message.first_job is None else JobAddressAnswer(*message.first_job),
+        forwarded_by=None if message.forwarded_by is None else shown_address(caller, *message.forwarded_by),
+        first_job=None if message.first_job is None else shown_address(caller, *message.first_job),
         message=msgspec.Raw(message.message),
         priority=message.priority,
         level=message.level,
@@ -209,13 +212,13 @@ def shown_message(message: JobLookup) -> ExplainedMessageAnswer:
         expires_at=shown_time(message.expires_ms),
         keep_outcome_ms=message.keep_outcome_ms or None,
         result_count=message.result_count,
-        consumers=[_shown_consumer(*each) for each in message.consumers],
+        consumers=[_shown_consumer(caller, *each) for each in message.consumers],
         following=_following(message),
-        **job_fields(message.job),
+        **job_fields(caller, message.job),
     )
 
 
-def _shown_consumer(job: JobReport, delivery: DeliveryState) -> ConsumerStateAnswer:
+def _shown_consumer(caller: Caller, job: JobReport, delivery: DeliveryState) -> ConsumerStateAnswer:
     return ConsumerStateAnswer(
         job.state.consumer,
         delivery.state,
@@ -225,7 +228,7 @@ def _shown_consumer(job: JobReport, delivery: DeliveryState) -> ConsumerStateAns
         shown_time(delivery.lease_ends_ms),
         delivery.wait.waits_for,
         shown_pause(delivery.wait.pause),
-        **job_fields(job),
+        **job_fields(caller, job),
     )
 
 
@@ -233,18 +236,20 @@ def _following(message: JobLookup) -> str | None:
     return message.consumers[-1][0].state.consumer if message.has_more else None
 
 
-_FOR_PUBLISHER = (
+_FOR_TRACKER = (
     *("topic", "id", "job_id", "published_ms", "priority", "level", "offset", "partition", "timestamp_ms"),
     *("keep_outcome_ms", "result_count", "delivery", "expires_ms", "index"),
 )
 
 
-def _for_publisher(message: JobLookup) -> JobLookup:
-    """Keeps only what a token without the role `consume` may see.
-
-    Ids can be guessed, so the message may be that of another publisher.
-    """
-    shown = JobLookup(job=for_publisher(message.job), **{name: getattr(message, name) for name in _FOR_PUBLISHER})
+def _for_caller(caller: Caller, message: JobLookup) -> JobLookup:
+    """Keeps only what the caller's roles allow. Ids can be guessed, so the message may be another publisher's."""
+    if caller.may(Role.CONSUME, message.topic):
+        return message
+    shown = JobLookup(job=for_tracker(message.job), **{name: getattr(message, name) for name in _FOR_TRACKER})
+    if not caller.may(Role.TRACK, message.topic):
+        # A job that one consumer waits to retry can be changed, although another one has stored its result.
+        shown = replace(shown, job=for_publisher(shown.job), result_count=0)
     if (pause := (wait := shown.delivery.wait).pause) is None:
         return shown
     wait = replace(wait, pause=replace(pause, reason="", key=pause.key and ""))
@@ -269,13 +274,13 @@ MESSAGE: dict[str, HttpOperation] = {
         summary="Get a message and what has become of its job",
         tag="Messages",
         role=Role.CONSUME,
-        limited_roles=(Role.PUBLISH, Role.TRACK),
+        limited_roles=(Role.TRACK,),
         may_wait=True,
         has_large_responses=True,
         text="States: `delayed` waits for its due time; `ready` waits for delivery; `leased` is in flight; `acked` is "
         "settled, or was delivered without a lease; `dead` was dead-lettered. `status` follows the job further, "
-        "through retries and redrives, and with `keepOutcomeMs` beyond the message's removal. The role `track` or "
-        "`publish` is enough for the status and result of a job with `keepOutcomeMs`.",
+        "through retries and redrives, and with `keepOutcomeMs` beyond the message's removal. The role `track` "
+        "is enough for the status and result of a job with `keepOutcomeMs`.",
         parameters=(CONSUMER, PARTITION_KEY, MAX, AFTER, CONSISTENCY),
         headers=(MIN_INDEX,),
         replies=(HttpReply(text="The message.", body=ExplainedMessageAnswer, headers=("Link",)),),
@@ -287,7 +292,8 @@ MESSAGE: dict[str, HttpOperation] = {
         tag="Messages",
         role=Role.PUBLISH,
         text="Omitted fields stay unchanged. It is safe to retry. Only the role `consume` sees content and consumers. "
-        "A `delayMs` of 0 also retries a job now, for all consumers that wait to retry it.",
+        "A `delayMs` of 0 also retries a job now, for all consumers that wait to retry it. In a dead-letter topic, "
+        "the role `manage` is needed too.",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: MessageChangeBody}, examples={JSON: {"priority": "high"}}),
         replies=(HttpReply(text="The changed message.", body=ExplainedMessageAnswer),),
@@ -300,7 +306,8 @@ MESSAGE: dict[str, HttpOperation] = {
         tag="Messages",
         role=Role.PUBLISH,
         text="The id is followed through redrives. The message is never delivered afterwards. "
-        "It is safe to retry: 404 means that it is already gone.",
+        "It is safe to retry: 404 means that it is already gone. "
+        "In a dead-letter topic, the role `manage` is needed too.",
         headers=(MIN_INDEX,),
         replies=(HttpReply(text="The message is cancelled.", body=MessageCancelledAnswer),),
         problems=("request_timeout", "body_too_large", *_PROBLEMS_OF_CHANGES),
@@ -332,27 +339,6 @@ def wait_parameter(most: int) -> Number:
     return Number(name="waitMs", text=text, most=most, default=0)
 
 
-def check_may_learn(request: Request, error: FalconQError) -> None:
-    """Replaces a lookup's "not found" error for a caller that has only the role `publish`.
-
-    Raises: forbidden, with a text that explains that this role can look up only kept jobs.
-    """
-    caller, topic = request.caller, request.topic
-    if any(caller.may(role, topic) for role in (Role.CONSUME, Role.TRACK, Role.MANAGE) if _admits(request, role)):
-        return
-    if error.code.code not in _PROBLEMS or (
-        request.parameters.has(PARTITION_KEY) and error.code.code != "topic_not_found"
-    ):
-        return
-    refusal = forbidden(caller, Role.CONSUME, topic)
-    text = f"{refusal.message}; the role 'publish' can look up a job only while 'keepOutcomeMs' keeps its outcome"
-    raise FalconQError("forbidden", text, details=refusal.details) from error
-
-
-def _admits(request: Request, role: Role) -> bool:
-    return role == request.role or role in request.operation.limited_roles
-
-
 class SingleMessageRoutes(Routes):
     """Handles the routes of a single message."""
 
@@ -375,12 +361,7 @@ class SingleMessageRoutes(Routes):
         if not key or len(key) > UNIQUE_KEY_CHARS_MAX:
             text = f"parameter 'key' must be a unique key of 1 to {UNIQUE_KEY_CHARS_MAX} characters, as in ?key=doc-7"
             raise bad_field("key", text)
-        try:
-            message, *earlier = await self._service.unique_jobs(topic, key, request.deadline_ms)
-        except FalconQError as error:
-            if request.method != "DELETE":
-                check_may_learn(request, error)
-            raise
+        message, *earlier = await self._service.unique_jobs(topic, key, request.deadline_ms)
         if request.method == "DELETE":
             return await self._cancel_waiting(request, topic, key, [*earlier, message])
         return await self._look_up(request, request.parameters, topic, message, KEY)
@@ -421,7 +402,6 @@ class SingleMessageRoutes(Routes):
         if consumer is not None and after is not None:
             raise bad_field("after", "parameters 'after' and 'consumer' exclude each other; send one of them")
         limit, wait_ms = query.number_or_default(MAX), query.number_or_default(self._wait)
-        is_publisher = not request.caller.may(Role.CONSUME, topic)
         await self._wait_to_read(request)
         asked = LookupRequest(
             topic=topic,
@@ -433,18 +413,12 @@ class SingleMessageRoutes(Routes):
             wait_ms=wait_ms,
             wait=request.wait,
             token_quota=request.caller.token_quota,
-            is_only_kept=is_publisher,
+            is_only_kept=not request.caller.may(Role.CONSUME, topic),
             partition_key=query.text(PARTITION_KEY),
         )
-        try:
-            found = await self._service.look_up_job(asked)
-        except FalconQError as error:
-            check_may_learn(request, error)
-            raise
+        found = await self._service.look_up_job(asked)
         check_token(request)
-        if is_publisher:
-            found = _for_publisher(found)
-        return _response(found, next_page(request, limit, _following(found), PARTITION_KEY, *filters))
+        return _response(request, found, next_page(request, limit, _following(found), PARTITION_KEY, *filters))
 
     async def _change(self, request: Request, topic: str, message: MessageId) -> Response:
         body = await self._read_body(request, MessageChangeBody)
@@ -454,7 +428,7 @@ class SingleMessageRoutes(Routes):
         if body.delay_ms is not None and body.due_at is not None:
             raise bad_field("dueAt", "fields 'delayMs' and 'dueAt' exclude each other; send one of them")
         due_ms = None if body.due_at is None else read_time_ms(body.due_at, "dueAt")
-        await self._wait_min_index(request)
+        await self._check_may_change(request, topic)
         asked = ChangeRequest(
             topic=topic,
             id=message,
@@ -470,14 +444,21 @@ class SingleMessageRoutes(Routes):
         changed = await self._service.change_message(asked)
         if usage is not None:
             usage.take(0, len(changed.message))
-        return _response(changed if request.caller.may(Role.CONSUME, topic) else _for_publisher(changed))
+        return _response(request, changed)
 
     async def _cancel(self, request: Request, topic: str, message: MessageId) -> Response:
         await refuse_body(request)
-        await self._wait_min_index(request)
+        await self._check_may_change(request, topic)
         index = await self._service.cancel_message(topic, message, deadline_ms=request.deadline_ms)
         return Response(encode(MessageCancelledAnswer(CANCELLED, topic, str(message))), index=index)
 
+    async def _check_may_change(self, request: Request, topic: str) -> None:
+        """Requires the role `manage` for a dead letter, which no publisher has put there. Raises: forbidden."""
+        await self._wait_min_index(request)
+        if not request.caller.may(Role.MANAGE, topic) and await self._service.holds_dead_letters(topic):
+            raise forbidden(request.caller, Role.MANAGE, topic)
 
-def _response(message: JobLookup, link: dict[str, str] | None = None) -> Response:
-    return Response(encode(shown_message(message)), index=message.index, headers=link or {})
+
+def _response(request: Request, message: JobLookup, link: dict[str, str] | None = None) -> Response:
+    shown = shown_message(request.caller, _for_caller(request.caller, message))
+    return Response(encode(shown), index=message.index, headers=link or {})

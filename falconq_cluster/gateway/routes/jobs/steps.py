@@ -36,13 +36,13 @@ from falconq_cluster.gateway.rendering.flows import Ended, FlowProgressAnswer, W
 from falconq_cluster.gateway.rendering.jobs import (
     ForwardedAnswer,
     JobFields,
-    for_publisher,
+    for_tracker,
     job_fields,
     shown_forward,
     shown_time,
 )
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
-from falconq_cluster.gateway.routes.jobs.by_id import PARTITION_KEY, check_may_learn, wait_parameter
+from falconq_cluster.gateway.routes.jobs.by_id import PARTITION_KEY, wait_parameter
 from falconq_cluster.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job
 from falconq_cluster.gateway.routes.jobs.selections import FailedJobAnswer, selection_of
 from falconq_cluster.machine.views.jobs import Forwarded
@@ -52,7 +52,7 @@ T = TypeVar("T")
 RENDERED_AT_ONCE = 200
 _PATH = re.compile(r"[0-9]{1,9}(x[1-9][0-9]{0,8})?(-[0-9]{1,9}(x[1-9][0-9]{0,8})?)*", re.ASCII)
 _NO_SINGLE_RESULT = "the flow ends in several jobs; name a final job that joins them, or read the results of its steps"
-_READERS = Role.CONSUME, Role.PUBLISH, Role.TRACK
+_READERS = Role.TRACK, Role.CONSUME
 
 
 class StepAnswer(JobFields, frozen=True, rename="camel"):
@@ -130,7 +130,7 @@ _read = partial(
     HttpOperation,
     tag="Messages",
     role=Role.CONSUME,
-    limited_roles=(Role.PUBLISH, Role.TRACK),
+    limited_roles=(Role.TRACK,),
     may_wait=True,
     variables=(FIRST_JOB,),
     headers=(MIN_INDEX,),
@@ -141,7 +141,7 @@ STEPS = _read(
     summary="Get a job with all the steps that it has forwarded",
     has_large_responses=True,
     text="The job needs `keepOutcomeMs`, which its steps inherit. The read is linearizable. A token needs the role "
-    "`consume`, `publish` or `track` for the topic of every step, and sees what that step's own lookup shows it.",
+    "`consume` or `track` for the topic of every step, and sees what that step's own lookup shows it.",
     parameters=(CONSUMER, PARTITION_KEY, UNIQUE_KEY, OF, MAX, AFTER),
     replies=(HttpReply(text="The steps.", body=StepsAnswer, headers=("Link",)),),
 )
@@ -151,7 +151,7 @@ PROGRESS = _read(
     text="The job needs `keepOutcomeMs`. Polls of large flows get `flow_polls_percent` of the node's time. One that "
     "can't be counted in time, or promptly if it is a repeated poll without a wait, gets the previous counts. "
     "A token needs the role `track` for the "
-    "job's topic, or else `consume` or `publish` for the topic of every step. For the result, it needs one of those "
+    "job's topic, or else `consume` or `track` for the topic of every step. For the result, it needs one of those "
     "roles for the topic of the final job.",
     parameters=(CONSUMER, PARTITION_KEY, UNIQUE_KEY),
     replies=(HttpReply(text="The counts.", body=FlowProgressAnswer),),
@@ -269,22 +269,15 @@ class StepRoutes(Routes):
 
     async def _asked(self, request: Request, ask: Callable[[StepsRequest], Awaitable[T]], asked: StepsRequest) -> T:
         await self._wait_min_index(request)
-        try:
-            found = await ask(asked)
-        except FalconQError as error:
-            check_may_learn(request, error)
-            raise
+        found = await ask(asked)
         check_token(request)
         return found
 
 
 def _check_topic(caller: Caller, roles: Sequence[Role], topic: str) -> None:
     if not any(caller.may(role, topic) for role in roles):
-        refusal = forbidden(caller, roles[0], topic)
-        others = "".join(f"; the role '{role}' for it would do too" for role in roles[1:][-1:])
-        raise FalconQError(
-            "forbidden", f"{refusal.message}, in which the job has a step{others}", details=refusal.details
-        )
+        refusal = forbidden(caller, roles[0], topic, alternative=roles[1] if len(roles) > 1 else None)
+        raise FalconQError("forbidden", f"{refusal.message}, in which the job has a step", details=refusal.details)
 
 
 def _unless_tracking(request: Request, roles: Sequence[Role]) -> Callable[[str], None]:
@@ -312,9 +305,11 @@ def _path_text(path: Path) -> str:
     return "-".join(f"{position}x{count}" if count > 1 else str(position) for position, count in path)
 
 
-def _shown(caller: Caller, show_forward: Callable[[Forwarded], ForwardedAnswer | None], step: JobStep) -> StepAnswer:
+def _shown(
+    caller: Caller, show_forward: Callable[[Caller, Forwarded], ForwardedAnswer | None], step: JobStep
+) -> StepAnswer:
     may_consume = caller.may(Role.CONSUME, step.topic)
-    job = step.job if may_consume else for_publisher(step.job)
+    job = step.job if may_consume else for_tracker(step.job)
     return StepAnswer(
         topic=step.topic,
         id=step.id,
@@ -327,7 +322,7 @@ def _shown(caller: Caller, show_forward: Callable[[Forwarded], ForwardedAnswer |
         consumer=job.state.consumer or None,
         partition_key=step.partition_key if may_consume else None,
         published_at=shown_time(step.published_ms),
-        **job_fields(job, show_forward),
+        **job_fields(caller, job, show_forward),
     )
 
 

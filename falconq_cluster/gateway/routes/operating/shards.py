@@ -8,6 +8,7 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.response import JSON, Response
 from falconq_cluster.gateway.declarations import (
@@ -25,7 +26,7 @@ from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.fields import read_name
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import READ, Backend, Routes, refuse_body
-from falconq_cluster.machine.commands.directory import FIRST, Shard, ShardState
+from falconq_cluster.machine.commands.directory import FIRST, Member, Shard, ShardState
 from falconq_cluster.shards.directory.changes import moving_to
 from falconq_cluster.shards.directory.inspection import FamilySize
 from falconq_cluster.shards.moves.coordinator import shown_moves
@@ -93,7 +94,7 @@ class SplitAnswer(msgspec.Struct, frozen=True):
 
 
 class ShardStatusAnswer(msgspec.Struct, frozen=True, rename="camel"):
-    """What one member says about its shard."""
+    """What one member says about its shard. The totals are 0 for a token that is limited to some topics."""
 
     node: Annotated[str, describe("The member that responded.")]
     leader: Annotated[str | None, describe("The leader that it knows.")]
@@ -390,7 +391,11 @@ class ShardRoutes(Routes):
         """Returns a `Shard` for this node's Raft group, built from local state because there may be no directory."""
         local = self._local
         state = ShardState.ACTIVE if local.why_unavailable() is None else ShardState.LOST
-        return Shard(0, local.name, FIRST, state, local.state.cluster.cluster_id, local.is_first, (local.member,))
+        raft = local.raft
+        members = tuple(
+            local.member if name == raft.node_id else Member(name, "", raft.http_address(name)) for name in raft.members
+        )
+        return Shard(0, local.name, FIRST, state, local.state.cluster.cluster_id, local.is_first, members)
 
     async def _status(self, shard: Shard) -> Status | None:
         with suppress(TimeoutError):
@@ -434,7 +439,7 @@ class ShardRoutes(Routes):
             families=directory.home_counts[shard.number],
             members=[ShardMemberAnswer(each.node, each.shard_address, each.http_address) for each in shard.members],
             split=split,
-            status=None if status is None else msgspec.convert(_renamed(status), ShardStatusAnswer),
+            status=None if status is None else _shown_status(request.caller, status),
             moves=move_answers(request, shown_moves(directory, shard.number))[:MOVES_MAX],
         )
 
@@ -447,9 +452,10 @@ def move_answers(request: Request, moves: list[Progress]) -> list[MoveAnswer]:
     ]
 
 
-def _renamed(status: Status) -> dict[str, object]:
-    fields = msgspec.structs.fields(ShardStatusAnswer)
-    return {field.encode_name: getattr(status, field.name) for field in fields}
+def _shown_status(caller: Caller, status: Status) -> ShardStatusAnswer:
+    if not caller.sees("*") and not caller.may(Role.METRICS, ""):
+        status = msgspec.structs.replace(status, topics=0, messages=0, bytes=0, foreign_topics=0)
+    return ShardStatusAnswer(**{name: getattr(status, name) for name in ShardStatusAnswer.__struct_fields__})
 
 
 def _shard_in_path(request: Request) -> str:
