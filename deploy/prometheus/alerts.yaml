@@ -218,6 +218,7 @@ groups:
         expr: >-
           (max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages) > max by (namespace, job, topic, consumer, priority) (falconq_consumer_lag_messages offset 10m))
           and (max by (namespace, job, topic, consumer, priority) (falconq_consumer_oldest_age_seconds) > 300)
+          unless on (namespace, job, topic, consumer) (max by (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_behind[10m])) == 0)
           unless on (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_rate_limited[1m]) > 0)
           unless on (namespace, job, topic, consumer) (max_over_time(falconq_consumer_is_waiting_for_room[1m]) > 0)
         for: 10m
@@ -227,8 +228,8 @@ groups:
           summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }}, priority {{ $labels.priority }}: {{ $value }} messages wait."
           description: >-
             For ten minutes, this consumer's backlog has been growing, and its oldest message has been more than five
-            minutes old. If that goes on, jobs run later and later, and the topic may reach its retention limit, where
-            it refuses new messages or drops old ones.
+            minutes old. The dashboard has shown it as behind in that time. If that goes on, jobs run later and later,
+            and the topic may reach its retention limit, where it refuses new messages or drops old ones.
           runbook: >-
             Check that the workers are running, and that their jobs succeed. If the workers can't keep up, start more of
             them. If nobody needs the messages, stop the workers and then delete the consumer. A worker that still runs

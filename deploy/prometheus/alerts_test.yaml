@@ -339,6 +339,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="FalconQLagGrows"}', value: 1}
 
+  - name: The lag of one priority grows, but the alert waits until the consumer's status agrees
+    interval: 15s
+    input_series:
+      - series: up{job="falconq", instance="a"}
+        values: 1x480
+      - series: falconq_consumer_lag_messages{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+10x200
+      - series: falconq_consumer_oldest_age_seconds{job="falconq", instance="a", topic="t", consumer="c", priority="low", shard="shard-0"}
+        values: 0+15x200
+      - series: falconq_consumer_is_behind{job="falconq", instance="a", topic="t", consumer="c", shard="shard-0"}
+        values: 0x120 1x80
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 29m
+      - expr: *firing
+        eval_time: 42m
+        exp_samples:
+          - {labels: '{alertname="FalconQLagGrows"}', value: 1}
+
   - name: A consumer falls behind at its delivery rate
     interval: 15s
     input_series:

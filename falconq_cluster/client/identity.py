@@ -27,6 +27,11 @@ def worker_header(name: str | None = None, *, isolates: bool = False) -> dict[st
     return {"Worker-Info": "; ".join(f"{key}={_escaped(text)}" for key, text in values.items() if text)}
 
 
+def with_early_acks(header: dict[str, str]) -> dict[str, str]:
+    """Returns the header of a worker that may acknowledge a job before it runs it."""
+    return {name: f"{value}; acksEarly=true" for name, value in header.items()}
+
+
 def with_header(call: Call[T], header: dict[str, str]) -> Call[T]:
     """Returns the call with the worker's `Worker-Info` header added."""
     return replace(call, headers={**call.headers, **header})

@@ -7,6 +7,7 @@ holds it, unless it became a dead letter.
 
 A consumer's status considers only the jobs that its workers could take. Workers don't count as slow because of a retry
 that is not due, a backlog that a rate or the order of keys holds back, or a forward that waits for room.
+Whether a backlog grows or shrinks is decided in trend.py.
 
 A sample is taken in short steps, each in its own loop iteration. The pause between two samples grows with the time
 that a sample takes, which bounds the share of CPU time however many topics there are.
@@ -58,9 +59,10 @@ from falconq_cluster.machine.stored_settings import dead_letter_topic
 from falconq_cluster.machine.transaction import index_of
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.node.largest_topics import LargestTopics
-from falconq_cluster.node.long_jobs import LongestJob
+from falconq_cluster.node.long_jobs import USUAL_FACTOR, LongestJob
 from falconq_cluster.node.losses import Losses, Recent, with_recent
 from falconq_cluster.node.timings import Timings
+from falconq_cluster.node.trend import Trend
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.ports import RaftView
 
@@ -87,7 +89,7 @@ The pause after a sample is up to 100 times the sample's duration, so a suspensi
 SERIES_WORK = 25
 """Sampling a topic or a consumer counts as this many units of work toward `STEP_WORK`."""
 GRACE_MS = 5000
-"""A consumer keeps up if it could acknowledge its backlog within this time, or could at some point this recently."""
+"""A consumer keeps up if its workers could finish its due jobs within this time."""
 AT_RATE_SHARE, AT_RATE_WEIGHT = 0.75, 0.1
 """A consumer is shown as rate limited if it has reached its delivery rate limits in `AT_RATE_SHARE` of the samples.
 
@@ -130,12 +132,12 @@ class _Consumer:
 
     shown: ConsumerActivity
     meter: _Meter
-    kept_up_ms: int
     progress_ms: int
-    """`kept_up_ms` is when the consumer last kept up with the jobs that its workers could take.
-
-    `progress_ms` is when it last made progress or had nothing to take. Both are monotonic times.
-    """
+    """When the consumer last made progress or had nothing to take (monotonic time)."""
+    held_back_ms: int | None = None
+    """When its keys or rates last let no due job be leased (monotonic time)."""
+    trend: Trend | None = None
+    """None while it keeps up with all due jobs, even those that rates or keys hold back."""
     number: int = 0
     """The consumer's internal number. A seek changes it, which shows that the cursors have moved without deliveries."""
     passed: int = 0
@@ -155,7 +157,7 @@ class _Consumer:
     It is None while the consumer has no rate limits or no backlog.
     """
     cleared_ms: int = 0
-    """When the consumer last kept up with all due jobs, even those that rates or keys hold back (monotonic time)."""
+    """When the consumer last had no `trend` (monotonic time)."""
     deaths: Recent = ()
     """When the consumer's recent dead letters occurred, and how many there were each time."""
     longest: LongestJob = field(default_factory=LongestJob)
@@ -169,6 +171,9 @@ class _Topic:
     meter: _Meter
     number: int = 0
     accepted: int = 0
+    appended: int = 0
+    arrived: int = 0
+    """How many messages have become due since the previous sample. Unlike publishes, delayed ones count only then."""
     consumers: dict[str, _Consumer] = field(default_factory=dict)
     losses: Losses = field(default_factory=Losses)
 
@@ -193,7 +198,8 @@ class Sampler:
         self.failing: Collection[SeriesName] = ()
         self.with_pauses: Collection[SeriesName] = ()
         self.rate_limited: Collection[SeriesName] = ()
-        """These three collections list the consumers that were failing, paused or rate limited in the last sample.
+        self.behind: Collection[SeriesName] = ()
+        """These collections list the consumers that were failing, paused, rate limited or behind in the last sample.
 
         Unlike a call of `latest`, reading them does not make sampling more frequent.
         """
@@ -317,6 +323,7 @@ class Sampler:
         failing: set[SeriesName] = set()
         rate_limited: set[SeriesName] = set()
         with_pauses: set[SeriesName] = set()
+        behind: set[SeriesName] = set()
         long_jobs: dict[SeriesName, int] = {}
         skipping: dict[SeriesName, int] = {}
         unattended: dict[SeriesName, int] = {}
@@ -333,12 +340,13 @@ class Sampler:
                 if topic.shown.attention_count or topic.shown.backlog:
                     failing.update(each.name for each in topic.shown.consumers if each.status == "failing")
                     rate_limited.update(each.name for each in topic.shown.consumers if _is_held_back(each))
+                    behind.update(each.name for each in topic.shown.consumers if each.is_behind)
                     with_pauses.update(each.name for each in topic.shown.consumers if each.has_pause)
                     long_jobs |= {
                         each.name: each.running_ms for each in topic.shown.consumers if "long_job" in each.attention
                     }
                 if topic.shown.stored:
-                    unattended.update(_unattended(topic.shown, state))
+                    unattended.update(self._unattended(topic, state))
                 for schedule, count in topic.shown.skipping_schedules:
                     skipping[name, schedule] = count
                 if topic.shown.new_lost_messages:
@@ -348,7 +356,7 @@ class Sampler:
             yield SERIES_WORK
         yield from self._timings.tidy()
         self._read_index, self.failing, self.rate_limited = index, failing, rate_limited
-        self.with_pauses, self.unattended = with_pauses, unattended
+        self.with_pauses, self.unattended, self.behind = with_pauses, unattended, behind
         self.long_jobs, self.skipping, self.lost = long_jobs, skipping, lost
         self.holders = largest.holders()
         self._has_caught_up |= is_caught_up
@@ -395,14 +403,16 @@ class Sampler:
 
     def _read_topic(self, topic: _Topic, state: TopicState) -> Iterator[int]:
         shown, published = topic.shown, 0
-        accepted = state.delayed_count + sum([partition.next_offset for partition in state.partitions])
+        appended = sum([partition.next_offset for partition in state.partitions])
+        accepted = state.delayed_count + appended
+        topic.arrived = appended - topic.appended if self._is_counting and topic.number == state.number else 0
         shown.holds_dead_letters = state.is_dead_letters or is_dead_letter_queue(self._machine().state, state)
         if self._is_counting and not shown.holds_dead_letters:
             if topic.number == state.number:
                 published = max(accepted - topic.accepted, 0)
             elif self._is_new(state.number):
                 published = accepted
-        topic.number, topic.accepted = state.number, accepted
+        topic.number, topic.accepted, topic.appended = state.number, accepted, appended
         shown.is_sqs_queue, shown.partitions = state.sqs is not None, len(state.partitions)
         shown.stored, shown.stored_bytes = state.retained_count - state.tombstone_count, state.stored_bytes
         by_topic = shown.dead_letter_counts = self._dead_letter_counts(state)
@@ -455,16 +465,14 @@ class Sampler:
     def _read_consumers(self, topic: _Topic, state: TopicState, published: int) -> Generator[int, None, Counts]:
         """Samples each consumer of the topic, and returns their combined message counts since the previous sample."""
         known, topic.consumers = topic.consumers, {}
-        now_ms, total, in_flight, attention_count = self._times[-1], NO_COUNTS, 0, 0
+        total, in_flight, attention_count = NO_COUNTS, 0, 0
         backlog = topic.shown.stored if "no_workers" in topic.shown.attention else 0
         consumers: list[ConsumerActivity] = []
         for name in list(state.consumers.sorted_names):
             if (current := state.consumers.get(name)) is None:
                 continue
-            consumer = topic.consumers[name] = known.get(name) or _Consumer(
-                ConsumerActivity((state.name, name)), _Meter(self._times[-2]), now_ms, now_ms, cleared_ms=now_ms
-            )
-            counts = self._read_consumer(consumer, state, current, published)
+            consumer = topic.consumers[name] = known.get(name) or self._new_consumer(topic, name, is_first=not known)
+            counts = self._read_consumer(consumer, state, current, published, topic.arrived)
             if counts != NO_COUNTS:
                 total += counts
             yield SERIES_WORK + len(current.cursors) * len(state.config.levels) + bool(current.retries) * RETRIES_WORK
@@ -483,7 +491,19 @@ class Sampler:
         shown.attention_count = attention_count
         return Counts(0, total.delivered, total.acked, change)
 
-    def _read_consumer(self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int) -> Counts:
+    def _new_consumer(self, topic: _Topic, name: str, *, is_first: bool) -> _Consumer:
+        """The first consumer of a work queue takes over the backlog that has waited for it, and its history."""
+        now_ms, shown = self._times[-1], ConsumerActivity((topic.shown.name[0], name))
+        if is_first and topic.shown.backlog and not topic.consumers:
+            shown.backlog, shown.incomplete_until_ms = topic.shown.backlog, topic.shown.incomplete_until_ms
+            for counts in (*(interval.counts for interval in self._history), self._counts):
+                if topic.shown.name in counts:
+                    counts[shown.name] = counts[topic.shown.name]
+        return _Consumer(shown, _Meter(self._times[-2]), now_ms, cleared_ms=now_ms)
+
+    def _read_consumer(
+        self, consumer: _Consumer, topic: TopicState, state: ConsumerState, published: int, arrived: int
+    ) -> Counts:
         shown, (passed, lag), held = consumer.shown, _position(topic, state), state.unsettled_count
         in_flight = state.in_flight.leased_count_at(self._raft.elapsed_ms()) if held else 0
         backlog, dead_lettered = lag + held - in_flight, self._dead_lettered.pop(shown.name, 0)
@@ -498,6 +518,8 @@ class Sampler:
         counts = self._record(
             shown, Counts(published, max(delivered, 0), max(settled - dead_lettered, 0), change, failed)
         )
+        if consumer.number != state.number or not self._is_counting:
+            consumer.trend = None
         if counts.acked or consumer.number != state.number:
             consumer.failures_in_a_row = 0
         if failed > counts.acked:
@@ -512,14 +534,15 @@ class Sampler:
             self._see_pulls(consumer, state, has_delivered=delivered > 0)
         consumer.number, consumer.passed, consumer.held = state.number, passed, held
         consumer.failed_count = state.failed_count
+        if in_flight and not shown.in_flight:
+            consumer.progress_ms = self._times[-1]  # The time without workers does not count against their first jobs.
         shown.backlog, shown.in_flight, shown.returned = backlog, in_flight, held - in_flight
         shown.rates = consumer.meter.add(counts, self._times[-1], self._times[0])
         if dead_lettered and self._is_counting:
             consumer.deaths = with_recent(consumer.deaths, self._times[-1], dead_lettered)
         due_count, shown.deliverable = self._due_counts(topic, state, lag) if backlog else (0, 0)
-        if due_count <= shown.rates.acked * GRACE_MS / 1000:
-            consumer.cleared_ms = self._times[-1]
         shown.timings = self._timings.of(shown.name)
+        self._update_trend(consumer, due_count, arrived=arrived, completed=max(settled, 0))
         shown.room_wait = self.room_waits.get(shown.name)
         if shown.room_wait is not None:
             consumer.longest.waited_ms = self._raft.elapsed_ms()
@@ -579,34 +602,61 @@ class Sampler:
             shown.pulled_ms = max(shown.pulled_ms or 0, state.used_ms + self._machine().ahead_ms)
         consumer.used_ms = state.used_ms
 
-    def _update_status(self, consumer: _Consumer, *, is_paused: bool) -> None:
+    def _update_trend(self, consumer: _Consumer, due_count: int, *, arrived: int, completed: int) -> None:
         shown, now_ms = consumer.shown, self._times[-1]
-        if shown.deliverable <= shown.rates.acked * GRACE_MS / 1000:
-            consumer.kept_up_ms = now_ms
-        silence_ms = max(SILENCE_MS, 2 * (now_ms - self._times[-2]))
-        has_pulled = shown.pulled_ms is not None and self._wall_ms - shown.pulled_ms < silence_ms
+        trend = None
+        if due_count > shown.rates.acked * GRACE_MS / 1000:
+            trend = consumer.trend or Trend(now_ms)
+            job_ms = (shown.timings and shown.timings.lease_ms) or consumer.longest.usual_ms
+            trend.add(self._times[-2], now_ms, arrived=arrived, completed=completed, job_ms=job_ms)
+        if trend is None or due_count <= trend.pace * GRACE_MS / 1000:
+            consumer.trend, consumer.cleared_ms = None, now_ms
+        else:
+            consumer.trend, shown.rates = trend, shown.rates._replace(backlog=trend.growth)
+        if due_count and not shown.deliverable:
+            consumer.held_back_ms = now_ms
+
+    def _has_pulled(self, shown: ConsumerActivity, within_ms: int) -> bool:
+        within_ms = max(within_ms, 2 * (self._times[-1] - self._times[-2]))
+        return shown.pulled_ms is not None and self._wall_ms - shown.pulled_ms < within_ms
+
+    def _patience_ms(self, consumer: _Consumer) -> int:
+        """Returns for how long a consumer may make no progress before its workers count as stalled or gone."""
+        if not consumer.shown.in_flight:
+            # Once the rates show no work, a backlog that nobody takes must not be said to shrink.
+            return RATE_WINDOW_MS if consumer.trend is not None and consumer.shown.deliverable else SILENCE_MS
+        has_finished_one = consumer.longest.usual_ms or (consumer.shown.timings and consumer.shown.timings.lease_ms)
+        return max(SILENCE_MS, USUAL_FACTOR * consumer.longest.usual_ms if has_finished_one else self._long_job_ms)
+
+    def _update_status(self, consumer: _Consumer, *, is_paused: bool) -> None:
+        shown, trend, now_ms = consumer.shown, consumer.trend, self._times[-1]
+        patience_ms = self._patience_ms(consumer)
+        is_stuck = now_ms - consumer.progress_ms >= patience_ms
+        has_workers = shown.in_flight > 0 or self._has_pulled(shown, patience_ms if is_stuck else SILENCE_MS)
+        is_held_back = consumer.held_back_ms is not None and now_ms - consumer.held_back_ms < GRACE_MS
         status: Status
         if is_paused:
             status = "paused"
-        elif _is_failing(consumer, now_ms) and (has_pulled or shown.in_flight or not shown.deliverable):
+        elif _is_failing(consumer, now_ms) and (has_workers or not shown.deliverable):
             status = "failing"
         elif shown.room_wait is not None:
             status = "waiting_for_room"
-        elif not has_pulled and not shown.in_flight:
+        elif not has_workers:
             status = "no_workers"
-        elif now_ms - consumer.cleared_ms < GRACE_MS:
+        elif trend is None:
             status = "keeping_up"
         elif (consumer.at_rate_share or 0) >= AT_RATE_SHARE:
             status = "rate_limited"
-        elif now_ms - consumer.progress_ms >= SILENCE_MS:
+        elif is_stuck:
             status = "stalled"
-        elif now_ms - consumer.kept_up_ms < GRACE_MS:
-            status = "keeping_up"
+        elif is_held_back and trend.growth >= 0:
+            status = "keeping_up"  # The workers take all that they can get.
         else:
-            status = "catching_up" if shown.rates.backlog < 0 else "falling_behind"
+            status = "falling_behind" if trend.is_growing else "catching_up"
         shown.status = status
         is_shrinking = status in ("catching_up", "rate_limited") and shown.rates.backlog < 0
-        shown.catch_up_ms = round(1000 * shown.backlog / -shown.rates.backlog) if is_shrinking else None
+        unfinished_count = shown.backlog + shown.in_flight
+        shown.catch_up_ms = round(1000 * unfinished_count / -shown.rates.backlog) if is_shrinking else None
 
     def _update_attention(self, consumer: _Consumer, topic: TopicActivity) -> None:
         shown, longest, now_ms = consumer.shown, consumer.longest, self._times[-1]
@@ -621,7 +671,9 @@ class Sampler:
         if not (shown.backlog or shown.in_flight or shown.new_dead_letters or shown.status == "failing"):
             shown.attention = ()  # Fast path: most consumers are idle.
             return
-        is_recovering = shown.catch_up_ms is not None and shown.catch_up_ms <= HISTORY_MS
+        # Until the first job has ended, a backlog that does not grow gets the benefit of the doubt.
+        is_recovering = shown.status == "catching_up" if shown.catch_up_ms is None else shown.catch_up_ms <= HISTORY_MS
+        is_recovering |= shown.status == "falling_behind" and now_ms - consumer.cleared_ms <= GRACE_MS
         # A rate-limited consumer is slow on purpose, so it needs attention only if its backlog grows.
         is_recovering |= shown.status == "rate_limited" and shown.rates.backlog <= 0
         is_late = shown.status in ("rate_limited", "stalled") or (
@@ -638,6 +690,21 @@ class Sampler:
         }
         shown.attention = tuple(reason for reason, applies in reasons.items() if applies)
 
+    def _unattended(self, topic: _Topic, state: TopicState) -> Iterator[tuple[SeriesName, int]]:
+        """Yields each consumer that has due jobs which no worker has taken for a minute, and the number of those jobs.
+
+        A consumer that expires within minutes is left out, because that is how a temporary subscription ends.
+        """
+        if "no_workers" in topic.shown.attention:
+            yield topic.shown.name, topic.shown.stored
+        for each in topic.shown.consumers:
+            if each.deliverable and not each.in_flight and each.status in ("no_workers", "stalled"):
+                is_silent = self._times[-1] - topic.consumers[each.name[1]].progress_ms >= SILENCE_MS
+                current = state.consumers.get(each.name[1])
+                is_lasting = current is not None and not 0 < current.config.expire_after_ms <= HISTORY_MS
+                if is_lasting and (is_silent or not self._has_pulled(each, SILENCE_MS)):
+                    yield each.name, each.deliverable
+
 
 def _longest(waits: Sequence[RoomWait]) -> dict[SeriesName, RoomWait]:
     """Returns the longest wait in each topic, and that of each consumer."""
@@ -652,20 +719,6 @@ def _longest(waits: Sequence[RoomWait]) -> dict[SeriesName, RoomWait]:
 def _is_held_back(shown: ConsumerActivity) -> bool:
     """Whether more workers would not help, because of a rate or because a pause holds back all of the backlog."""
     return shown.status == "rate_limited" or (shown.has_pause and shown.backlog > 0 and not shown.deliverable)
-
-
-def _unattended(shown: TopicActivity, topic: TopicState) -> Iterator[tuple[SeriesName, int]]:
-    """Yields each consumer that has due jobs which no worker takes, and the number of those jobs.
-
-    A consumer that expires within minutes is left out, because that is how a temporary subscription ends.
-    """
-    if "no_workers" in shown.attention:
-        yield shown.name, shown.stored
-    for each in shown.consumers:
-        if each.deliverable and not each.in_flight and each.status in ("no_workers", "stalled"):
-            state = topic.consumers.get(each.name[1])
-            if state is not None and not 0 < state.config.expire_after_ms <= HISTORY_MS:
-                yield each.name, each.deliverable
 
 
 def _is_failing(consumer: _Consumer, now_ms: int) -> bool:

@@ -23,16 +23,16 @@ LEASE_WORK = 2
 class LongestJob:
     """Tracks the longest-running job of one consumer. Times are on the cluster's elapsed-time clock, as for leases."""
 
-    __slots__ = ("_usual_ms", "_usual_until_ms", "_worked_ms", "oldest", "running_ms", "waited_ms")
+    __slots__ = ("_usual_until_ms", "_worked_ms", "oldest", "running_ms", "usual_ms", "waited_ms")
 
     def __init__(self) -> None:
         self.oldest: LeaseGroup | None = None
-        self.running_ms = self._worked_ms = self._usual_ms = self._usual_until_ms = 0
+        self.running_ms = self._worked_ms = self.usual_ms = self._usual_until_ms = 0
         self.waited_ms = 0
         """When the consumer was last seen to wait for room."""
 
     def is_unusual(self, long_job_ms: int) -> bool:
-        return 0 < long_job_ms <= self._worked_ms and self._worked_ms >= USUAL_FACTOR * self._usual_ms
+        return 0 < long_job_ms <= self._worked_ms and self._worked_ms >= USUAL_FACTOR * self.usual_ms
 
     def update(self, consumer: ConsumerState, now_ms: int, *, has_succeeded: bool) -> Iterator[int]:
         """Finds the consumer's oldest running job and measures it, in steps that each yield their amount of work.
@@ -40,14 +40,14 @@ class LongestJob:
         `has_succeeded` means that the consumer has had acknowledgements and no failures since the previous call.
         """
         if now_ms >= self._usual_until_ms:
-            self._usual_ms = 0
+            self.usual_ms = 0
         if (oldest := self.oldest) is not None:
             held = consumer.in_flight.get(oldest.partition, oldest.offset)
             if held is not None and held.row.nonce == oldest.nonce and held.row.until_ms > now_ms:
                 self._measure(now_ms)
                 return  # Every other job has begun later.
-            if held is None and has_succeeded and self._worked_ms >= self._usual_ms:
-                self._usual_ms, self._usual_until_ms = self._worked_ms, now_ms + REMEMBERED_MS
+            if held is None and has_succeeded and self._worked_ms >= self.usual_ms:
+                self.usual_ms, self._usual_until_ms = self._worked_ms, now_ms + REMEMBERED_MS
         found: list[LeaseGroup] = []
         for step in running_leases(consumer.in_flight, now_ms):
             found += sorted((each for each in step if each.started_ms), key=_START)[:1]

@@ -8,6 +8,7 @@ chance to be chosen, before anybody knows how long they will run. If that chance
 weight 50, so that busy and quiet times count in their true proportions.
 
 A lease that expires or is released gives no run time, because it does not show how long the job's work takes.
+Neither does that of a worker which acknowledges its jobs before it runs them.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import structlog
 
 from falconq_cluster.broker.api.activity import HISTORY_MS, SeriesName
 from falconq_cluster.broker.api.timings import JobTimings
+from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.broker.topic_counts import OTHER_TOPICS
 from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, LeasedRange, Pulled, Range
 from falconq_cluster.machine.events import InFlightChanged
@@ -79,9 +81,17 @@ class _Queue:
 class Timings:
     """Samples the deliveries in the entries that this node applies."""
 
-    def __init__(self, machine: Callable[[], Machine], raft: RaftView, metrics: Metrics, consumers_max: int) -> None:
+    def __init__(
+        self,
+        machine: Callable[[], Machine],
+        raft: RaftView,
+        workers: WorkerRegistry,
+        metrics: Metrics,
+        consumers_max: int,
+    ) -> None:
         self._machine = machine
         self._raft = raft
+        self._workers = workers
         self._metrics = metrics
         self._named_max = consumers_max // METRICS_SHARE
         self._named: set[SeriesName] = set()
@@ -186,10 +196,16 @@ class Timings:
                 job.until_ms = held.row.until_ms
                 going_on.append(job)
             elif now_ms < job.until_ms and not (held is not None and held.row.is_released):
-                self._queues[name].timings.runs.add(now_ms, now_ms - job.started_ms, job.weight)
-                self._export(self._metrics.job_run, name, now_ms - job.started_ms, job.weight, applied)
+                self._add_run(name, job, applied)
         if going_on:
             self._running[name] = going_on
+
+    def _add_run(self, name: SeriesName, job: _Job, applied: Applied) -> None:
+        timings, duration_ms = self._queues[name].timings, applied.elapsed_ms - job.started_ms
+        timings.add_lease(duration_ms)
+        if (worker := self._workers.of_nonce(*name, job.nonce)) is None or not worker.acks_early:
+            timings.runs.add(applied.elapsed_ms, duration_ms, job.weight)
+            self._export(self._metrics.job_run, name, duration_ms, job.weight, applied)
 
     def _export(self, metric: Histograms, name: SeriesName, duration_ms: int, weight: int, applied: Applied) -> None:
         """Only the leader that has appended an entry counts it, so the sum of all nodes has no job twice."""

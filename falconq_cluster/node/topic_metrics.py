@@ -225,6 +225,7 @@ class TopicMetrics:
         metrics, labels = self._metrics, (topic.name, consumer.name)
         metrics.consumer_failed.add(*labels, value=consumer.failed_count)
         metrics.consumer_is_failing.add(*labels, value=int(is_failing))
+        metrics.consumer_is_behind.add(*labels, value=int(labels in self._sampler.behind))
         metrics.consumer_has_pause.add(*labels, value=int(labels in self._sampler.with_pauses))
         metrics.consumer_is_rate_limited.add(*labels, value=int(labels in self._sampler.rate_limited))
         metrics.consumer_is_waiting_for_room.add(*labels, value=int(labels in self._sampler.room_waits))

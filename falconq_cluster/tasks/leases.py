@@ -19,12 +19,13 @@ from _queue import Empty, SimpleQueue
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
+from typing import ClassVar
 
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers
-from falconq_cluster.client.identity import with_header, worker_header
+from falconq_cluster.client.identity import with_early_acks, with_header, worker_header
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leases import Leases, Source, lease_of
 from falconq_cluster.client.workers.outcomes import Released
@@ -63,6 +64,9 @@ class _Lane:
 class LeaseKeeper:
     """Pulls messages and keeps their leases until `finish` is called. Any thread or signal handler may call that."""
 
+    acks_early: ClassVar[bool] = False
+    """Whether this process acknowledges some tasks before it runs them. The nodes then measure no run time."""
+
     def __init__(self, new_client: Callable[[], Client], lease_ms: float, unanswered: Unanswered | None = None) -> None:
         """Each of the keeper's threads gets a client of its own from `new_client`.
 
@@ -85,9 +89,13 @@ class LeaseKeeper:
 
     def _begin(self) -> None:
         self._lock = _thread.RLock()
-        self._header = worker_header()
+        self._name = worker_header()
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
+
+    @property
+    def _header(self) -> dict[str, str]:
+        return with_early_acks(self._name) if self.acks_early else self._name
 
     def pull(
         self, client: Client, sources: Sequence[Source], *, count: int = 1, wait_s: float = 0, is_fair: bool = True

@@ -371,6 +371,12 @@ class Metrics:
             "On the leader: 1 while the consumer's workers take all that its delivery rates and timed pauses allow.",
             ("topic", "consumer"),
         )
+        self.consumer_is_behind = self._rows(
+            GaugeMetricFamily,
+            "falconq_consumer_is_behind",
+            "On the leader: 1 while the consumer's backlog grows, or will last for more than 15 minutes.",
+            ("topic", "consumer"),
+        )
         self.consumer_has_pause = self._rows(
             GaugeMetricFamily,
             "falconq_consumer_has_pause",

@@ -21,6 +21,7 @@ def exported() -> set[str]:
     metrics.topic_dead_letters.add("t", value=1)
     metrics.consumer_is_failing.add("t", "c", value=1)
     metrics.consumer_is_rate_limited.add("t", "c", value=1)
+    metrics.consumer_is_behind.add("t", "c", value=1)
     metrics.consumer_has_pause.add("t", "c", value=1)
     metrics.consumer_is_waiting_for_room.add("t", "c", value=1)
     metrics.waiting_for_room.add("t", "retention", value=1)

@@ -896,5 +896,7 @@ async def test_a_cluster_shows_workers_on_other_nodes_a_new_leader_and_outlives_
             await page.locator("section[aria-label=Nodes]").get_by_role("link", name=watched.name).click()
             await expect(page.locator("main")).to_contain_text("This is the node's last report")
             await expect(page.locator(".health")).to_have_text("Degraded")
+            watched.start()
+            await expect(page.locator("main")).not_to_contain_text("stopped responding")
         finally:
             cluster.close()

@@ -96,7 +96,7 @@ async def test_a_consumer_at_its_rate_is_told_from_one_with_too_few_workers(node
 async def test_a_long_job_is_stalled_only_without_progress_while_others_wait(node, backlog, reports, is_stalled):
     node.put("t", 1 + backlog)
     node.command(LeasePull(0, "t", "c", 1, 1 << 20, HOUR_MS, 0, NONCE, 0))
-    for second in range(90):
+    for second in range(310):  # No job has ended yet, so the first one may take `long_job_ms`.
         if reports and not second % 20:
             node.command(SettleJobs(0, "t", "c", [SettleItem(SettleKind.PROGRESS, 0, 0, NONCE)], [b"%d" % second], {}))
         node.workers.heard([("t", "c")])

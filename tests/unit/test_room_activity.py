@@ -64,7 +64,7 @@ async def test_a_wait_for_room_is_no_stall_and_no_long_job_and_needs_attention_o
     assert await verdict(node) == ("waiting_for_room", ["waiting_for_room"], 99, 99)
     assert ((await node.consumer("t"))["waitingForRoom"], node.sampler.long_jobs) == (first, {})
     pass_time(node, 15)
-    assert await verdict(node) == ("falling_behind", ["behind"], 99, 99)
+    assert await verdict(node) == ("catching_up", [], 99, 99)
     assert (await node.consumer("t"))["waitingForRoom"] is None
     pass_time(node, 300)
     assert await verdict(node) == ("stalled", ["behind", "long_job"], 99, 99)

@@ -8,6 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from falconq_cluster.broker.api.activity import HISTORY_MS
+from falconq_cluster.client.identity import with_early_acks, worker_header
+from falconq_cluster.gateway.parsing.workers import read_worker
 from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part, ReleaseDelayed
 from falconq_cluster.machine.commands.deliver import (
     AckAndAppend,
@@ -240,3 +242,14 @@ async def test_queues_beyond_the_limit_are_added_up_until_a_deleted_one_makes_ro
     node.wait(5)
     node.work("d", 1)
     assert [counted(node, "run", topic) for topic in "abcd"] == [None, 1, None, 1]
+
+
+async def test_a_worker_that_acknowledges_early_has_no_run_time(node):
+    worker = read_worker(with_early_acks(worker_header())["Worker-Info"])
+    node.workers.named.seen("t", "c", worker)
+    node.put("t", 1)
+    node.wait(2)
+    [offset] = take(node, nonce=worker.tagged(NONCE))
+    node.wait(3)
+    node.command(Settle(0, "t", "c", [SettleItem(SettleKind.ACK, 0, offset, worker.tagged(NONCE))]))
+    assert (await medians(node), counted(node, "run")) == ((2000, None), None)

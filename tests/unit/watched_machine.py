@@ -30,9 +30,11 @@ class Watched(Node):
     def __init__(self, rig: Rig, *, version: int | None = LATEST_VERSION) -> None:
         self.rig, self.clock = rig, ManualClock()
         self.raft = SimpleNamespace(is_serving=True, is_leader=True, term=1, elapsed_ms=lambda: self.elapsed_ms)
-        self.workers = Workers(set, WorkerRegistry("n1", self.clock, 0), RoomWaits(self.clock), self.clock)
+        self.workers = Workers(set, WorkerRegistry("n1", self.clock, 10), RoomWaits(self.clock), self.clock)
         self.registry = CollectorRegistry()
-        self.timings = Timings(lambda: self.machine, self.raft, Metrics(self.registry), consumers_max=10)
+        self.timings = Timings(
+            lambda: self.machine, self.raft, self.workers.named, Metrics(self.registry), consumers_max=10
+        )
         self.sampler = Sampler(
             lambda: self.machine, self.raft, self.workers, self.timings, self.clock, series_max=8, long_job_ms=300_000
         )

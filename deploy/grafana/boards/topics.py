@@ -200,6 +200,12 @@ SETTLED = [
         alerts=("FalconQConsumerFailing",),
     ),
     Panel(
+        "Consumers that are behind",
+        {"{{topic}} {{consumer}}": largest(highest("falconq_consumer_is_behind", "topic, consumer", CHOSEN))},
+        "A consumer is at 1 while its backlog grows, or will last for more than 15 minutes.",
+        alerts=("FalconQLagGrows",),
+    ),
+    Panel(
         "Rate-limited consumers",
         {"{{topic}} {{consumer}}": largest(highest("falconq_consumer_is_rate_limited", "topic, consumer", CHOSEN))},
         "A consumer is at 1 while its workers take all that its rates allow. More workers would not help it.",

@@ -15,7 +15,7 @@ HISTORY_MS = 15 * 60_000
 RATE_WINDOW_MS = 30_000
 """Current rates are means over this time."""
 SILENCE_MS = 60_000
-"""A consumer counts as `no_workers` after this time without a pull, and as `stalled` after it without progress."""
+"""A consumer counts as `no_workers` after this time without a pull, and as `stalled` no sooner while jobs run."""
 FAILURES_MIN = 5
 """A consumer needs at least this many failed deliveries to count as `failing`."""
 LONG_WAIT_MS = 60_000
@@ -114,7 +114,7 @@ class ConsumerActivity(Series):
     pulled_ms: int | None = None
     """Wall time at which a worker last pulled or waited, on any node; None if none ever did."""
     catch_up_ms: int | None = None
-    """Time until the backlog is gone at the current rates; None unless it is `catching_up` or `rate_limited`."""
+    """Time until its jobs are done; None unless it is `catching_up` or `rate_limited` and has finished a job."""
     has_pause: bool = False
     """Whether the consumer or one of its partition keys is paused for a limited time."""
     timings: JobTimings | None = None
@@ -123,6 +123,11 @@ class ConsumerActivity(Series):
     @property
     def needs_attention(self) -> bool:
         return bool(self.attention)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether its backlog grows or will last long, whatever the cause."""
+        return "behind" in self.attention or "held_back" in self.attention
 
 
 @dataclass(slots=True, eq=False)
@@ -162,7 +167,7 @@ class Interval(NamedTuple):
     """Wall time."""
     duration_ms: int
     total: Counts
-    counts: Mapping[SeriesName, Counts]
+    counts: dict[SeriesName, Counts]
     """The messages that moved, by topic and consumer. Those for which nothing moved are absent."""
 
 

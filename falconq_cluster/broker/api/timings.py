@@ -12,6 +12,8 @@ TIMINGS_WINDOW_MS = 5 * 60_000
 """The current percentiles are those of this time."""
 TIMINGS_INTERVAL_MS = 30_000
 """The history of the percentiles has one data point for each interval of this length."""
+_AVERAGED_COUNT = 5
+"""The newest sample has one part in this many in a moving average."""
 
 
 class Percentiles(NamedTuple):
@@ -62,3 +64,9 @@ class JobTimings:
     """Each is the time from when a job was due until its first delivery."""
     runs: Samples = field(default_factory=Samples)
     """Each is the time from a delivery until its lease was settled."""
+    lease_ms: int = 0
+    """A moving average of how long its workers hold a job, or 0 until one has ended."""
+
+    def add_lease(self, duration_ms: int) -> None:
+        before_ms = self.lease_ms or duration_ms
+        self.lease_ms = max(before_ms + (duration_ms - before_ms) // _AVERAGED_COUNT, 1)

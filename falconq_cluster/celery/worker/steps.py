@@ -31,7 +31,7 @@ from falconq_cluster.celery.worker.pools import adapt_pool, is_terminating
 from falconq_cluster.celery.worker.requests import adapt_requests
 from falconq_cluster.celery.writer import POLL_S, writer
 from falconq_cluster.client.reserve import use_reserve
-from falconq_cluster.tasks.leases import close_detached_keepers
+from falconq_cluster.tasks.leases import LeaseKeeper, close_detached_keepers
 
 log = logging.getLogger(__name__)
 
@@ -74,6 +74,7 @@ def adapt_consumer(consumer: Any) -> bool:
     require_patched_names()
     adapt_pool(pool)
     adapt_requests(consumer)
+    LeaseKeeper.acks_early = not all(task.acks_late for task in consumer.app.tasks.values())
     writer().timer, pool.on_stop = consumer.timer, partial(_stop_after_writes, pool.on_stop)
     consumer.on_ready = partial(_on_ready, consumer.on_ready)
     for step in consumer.steps:

@@ -18,7 +18,8 @@ WORKER_INFO = Text(
     name="Worker-Info",
     text="Names the worker in the lists of workers and jobs: `id`, and optionally `host`, `pid` and `name`. The values "
     f"are percent-encoded, and their first {VALUE_CHARS_MAX} characters are kept. With `isolates=true`, the worker "
-    "promises to honour `crashes.mustRunAlone`. Its leases that expire beside other jobs then use up no try.",
+    "promises to honour `crashes.mustRunAlone`. Its leases that expire beside other jobs then use up no try. "
+    "With `acksEarly=true`, it may acknowledge a job before it runs it, so its jobs get no run time.",
     example="id=5f0c2a9e; host=web-1; pid=4242; name=billing",
 )
 
@@ -45,7 +46,7 @@ def _read(header: str) -> WorkerInfo:
     worker = WorkerInfo.of(
         values["id"], values.get("host") or None, int(pid) if is_pid else None, values.get("name") or None
     )
-    return replace(worker, isolates=values.get("isolates") == "true")
+    return replace(worker, isolates=values.get("isolates") == "true", acks_early=values.get("acksEarly") == "true")
 
 
 def _printable(text: str) -> str:

@@ -8,6 +8,7 @@ import pytest
 from celery import Celery
 from kombu import pools
 
+from falconq_cluster.cli.activity import timings_of
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import BadRequest
 from tests.cluster.support.single import single_node
@@ -126,6 +127,13 @@ async def test_the_task_of_a_killed_worker_runs_again_unless_it_asks_for_early_a
     with application.worker("-P threads -c 2"):
         await application.until("all is settled", lambda: not application.client.topic(application.topic).stored_count)
     assert sorted(application.ran()) == ["early", "kept", "kept"]
+
+    def timings():
+        [consumer] = application.client.consumers(application.topic)
+        return timings_of(application.client, application.topic, consumer.consumer)
+
+    await application.until("the node has sampled the jobs", lambda: timings() and timings().wait.median_ms is not None)
+    assert timings().run.median_ms is None  # The leases of such a worker don't show how long its tasks run.
 
 
 def test_a_task_that_is_due_in_more_than_a_year_is_refused(application):

@@ -2,6 +2,7 @@
 
 import { draw, make } from "./dom.js";
 import { clock, duration, number, rate } from "./format.js";
+import { store } from "./store.js";
 import { badge, card, columns, empty, muted } from "./widgets.js";
 
 const WIDTH = 1000;
@@ -26,7 +27,8 @@ const DURATIONS = [
 const MINUTE_MS = 6e4;
 
 // Shows a response of /v1/cluster/activity.
-export function activityCharts({ totals, history, historyComplete }) {
+// Without the role consume, the node reports only the publishes.
+export function activityCharts({ totals, history, historyComplete }, topic) {
   const spanMs = history.length > 1 ? Date.parse(history.at(-1).at) - Date.parse(history[0].at) : 0;
   const span = spanMs ? `Last ${duration(spanMs > 6e4 ? Math.round(spanMs / 6e4) * 6e4 : spanMs)}` : "";
   const note = muted(historyComplete ? span : `${span}, with gaps: raise history_series_max`);
@@ -39,7 +41,9 @@ export function activityCharts({ totals, history, historyComplete }) {
   // One bulk publish would press all other rates onto the axis.
   const usual = highest(history, RATES, Math.max(2, Math.floor(history.length * SPIKE_SHARE)));
   const withoutSpikes = (peak) => (usual > 0 && peak > usual * SPIKE_FACTOR ? usual * 1.5 : peak);
-  return columns(chart("Message rates", RATES, (value) => `${rate(value)}/s`, withoutSpikes), chart("Backlog", BACKLOG, number, (peak) => peak));
+  const seesJobs = store.may("consume", topic);
+  const rates = seesJobs ? RATES : RATES.filter(({ field }) => field === "publishRate");
+  return columns(chart("Message rates", rates, (value) => `${rate(value)}/s`, withoutSpikes), seesJobs && chart("Backlog", BACKLOG, number, (peak) => peak));
 }
 
 // Shows how long a consumer's jobs wait and run, from the same response. Nodes before 0.8.0 don't report that.

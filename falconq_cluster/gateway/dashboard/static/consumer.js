@@ -20,8 +20,8 @@ const PAUSES_SHOWN = 5;
 const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
-  no_workers: "No worker has asked for its jobs in the last minute, on any node. Start one.",
-  stalled: "Workers are connected, but they have acknowledged nothing for a minute.",
+  no_workers: "No worker has asked for its jobs lately, on any node. Start one.",
+  stalled: "Workers are connected, but they have finished no job for unusually long.",
   falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
   paused: "It is paused, so its workers receive nothing.",
   rate_limited: "Messages arrive faster than its delivery rates and the pauses of its keys allow, so more workers would not help.",
@@ -94,7 +94,7 @@ function overview([leases, keys, workers, activity], { owner, info, state, row }
         tile("Last pull", row.lastPullAt ? time(row.lastPullAt, ago) : "never", "on any node"),
         waitsForPause && row.catchUpMs === null
           ? tile("Caught up", "not yet", "while a pause lasts")
-          : tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the rates of the last 30 s"),
+          : tile("Caught up", catchUp(row, "never"), isWaitingOut ? `${number(row.backlog - row.deliverable)} can't be taken yet` : "at the current rates"),
       ),
     state.lastErrors?.length ? errorsCard(owner, state.lastErrors) : null,
     activity.error ? empty(activity.error) : [activityCharts(activity), timingCharts(activity)],

@@ -29,17 +29,16 @@ export function statusBadges({ status, backlog, attention, waitingForRoom }) {
   const [text, tone] = STATUSES[status];
   const more = attention.filter((reason) => reason in ATTENTION).map((reason) => badge(...ATTENTION[reason]));
   const alsoWaits = Boolean(waitingForRoom) && status !== "waiting_for_room" && badge(...STATUSES.waiting_for_room);
-  return [badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more];
+  const isOverruled = status === "keeping_up" && attention.includes("held_back");
+  return [!isOverruled && badge(text, backlog || status !== "no_workers" ? tone : ""), alsoWaits, more];
 }
 
-// An estimate is rounded up to seconds, to ten seconds or to minutes, so that it does not change with every poll.
-function roughly(ms) {
-  const unit = ms < 6e4 ? 1e3 : ms < 3e5 ? 1e4 : 6e4;
-  return Math.max(Math.ceil(ms / unit), 1) * unit;
-}
+// An estimate of a minute or more is rounded to the nearest minute.
+const roughly = (ms) => (ms < 6e4 ? Math.max(ms, 1000) : Math.round(ms / 6e4) * 6e4);
 
 export function catchUp({ status, backlog, deliverable, catchUpMs }, never = "not at this rate") {
   if (catchUpMs !== null) return `in ${duration(roughly(catchUpMs))}`;
+  if (status === "catching_up") return "not known yet"; // No job has ended since the backlog began.
   if (backlog && status !== "keeping_up") return never;
   return backlog > deliverable ? "not yet" : "now"; // Workers keep up also while retries, rates or keys hold the rest back.
 }
@@ -114,7 +113,7 @@ export function linesTable(lines, { none, isSortable = false }) {
     hasTopics && stateColumn("Delayed", "delayed", "delayed", (line) => line.ofTopic?.totals.delayed),
     hasTopics && stateColumn("Dead", "dead", "deadLetters", (line) => line.ofTopic?.totals.deadLetters, "bad"),
     hasTopics && figure("Published/s", "publishRate", ({ ofTopic }) => ofTopic && dimZero(ofTopic.totals.publishRate, rate), "minor"),
-    figure("Acked/s", "ackRate", ({ ofTopic, ofConsumer }) => dimZero((ofConsumer ?? ofTopic.totals).ackRate, rate)),
+    figure("Acked/s", "ackRate", ({ owner, ofTopic, ofConsumer }) => store.may("consume", owner.topic) && dimZero((ofConsumer ?? ofTopic.totals).ackRate, rate)),
     figure("Oldest", null, ({ ofConsumer }) => ofConsumer && (ofConsumer.oldestAgeMs === null ? muted("–") : duration(ofConsumer.oldestAgeMs, 1)), "minor"),
     figure("Caught up", null, ({ ofConsumer }) => ofConsumer && catchUp(ofConsumer)),
     hasTopics && isSortable && figure("Size", "storedBytes", ({ ofTopic }) => ofTopic && dimZero(ofTopic.totals.storedBytes, bytes)),
@@ -144,7 +143,7 @@ export const topicsPage = {
     return [
       pageTitle("Topics", { actions: actionButton("createTopic") }),
       card(
-        count(page.total ?? 0, "topic"),
+        page.error ? "Topics" : count(page.total, "topic"),
         filters(searchBox("Filter by name"), select({ name: "status", "aria-label": "Status" }, choices)),
         topicTable(page, { none: query.filter || query.status || query.offset ? "No topic matches." : NO_TOPICS, isSortable: true }),
         offsetPager(page.topics?.length, page.total),

@@ -13,12 +13,19 @@ import { card, columns, empty, link, muted, pageTitle, tile, tiles } from "./wid
 const TOPICS_SHOWN = 10;
 const SCHEDULES_SHOWN = 4;
 
-// `links` has the address behind each tile that leads somewhere.
-export const totalTiles = (totals, [troubledCount, among], links) =>
+// The node counts jobs only where the token has the role consume, so such a figure may be unknown, or cover some topics.
+function jobsTile(name, total, note, { topic, ...options }) {
+  if (!total && !store.may("consume", topic)) return tile(name, "–", "needs the role consume");
+  const patterns = topic ? [topic] : ["publish", "manage", "track"].flatMap((role) => store.roles[role] ?? []);
+  return tile(name, number(total), patterns.every((each) => store.may("consume", each)) ? note : "or more, in topics without consume", options);
+}
+
+// `links` has the address behind each tile that leads somewhere. `topic` is missing for the totals of all topics.
+export const totalTiles = (totals, [troubledCount, among], links, topic) =>
   tiles(
-    tile("Need attention", number(troubledCount), `of ${among}`, { tone: troubledCount ? "warn" : "", address: links.attention }),
-    tile("Backlog", number(totals.backlog), "waiting or retrying", { address: links.backlog }),
-    tile("Running", number(totals.inFlight), "held by workers", { address: links.inFlight }),
+    jobsTile("Need attention", troubledCount, `of ${among}`, { topic, tone: troubledCount ? "warn" : "", address: links.attention }),
+    jobsTile("Backlog", totals.backlog, "waiting or retrying", { topic, address: links.backlog }),
+    jobsTile("Running", totals.inFlight, "held by workers", { topic, address: links.inFlight }),
     tile("Delayed", number(totals.delayed), "not due yet", { address: links.delayed }),
     tile("Dead", number(totals.deadLetters), "failed for good", { tone: totals.deadLetters ? "bad" : "", address: links.deadLetters }),
     tile("Stored", number(totals.stored), `${bytes(totals.storedBytes)} with outcomes`, { address: links.stored }),

@@ -65,7 +65,8 @@ function control(name, field, value) {
   return make("input", { ...own, value: initial, placeholder, autocomplete: "off", spellcheck: "false" });
 }
 
-const prose = (text = "") => text.split("`").map((part, index) => (index % 2 ? make("code", {}, part) : part));
+// A description ends with the built-in default, which the nodes' `topic_defaults` may have replaced.
+const prose = (text = "") => text.replace(/ Default: `[^`]*`\.$/, "").split("`").map((part, index) => (index % 2 ? make("code", {}, part) : part));
 
 function rows(name, field, value) {
   if (field.properties) {

@@ -28,7 +28,7 @@ const reported = (title, cell) => ({ title, class: "n", cell: (row) => (row.stat
 function attention(row) {
   if (!row.totals) return muted("–");
   const total = row.totals.unhealthyTopics;
-  return total ? link(`${addressOf(row, "topics")}&status=needs_attention`, badge(count(total, "topic"), "warn")) : muted("0");
+  return total ? link(`${addressOf(row, "topics")}&status=needs_attention`, badge(count(total, "topic"), "warn")) : muted(store.may("consume") ? "0" : "–");
 }
 
 // A token that is limited to some topics gets no totals.

@@ -36,9 +36,9 @@ const overviewTab = {
     const links = mayList ? { delayed: tabHref(owner, "delayed"), deadLetters: tabHref(owner, "dead"), stored: tabHref(owner, "messages") } : {};
     const none = error ?? (!mayList ? "The token lacks the role consume for this topic." : query.filter ? "No consumer matches." : NO_WORKERS);
     return [
-      totals && totalTiles(totals, totals.consumers ? [totals.needingAttention, count(totals.consumers, "consumer")] : [totals.unhealthyTopics, "1 topic"], links),
+      totals && totalTiles(totals, totals.consumers ? [totals.needingAttention, count(totals.consumers, "consumer")] : [totals.unhealthyTopics, "1 topic"], links, owner.topic),
       card("Consumers", filters(searchBox("Filter by name")), linesTable(consumers.map(consumerLine), { none, isSortable: true }), offsetPager(consumers.length, total)),
-      activity.error ? empty(activity.error) : activityCharts(activity),
+      activity.error ? empty(activity.error) : activityCharts(activity, owner.topic),
     ];
   },
 };

@@ -144,7 +144,8 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         Status,
         describe(
             f"`no_workers`: no lease is open, and nobody has pulled or waited on any node for {SILENCE_MS // 1000} s. "
-            "`stalled`: it has workers and a backlog, and has settled nothing for as long. "
+            "`stalled`: it has workers and a backlog, and has settled nothing for far longer than its jobs take. "
+            "`falling_behind`: jobs keep arriving at least as fast as they end. "
             "`failing`: most of its recent deliveries have failed. "
             "`waiting_for_room`: a limit refuses its forwards, so more workers would not help. "
             "`rate_limited`: its workers take all that its rates and the pauses of its keys allow."
@@ -157,8 +158,10 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
     delivery_rate: DeliveryRate
     ack_rate: AckRate
     failure_rate: Annotated[float, describe(f"Failed deliveries {_MEAN}")]
-    backlog_rate: Annotated[float, describe(f"Growth of the backlog {_MEAN} It is negative while the backlog shrinks.")]
-    catch_up_ms: Annotated[int | None, describe("Estimated time until the backlog is gone, while workers shrink it.")]
+    backlog_rate: Annotated[
+        float, describe("Growth of the backlog per second. It is negative while the backlog shrinks.")
+    ]
+    catch_up_ms: Annotated[int | None, describe("Estimated time until its jobs are done, while the backlog shrinks.")]
     last_pull_at: Annotated[
         str | None,
         describe("When a worker last pulled or waited, to a few seconds; null if none has.", format="date-time"),
