@@ -157,7 +157,7 @@ class Installation:
         file.write_text(re.sub(r"(?m)^peers = .*\n", self.localize(line), file.read_text()))
 
     def install(self, count, source=ROOT):
-        """Follows the page about production. The nodes run the release in `source`."""
+        """Follows the page about production. The nodes and `tokens.sh` are of the release in `source`."""
         production = page("production.md")
         self.shell(block(production, "cp -R"), ROOT)
         settings = self.files / "falconq.toml"
@@ -172,7 +172,12 @@ class Installation:
         with self.client("admin-token") as admin:
             wait_for("the cluster has formed", lambda: (admin.cluster().cluster_version or 0) > FIRST_VERSION)
         self.wait_until_ready()
-        self.run(block(production, "./tokens.sh"))
+        self.declare_tokens(source)
+
+    def declare_tokens(self, source=ROOT):
+        """Runs the page's commands for tokens and topics, with the script of the release in `source`."""
+        shutil.copy(source / "deploy/production/tokens.sh", self.files)
+        self.run(block(page("production.md"), "./tokens.sh"))
 
     def get(self, machine, path):
         """Requests the path with the token `metrics`, if it exists yet, until the node responds with success."""

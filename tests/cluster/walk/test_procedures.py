@@ -160,12 +160,15 @@ def grow_to_three(installation):
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.usefixtures("client_for_any_release")
 def test_every_procedure_works_on_the_production_installation(installation, tmp_path, count):
-    installation.install(count, export(LAST_RELEASE, tmp_path / "last", "falconq_cluster"))
+    installation.install(count, export(LAST_RELEASE, tmp_path / "last", "falconq_cluster", "deploy/production"))
     assert installation.files.stat().st_mode & 0o077 == 0
     for machine in installation.machines:  # A node that listens on 0.0.0.0 must tell the judge its address.
         assert f"ADVERTISE={machine.url.removeprefix('https://')}" in machine.run("cat /etc/falconq/falconq.env")
     with under_load(installation):
         upgrade(installation)
+        installation.declare_tokens()
+        with installation.client("admin-token") as admin:
+            assert {token.name: token.token_set for token in admin.tokens()}["web"] == "tokens.sh"
         renew_certificates(installation)
         rotate_admin_token(installation)
     back_up_and_restore(installation)
