@@ -27,8 +27,8 @@ case $1 in
   app)
     image=localhost/falconq-app:$tag
     worker=localhost/falconq-worker:$tag
-    python3 -m pip wheel --quiet --no-deps --wheel-dir "$source" "$repository/clients/python"
-    build_image "$worker" -v "$certificates:$certificates:ro" -f "$repository/deploy/production/worker/Dockerfile" "$source"
+    build_image "$worker" -v "$certificates:$certificates:ro" -f "$repository/deploy/production/worker/Dockerfile" \
+      --build-context "client=$repository/clients/python" --build-context "package=$repository/falconq_cluster" "$source"
     build_image "$image" -v "$certificates:$certificates:ro" --build-arg "WORKER=$worker" -f "$here/app.Dockerfile" "$source"
     ;;
   *) sed -n '2,8p' "$0" >&2; exit 2 ;;
