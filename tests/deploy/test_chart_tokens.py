@@ -31,7 +31,7 @@ class Release:
         self.node = Node("n1", directory, *free_ports(1), 0, settings={"admin_token": ADMIN})
         self.node.start(**environment)
         self.admin = Client(self.node.url, token=ADMIN, timeout_s=DEADLINE_SECONDS)
-        self.admin.topics(fresh=True)
+        self.admin.tokens()
         for name, secret in {**SECRETS, "admin": ADMIN}.items():
             (directory / name).write_text(secret)
 
@@ -137,24 +137,24 @@ def test_the_hooks_print_the_changes_that_the_job_beside_the_rollout_makes(tmp_p
         assert "change no topic" in release.run_job(second, "check")
 
 
-def test_the_first_upgrade_adopts_what_is_still_declared_once_the_cluster_version_has_risen(tmp_path):
+def test_the_first_upgrade_waits_for_the_rollout_and_adopts_what_is_still_declared(tmp_path, client_for_any_release):
     values = declaring(*SECRETS, schedules=["report"])
     with Release(tmp_path, **earlier_release(RELEASE_0_8_0, tmp_path).environment) as release:
         release.admin.apply({"topics": values["topics"]})
         release.admin.create_token("billing", ["consume"], secret=SECRETS["billing"])
         release.admin.create_token("own", ["publish"])
-        assert "Warning" in release.run_job(values | {"heldPods": 1})
-        assert release.accepts(SECRETS["mail"])
+        assert "+ token mail" in release.run_job(values, "check")
+        assert "heldPods" in release.run_job(values | {"heldPods": 1})
 
         with release.start_job(values) as job:
             try:
-                assert "The values are applied.\n" in iter(job.stdout.readline, "")
+                assert "has not reached n1" in job.stdout.readline()
                 release.node.kill()
                 release.node.start()
                 output, _ = job.communicate(timeout=300)
             finally:
                 job.kill()
-        assert (job.returncode, output) == (0, "")
+        assert (job.returncode, release.accepts(SECRETS["mail"])) == (0, True), output
 
         release.run_job({})
         assert (release.roles().keys(), release.schedules()) == ({"own"}, set())

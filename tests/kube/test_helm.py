@@ -8,6 +8,7 @@ import re
 import pytest
 import yaml
 
+from tests.history import LAST_RELEASE, export
 from tests.kube.guides import block
 from tests.kube.kubectl import image
 
@@ -69,8 +70,12 @@ def test_what_a_release_no_longer_declares_ends_and_a_rollback_brings_it_back(re
     topics = {"apps": {"schedules": {"hourly": {"everyMs": "1h", "message": "report"}}}}
     reader.write_values("all.yaml", members=1, topics=topics, tokens={"declared": {"deploy": {"roles": ["manage"]}}})
     reader.write_values("none.yaml", members=1)
-    reader.run("helm install falconq k8s/chart -n falconq --create-namespace -f all.yaml --wait")
+    # The last release has declared them, so that the upgrade must adopt them.
+    old = export(LAST_RELEASE, reader.directory / "old", "k8s/chart")
+    old_image = "image.repository={0},image.tag={2}".format(*image("OLD_IMAGE").rpartition(":"))
+    reader.run(f"helm install falconq {old}/k8s/chart -n falconq --create-namespace -f all.yaml --set {old_image}")
     reader.falconq("token", "create", "own", "--role", "publish")
+    reader.run("helm upgrade falconq k8s/chart -n falconq -f all.yaml")
 
     output = reader.run("helm upgrade falconq k8s/chart -n falconq -f none.yaml --wait")
     assert ("- token deploy" in output, "- schedule apps/hourly" in output, "no changes" in output) == (

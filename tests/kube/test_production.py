@@ -153,6 +153,7 @@ def test_running_workers_go_on_after_a_restore_into_a_new_installation(reader):
 
 
 def test_an_upgrade_gives_its_topics_its_own_defaults_while_the_old_pods_still_serve(reader):
-    install_last_release(reader, tls={"enabled": True})
+    reader.write_values("plain.yaml", tls={"enabled": True})
+    reader.run("helm install falconq k8s/chart -n falconq --create-namespace -f plain.yaml --wait")
     move_to_production(reader, heldPods=2)
     assert "topicDefaults" not in reader.status()
