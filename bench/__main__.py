@@ -37,6 +37,7 @@ from bench.peers.nats import Nats, SyncingNats
 from bench.peers.rabbitmq import Rabbit
 from bench.servers import Servers
 from bench.stalls import run as stalls
+from falconq_cluster.client.connections import wire
 from falconq_cluster.node.open_files import raise_limit
 
 PEERS = {"NATS": Nats, "NATS-syncing": SyncingNats, "RabbitMQ": Rabbit, "moto": Moto}
@@ -155,6 +156,7 @@ def main() -> None:
         options.trees = {"this tree": ROOT}
         if options.against:
             options.trees[options.against] = export(options.against, Path(earlier))
+            wire.RELEASE_HEADER = ""  # Some benchmarks set up and load the earlier nodes with the client of this tree.
         text = f"{head}\n\n{BENCHMARKS[options.benchmark](options)}\n"
     print(text)
     target = ROOT / "build" / "bench"

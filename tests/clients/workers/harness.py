@@ -232,10 +232,10 @@ class Stage:
         assert [each.delivery_count for each in self.client.pull(self.topic, CONSUMER, count=400)] == [1] * count
 
 
-def with_own_node(stage: Stage, **environment: str) -> Stage:
-    """Returns the stage with a new node, which runs with these variables."""
+def with_own_node(stage: Stage) -> Stage:
+    """Returns the stage with a new node."""
     node = Node("n1", stage.scratch, *free_ports(1), 0, settings={})
-    node.start(**environment)
+    node.start()
     stage.stack.callback(node.kill)
     own = replace(stage, node=node, client=stage.stack.enter_context(Client(node.url, timeout_s=DEADLINE_SECONDS)))
     own.declare()
