@@ -18,7 +18,13 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import asdict, replace
 
-from falconq_cluster.machine.commands.access import CreateLimitedToken, CreateToken, SetToken
+from falconq_cluster.machine.commands.access import (
+    CreateLimitedToken,
+    CreateToken,
+    DeclareToken,
+    SetToken,
+    WithdrawToken,
+)
 from falconq_cluster.machine.commands.append import (
     Append,
     AppendDeduped,
@@ -113,7 +119,15 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
-from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps, JobRef
+from falconq_cluster.machine.commands.flows import (
+    AdvanceFlowLives,
+    AdvanceFlows,
+    AnswerFlow,
+    CancelFlow,
+    ForwardFlow,
+    ForwardSteps,
+    JobRef,
+)
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.machine.commands.schedules import (
     UNFINISHED,
@@ -174,6 +188,7 @@ from falconq_cluster.machine.stored_settings import (
 )
 from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.export import Export
+from falconq_cluster.machine.views.waiting_steps import awaiting
 from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
 from falconq_cluster.raft.replica import Replica
@@ -526,6 +541,34 @@ def _version_14(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     yield 0, [NeedRoom(["mail"]), ApplyRetention(["mail"])]
     assert machine.state.topics["flows"].drops_by_choice
     assert machine.state.topics["mail"].config.overflow == REJECT
+    options = {"quotas": NO_QUOTAS, "may_replace": True, "may_reinstate": False, "token_set": "release"}
+    declared = [DeclareToken(0, name, name.encode() * 8, ("track",), 0, **options) for name in ("kept", "gone")]
+    yield 0, [*declared, WithdrawToken(0, "gone")]
+    for operations in _flow_lives(machine):
+        yield 0, operations
+
+
+def _flow_lives(machine: Machine) -> Iterator[list[AnyOperation]]:
+    """Yields a flow with a key, an early answer and an open question, whose inner final job is blocked."""
+
+    def steps(name: str, count: int, delay_ms: int = 0) -> AppendManyKept:
+        part = Part(0, 0, count, records(name) * count, delay_ms=delay_ms)
+        return AppendManyKept(0, "approvals", [part], False, (), DedupeId(name, 0, bytes(16)), keeps_ms=[0])
+
+    final = replace(steps("final", 1), dedupe_id=None)
+    head = 0, "approvals", [Part(0, 0, 1, records("first"))], True
+    yield [AppendUnique(*head, keeps_ms=[10**9], unique_key="doc-7", replaces=False, replace_within_ms=1000)]
+    first = JobRef("approvals", machine.state.topics["approvals"].receipt_number, machine.id_index, 0)
+    named = first.topic, first.topic_number, first.log_index, first.number
+    yield [AnswerFlow(0, *named, "approvals", "early", "true"), lease("approvals", "c", 1)]
+    asked = steps("asked", 2, 10**9)
+    yield [ForwardFlow(0, "approvals", "c", [(0, 0, NONCE)], asked, {}, final=final, questions=("early", "open"))]
+    yield [lease("approvals", "c", 1)]
+    yield [ForwardFlow(0, "approvals", "c", [(0, 1, NONCE)], steps("step", 1), {}, final=final)]
+    inner = replace(first, log_index=machine.id_index, number=1)
+    yield [lease("approvals", "c", 1), Settle(0, "approvals", "c", [SettleItem(SettleKind.REJECT, 0, 2, NONCE)])]
+    yield [AdvanceFlowLives([], [(inner, 0)], [], [inner], [], [])]
+    assert awaiting(machine.state, machine.reader, machine.state.topics["approvals"], inner.log_index, 1).is_blocked
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

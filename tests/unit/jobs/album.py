@@ -74,10 +74,10 @@ class Album:
     def forward(self, topic, job, photos, **more):
         return self.client.forward(topic, "c", [job.lease.id], self.photos, photos, **more)
 
-    def begin(self, photos, keep="1h", key="acme"):
+    def begin(self, photos, keep="1h", key="acme", **more):
         """Publishes an album, forwards its photos with a final job, and returns its id."""
         published = self.client.publish(self.albums, "album", keep_outcome_ms=keep, partition_key=key)
-        self.forward(self.albums, *self.take(self.albums), photos, final_job=(self.zips, "zip"))
+        self.forward(self.albums, *self.take(self.albums), photos, final_job=(self.zips, "zip"), **more)
         return published.id
 
     def complete(self, *jobs):

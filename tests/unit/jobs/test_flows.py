@@ -247,7 +247,9 @@ def test_a_final_job_chooses_between_the_results_of_two_consumers(album):
 
 def test_a_final_job_that_goes_on_without_a_failed_step_stands_for_it(album):
     first = album.begin(["part"])
-    album.forward(album.photos, *album.take(album.photos), ["good", "bad"], final_job=(album.zips, "inner"))
+    album.forward(
+        album.photos, *album.take(album.photos), ["good", "bad"], final_job=(album.zips, "inner"), despite_failures=True
+    )
     bad, good = album.take(album.photos, 2)
     album.complete(good)
     bad.reject("it is blurred")
@@ -342,7 +344,7 @@ def test_jobs_that_are_forwarded_together_never_get_each_others_results(album):
         _ = album.client.wait_for_steps(album.albums, alice).results
 
 
-def test_a_forward_beyond_the_limit_or_without_a_kept_outcome_is_refused_whole(album):
+def test_a_forward_beyond_the_limit_or_with_a_delayed_final_job_is_refused_whole(album):
     first = album.begin(range(400))
     jobs = album.take(album.photos, 2)
     album.forward(album.photos, jobs[0], range(400))
@@ -354,8 +356,6 @@ def test_a_forward_beyond_the_limit_or_without_a_kept_outcome_is_refused_whole(a
         album.client.cancel_flow(album.photos, jobs[0].id)
     album.client.publish(album.albums, "not kept")
     [job] = album.take(album.albums)
-    with pytest.raises(PreconditionFailed, match="keepOutcomeMs"):
-        album.forward(album.albums, job, [0], final_job=(album.zips, "zip"))
     with pytest.raises(BadRequest, match="no delay"):
         album.forward(album.albums, job, [0], final_job=(album.zips, NewMessage("zip", delay_ms=5)))
     assert album.client.job(album.albums, job.id).status == "running"

@@ -27,9 +27,9 @@ def large():
 
 @pytest.fixture
 def work(monkeypatch):
-    """Returns a function that tells how much the node has read of steps since its last call."""
-    made, begin = [], StepViews.__init__
-    monkeypatch.setattr(StepViews, "__init__", lambda self, *given: (begin(self, *given), made.append(self))[0])
+    """Returns a function that tells how much the node has read of steps for requests since its last call."""
+    made = []
+    monkeypatch.setattr(steps, "StepViews", lambda *given: (made.append(StepViews(*given)), made[-1])[1])
 
     def since_last_call():
         total = sum(each.work for each in made)
@@ -67,7 +67,7 @@ def test_remembered_counts_agree_with_a_list_of_all_steps(large, monkeypatch, se
     monkeypatch.setattr(tallies, "SEGMENT_WORK", 40)
     client, random = large.client, Random(seed)
     client.put_topic(large.photos, {"retention": {"acked": False}})
-    first, consumers = large.begin(range(150)), ["c"]
+    first, consumers = large.begin(range(150), despite_failures=True), ["c"]
     for turn in range(45):
         consumer, chance = random.choice(consumers), random.random()
         leases = [each.lease.id for each in client.pull(large.photos, consumer, count=9, lease_ms="1h")]
@@ -201,7 +201,7 @@ def test_a_report_names_its_failed_rows_across_pages_and_further_stages(album, i
     @splitter.handler
     def split(job):
         job.forward(album.photos, list(range(40)))
-        job.set_final_job(album.zips, "report")
+        job.set_final_job(album.zips, "report", despite_failures=True)
 
     @importer.handler
     def import_row(job):
@@ -257,10 +257,10 @@ def test_a_job_for_a_test_has_failed_steps_too():
 
 @pytest.mark.slow
 def test_one_call_retries_all_dead_steps_of_its_flow_and_no_others(large):
-    other, client = large.begin([0]), large.client
+    other, client = large.begin([0], despite_failures=True), large.client
     large.take(large.photos)[0].reject("it is another flow's")
     large.complete(*large.take(large.zips))
-    first = large.begin([0, 1])
+    first = large.begin([0, 1], despite_failures=True)
     for part in large.take(large.photos, 2):
         large.forward(large.photos, part, range(225))
     for _ in range(5):

@@ -19,7 +19,9 @@ def wait_for_a_skipped_run(album):
 def test_a_schedule_skips_its_runs_until_the_steps_and_the_final_job_of_the_last_one_have_ended(album):
     client = album.client
     client.put_schedule(album.albums, "sync", "all", every_ms="1s", skip_if_unsettled=True, keep_outcome_ms="1h")
-    album.forward(album.albums, *album.take(album.albums), range(100), final_job=(album.zips, "report"))
+    album.forward(
+        album.albums, *album.take(album.albums), range(100), final_job=(album.zips, "report"), despite_failures=True
+    )
     early, *others, late = sorted(album.take(album.photos, 100), key=lambda job: job.message)
     early.reject("it is blurred")
     for job in others:  # So many forwards take the leader more than one iteration.
@@ -51,3 +53,15 @@ def test_a_key_and_a_wait_end_with_the_first_job_of_a_flow(album, of_topic, of_c
     assert not client.wait(album.albums, first).has_result
     assert [each.message for each in album.take(album.albums)] == ["second"]
     assert client.flow_progress(album.albums, first).flow_status == "running"
+
+
+@pytest.mark.slow
+def test_a_schedule_skips_its_runs_while_a_dead_run_is_being_retried(album):
+    client = album.client
+    client.put_schedule(album.albums, "sync", "all", every_ms="1s", skip_if_unsettled=True, keep_outcome_ms="1h")
+    [job] = album.take(album.albums)
+    client.pause_schedule(album.albums, "sync")
+    job.reject("it is broken")
+    client.retry_jobs(album.albums, "c", [job.id])
+    client.resume_schedule(album.albums, "sync")
+    wait_for_a_skipped_run(album)

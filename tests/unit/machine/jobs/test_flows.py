@@ -12,6 +12,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.format.rows import decode_row
+from falconq_cluster.machine.views.waiting_steps import facts_of
 from tests.unit.machine.dead_topics import NONCE, lease, settle
 from tests.unit.machine.helpers import node_of_version
 
@@ -23,7 +24,13 @@ def one_job(topic, keep_ms=0, dedupe_id=None):
 
 
 def flow_tasks(node):
-    return [decode_row(value, FlowTaskRow) for key, value in node.everything() if key[:1] == keys.FLOW_TASK]
+    """Returns the tasks of the final jobs."""
+    tasks = [decode_row(value, FlowTaskRow) for key, value in node.everything() if key[:1] == keys.FLOW_TASK]
+    return [each for each in tasks if each.awaited]
+
+
+def revision_of(node, task):
+    return facts_of(node.machine.state, node.machine.reader, task.first).state_of(task.first.number).revision
 
 
 @pytest.mark.rule("P33")
@@ -46,6 +53,6 @@ def test_a_walk_that_began_before_a_redrive_does_not_release_the_final_job():
 
     assert lease(node, topic="photos") == [(0, 1)]
     settle(node, SettleKind.ACK, 1, topic="photos")
-    node.command(AdvanceFlows([], [(task.job, 1)], []))
+    node.command(AdvanceFlows([], [(task.job, revision_of(node, task))], []))
     node.command(ReleaseDelayed())
     assert (lease(node, topic="zips"), flow_tasks(node)) == ([(0, 0)], [])

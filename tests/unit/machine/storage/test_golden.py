@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.access import CreateToken, RevokeToken
+from falconq_cluster.machine.commands.access import CreateToken, DeclareToken, RevokeToken, WithdrawToken
 from falconq_cluster.machine.commands.append import (
     AppendEachKept,
     AppendMany,
@@ -59,7 +59,15 @@ from falconq_cluster.machine.commands.deliver import (
     WorkerPull,
 )
 from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, RedriveInOrder, RedriveMessageToFailed
-from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps, JobRef
+from falconq_cluster.machine.commands.flows import (
+    AdvanceFlowLives,
+    AdvanceFlows,
+    AnswerFlow,
+    CancelFlow,
+    ForwardFlow,
+    ForwardSteps,
+    JobRef,
+)
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
@@ -77,7 +85,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader, pack_batch, pack_record
 from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
-from falconq_cluster.machine.stored_settings import Retry, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Retry, TopicConfig, TopicSettings
 from tests.unit.machine.golden import EVERYTHING, ROWS
 
 COMMAND = (
@@ -316,6 +324,22 @@ JOB_OPERATIONS = [
         ),
     ),
     (PauseFor(1000, "t", "c", "k", 9, "r"), "97ccc6cd03e8a174a163a16b09a172"),
+    (
+        ForwardFlow(1000, "t", "c", [], KEPT, {}, steps_max=9, despite_failures=True, questions=("q",)),
+        "9ecccacd03e8a174a1639099cc98cd03e8a1749198010201c4010100000000c390c0009107809090c0c209c391a171",
+    ),
+    (AnswerFlow(1000, "t", 9, 7, 2, "s", "q", "7"), "99cccccd03e8a174090702a173a171a137"),
+    (
+        AdvanceFlowLives([], [], [], *([JobRef("t", 9, 7, number)] for number in range(3))),
+        "97cccb9090909194a1740907009194a1740907019194a174090702",
+    ),
+    (
+        DeclareToken(
+            1000, "n", b"d", ("admin",), 0, quotas=NO_QUOTAS, may_replace=True, may_reinstate=False, token_set="s"
+        ),
+        "9accc8cd03e8a16ec4016491a561646d696e0096000000000000c3c2a173",
+    ),
+    (WithdrawToken(1000, "n"), "93ccc9cd03e8a16e"),
     (CancelFlow(1000, "t", 9, 7, 2), "96ccc4cd03e8a174090702"),
     (
         AdvanceFlows(
