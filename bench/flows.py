@@ -66,11 +66,6 @@ class Flow:
             else:
                 await self.rows.settle("complete", leases, result=7)
 
-    async def final(self) -> list[str]:
-        """Waits for the final job, and returns its lease."""
-        pulled = await self.node.call("POST", f"{self.finals.consumer_path}/pull", {"waitMs": 20_000})
-        return [each["lease"]["id"] for each in pulled["deliveries"]]
-
     async def retry(self) -> int:
         """Retries all dead steps, and returns their number."""
         async with AsyncClient(self.node.url) as client:
@@ -176,8 +171,7 @@ async def _retried(row_count: int) -> Row:
         await flow.begin(row_count)
         while leases := await flow.rows.lease(PULLED):
             await flow.rows.settle("reject", leases)
-        await flow.finals.settle("reject", await flow.final())
-        assert await flow.retry() == row_count + 1
+        assert await flow.retry() == row_count
         times_ms, cost_ms = [], 0.0
         while True:
             began_s, began_cpu_s = time.monotonic(), node.cpu_s()
