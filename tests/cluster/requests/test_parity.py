@@ -71,7 +71,9 @@ def shards(tmp_path_factory, collector):
         patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "50")
         patch.setenv("OTEL_SERVICE_NAME", "queues")
         directory = tmp_path_factory.mktemp("parity")
-        started = started_shards(directory, 1, 1, has_sqs=True, admin_token=ADMIN, **limits, **traces)
+        started = started_shards(
+            directory, 1, 1, has_sqs=True, admin_token=ADMIN, http_hosts="queue.example", **limits, **traces
+        )
     yield started
     logs = started.logs()
     started.close()
