@@ -34,13 +34,13 @@ class _Content(msgspec.Struct, frozen=True, omit_defaults=True):
     report: ReportAnswer
     digest: bytes
     events: list[ClusterEvent]
-    pulling: list[ConsumerName] = []
+    pulling: list[ConsumerName]
     """Consumers whose workers pull from the sender."""
-    workers: list[WorkerSighting] = []
+    workers: list[WorkerSighting]
     """The workers that pull from the sender and have told it their names."""
-    wants_check: bool = False
+    wants_check: bool
     """Whether an operator has asked all members to check their data."""
-    room_waits: list[RoomWait] = []
+    room_waits: list[RoomWait]
     """The writes for already accepted jobs, such as forwards, that the sender has refused for lack of room.
 
     Only those since its last report are listed.
@@ -89,8 +89,7 @@ class Bulletins(Periodic):
 
     def reaches(self, member: str, peer: str) -> bool:
         """Whether another member is connected to the peer, according to what that member has reported."""
-        peers = self._reports[member][0].peers if member in self._reports else []
-        return not self._history.has_lost(member, peer) if peers is None else peer in peers
+        return member in self._reports and peer in self._reports[member][0].peers
 
     def has_reconnected(self, member: str) -> bool:
         """Whether the member's last report came over an earlier connection, and so perhaps from an earlier process."""
@@ -175,17 +174,16 @@ class Bulletins(Periodic):
         self._history.unsent.clear()
         self._history.has_new_peer = False
         digest = events.digest()
-        for member, takes_bulletins in self._mailbox.takers.items():
-            if takes_bulletins:
-                sent = events.kept if member in all_events_to else new
-                content = _Content(
-                    report,
-                    digest,
-                    sent,
-                    list(pulling),
-                    list(named),
-                    wants_check,
-                    list(room_waits),
-                    self._requires_tokens,
-                )
-                self._send(member, Bulletin(msgspec.msgpack.encode(content)))
+        for member in sorted(self._mailbox.peers):
+            sent = events.kept if member in all_events_to else new
+            content = _Content(
+                report,
+                digest,
+                sent,
+                list(pulling),
+                list(named),
+                wants_check,
+                list(room_waits),
+                self._requires_tokens,
+            )
+            self._send(member, Bulletin(msgspec.msgpack.encode(content)))

@@ -61,7 +61,6 @@ CAUSES: Mapping[str, str] = {
     "higher_term_adopted": "{peer} had begun a later term",
 }
 """If leadership is lost shortly after one of these log events, the history gives the event's text as the reason."""
-LOST, FOUND = "{node} can't reach {peer}", "{node} reaches {peer} again"
 CAUSE_MS = 3000
 """A reason from `CAUSES` is forgotten after this time, so that a failed handover is not blamed for a later election."""
 
@@ -149,14 +148,6 @@ class History:
             case _:
                 assert_never(event)
 
-    def has_lost(self, member: str, peer: str) -> bool:
-        """Whether the member's events say that it has lost the peer. Releases before 0.4.0 tell it in no other way."""
-        lost, found = (text.format(node=member, peer=peer) for text in (LOST, FOUND))
-        for event in reversed(self.events.kept):
-            if event.node == member and (event.text in (lost, found) or event.event == "node_started"):
-                return event.text == lost
-        return False
-
     def quota_refused(self, quota: str) -> None:
         if self._begins("quota_refusals_begun", quota):
             self._tell("quota_refusals_begun", f"{self._node_id} refuses requests beyond the quota {quota}")
@@ -227,9 +218,9 @@ class History:
                 self.has_new_peer = True
                 self.on_event()
             elif is_connected and not was_connected:
-                self._tell("member_connected", FOUND.format(node=self._node_id, peer=member))
+                self._tell("member_connected", f"{self._node_id} reaches {member} again")
             elif was_connected and not is_connected:
-                self._tell("member_lost", LOST.format(node=self._node_id, peer=member))
+                self._tell("member_lost", f"{self._node_id} can't reach {member}")
             if is_connected or was_connected:
                 self._connected[member] = is_connected
 

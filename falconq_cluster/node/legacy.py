@@ -13,9 +13,10 @@ import structlog
 from falconq_cluster import __version__
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.node.node import MakeNetwork, NodeSettings
+from falconq_cluster.node.node import NodeSettings
 from falconq_cluster.raft.frames import Hello
 from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
+from falconq_cluster.raft.membership.versions import too_old
 from falconq_cluster.raft.ports import PeerEvents
 from falconq_cluster.raft.snapshots.legacy import convert
 from falconq_cluster.raft.transport.transport import PeerTransport
@@ -30,20 +31,6 @@ GREETING_TIMEOUT_S = 1.5
 MakeTransport = Callable[[Callable[[], PeerEvents], Callable[[], Hello], Callable[[Hello], str | None]], PeerTransport]
 
 
-def refusing_legacy_peers(make: MakeTransport) -> MakeNetwork:
-    """Returns a factory of networks that refuse members from before 0.1.0, whose entries this release can't apply."""
-    return lambda events, hello, check_hello: make(events, hello, lambda heard: _refusal(heard) or check_hello(heard))
-
-
-def _refusal(hello: Hello) -> str | None:
-    if hello.release:
-        return None
-    return (
-        f"{hello.node} runs a build before 0.1.0, from which there is no rolling upgrade: stop all nodes, then start "
-        f"them all with release {__version__}"
-    )
-
-
 async def convert_at_start(node: NodeSettings, open_store: Callable[[str], Store], make: MakeTransport) -> None:
     """Converts the data. Raises ConfigurationError, before anything is changed, if a member runs the old build."""
     files = RealFileSystem()
@@ -51,8 +38,8 @@ async def convert_at_start(node: NodeSettings, open_store: Callable[[str], Store
     load_or_create_identity(files, node.data_dir, node_id=node.node_id, rng=SystemRandom(), shard=node.shard)
     if len(node.members) > 1:
         for hello in await _greet(make, node.node_id, len(node.members) - 1):
-            if refusal := _refusal(hello):
-                raise ConfigurationError(f"{refusal}. The data in {node.data_dir} is unchanged")
+            if remedy := too_old(hello):
+                raise ConfigurationError(remedy)
     count = convert(files, node.data_dir, open_store, node_id=node.node_id, members=node.members)
     log.info("legacy_data_converted", entries=count)
 
@@ -66,7 +53,7 @@ async def _greet(make_transport: MakeTransport, node_id: str, others_count: int)
         heard[hello.node] = hello
         if len(heard) == others_count:
             all_heard.set()
-        return _refusal(hello) or f"{node_id} is about to convert its data"
+        return too_old(hello) or f"{node_id} is about to convert its data"
 
     own = Hello(node_id, "", "", True, "", {}, 0, 0, reads_version=LATEST_VERSION, release=__version__)
     transport = make_transport(lambda: cast(PeerEvents, _NoEvents()), lambda: own, check_hello)

@@ -56,7 +56,7 @@ def _obstacle(member: str, raft: NodeView, bulletins: Bulletins) -> str:
         return "has not reported its state recently"
     if report.reasons:
         return f"is not ready: {'; '.join(report.reasons)}"
-    # A member behind a slow link does not know that it lags, and release 0.1.0 does not report a disk that hangs.
+    # A member behind a slow link does not know that it lags.
     if report.applied_index < bulletins.earlier_commit_index:
         return "has not applied entries that were committed several seconds ago"
     # If the cluster already refuses messages for lack of space, a restart must stay possible: it may add the space.

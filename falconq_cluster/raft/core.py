@@ -126,7 +126,7 @@ class Core:
     def heard_hello(self, peer: str, hello: Hello) -> None:
         """A connection to the peer began."""
         self.membership.heard_hello(peer, hello)
-        self.mailbox.connected(peer, takes_bulletins=hello.takes_bulletins)
+        self.mailbox.connected(peer)
         self.learn_time(hello)
 
     def learn_time(self, frame: Hello | PreVoteReply | Vote) -> None:

@@ -13,6 +13,7 @@ from falconq_cluster.raft.replication import Replication
 
 REPAIRING = Unfit("the node is repairing its store")
 NO_DATA = Unfit("the node does not have the cluster's data yet")
+OLD_VERSION = Unfit("the cluster serves once its version has risen, for which all members must run this release")
 INSTALLING = Unfit("a snapshot is being installed")
 SLOW_DISK = Unfit("the disk is stuck, or much slower than those of the other members: check the disk")
 CATCHING_UP = Unfit("the node is catching up with the leader's log")
@@ -44,6 +45,8 @@ class Fitness:
             unfit = INSTALLING
         elif not core.replica.machine.cluster_id or not core.membership.self_counts():
             unfit = NO_DATA
+        elif not core.membership.versions.is_served:
+            unfit = OLD_VERSION
         elif pace.has_slow_disk and leader != core.node_id:
             unfit = SLOW_DISK
         elif self.is_hung:

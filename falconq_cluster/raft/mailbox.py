@@ -17,19 +17,19 @@ KEPT = 64
 
 
 class Mailbox:
-    """Holds the unread bulletins, and tracks which members accept bulletins."""
+    """Holds the unread bulletins, and tracks which members get bulletins."""
 
     def __init__(self) -> None:
         self.unread: deque[tuple[str, bytes]] = deque(maxlen=KEPT)
         """(sender, content)."""
-        self.takers: dict[str, bool] = {}
-        """Member -> whether its last Hello asked for bulletins. An older release would close the connection."""
+        self.peers: set[str] = set()
+        """The members that have ever connected."""
         self.silent: set[str] = set()
         """Members that have sent no bulletin over their present connection."""
         self.on_arrival: Callable[[], None] = lambda: None
 
-    def connected(self, peer: str, *, takes_bulletins: bool) -> None:
-        self.takers[peer] = takes_bulletins
+    def connected(self, peer: str) -> None:
+        self.peers.add(peer)
         self.silent.add(peer)
 
     def received(self, peer: str, frame: Bulletin) -> None:

@@ -167,10 +167,7 @@ class Pace:
     # As a leader.
 
     def reply_received(self, peer: str, frame: KeepaliveReply) -> None:
-        # A release before 0.6.0 reports no figures. Its pace is assumed to be such that, compared with it, a sync is
-        # slow from `sync_stall_ms` on, which is that release's own limit.
-        assumed_ms = (self._times.sync_stall_ms - self._times.slow_margin_ms) // 2
-        figures = Figures(frame.pace_ms if frame.sent_ms else assumed_ms, frame.lag_ms)
+        figures = Figures(frame.pace_ms, frame.lag_ms)
         self._reports[peer] = _Report(figures, frame.sent_ms, self._clock.monotonic_ms())
 
     def forget(self, peer: str) -> None:

@@ -85,7 +85,6 @@ class Shards:
         self._wait_reports = WaitReports(local, peers, service.room_waits)
         service.room_waits.report = self._wait_reports.send
         server.handlers |= {
-            calls.Expect: importer.expect_before_v10,
             calls.GetMoves: importer.moves,
             calls.GetRows: Exports(local).rows,
             calls.Fence: self.moves.fence,

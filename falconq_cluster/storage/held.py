@@ -46,7 +46,7 @@ class HeldTables:
         return sizes
 
     def clear(self) -> None:
-        """Removes all links, because an earlier release would never free their space."""
+        """Removes all links, so that a closed store takes no more space than its tables."""
         for name in self._names():
             (self._folder / name).unlink()
         with suppress(OSError):  # It is missing, or has other files.

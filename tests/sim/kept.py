@@ -133,7 +133,6 @@ IN_PROOFS = [
     Kept(68000295, "The callers took the log index for a job's id, although a move had raised the ids.", "outcomes"),
     Kept(68000297, "The model of SQS missed a dead message that a later receipt of the request deleted.", "sqs"),
     Kept(68100293, "The model of SQS missed that a FIFO receipt expires within the request that releases it.", "sqs"),
-    Kept(1, "No drawn seed moved a family before cluster version 10, so `ExpectFamilies` never ran.", "shards"),
     Kept(685530278, "A node of the next release refused its own store when it salvaged its journal.", "bit_flip"),
     Kept(685530295, "A second idempotency key of the poisonous jobs' topic exceeded a limit of one key.", "poison"),
     Kept(1828400008, "The judge expected a history to go early, although no limit counted it.", "limits"),

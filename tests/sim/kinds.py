@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from random import Random
 
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
 from tests.sim.clients.admins import TopicAdmin
 from tests.sim.clients.batches import DelayedBatches
 from tests.sim.clients.busy_queue import BusyQueue
@@ -49,8 +49,6 @@ from tests.sim.shards.cancellations import Cancellations
 from tests.sim.shards.workload import ShardClients
 from tests.sim.world.disk_speed import DiskSpeed
 
-FIRST_RELEASED_VERSION = 7
-"""The cluster version of release 0.1.0."""
 USUAL = (4000, 25_000)
 """The range of the mean interval of most faults, in milliseconds. A seed divides all of these by 1, 2 or 4."""
 
@@ -82,7 +80,7 @@ def _five_nodes(profile: Profile, _random: Random) -> Profile:
 
 
 def _earlier_release(profile: Profile, random: Random) -> Profile:
-    return replace(profile, old_version=random.randrange(FIRST_RELEASED_VERSION, LATEST_VERSION))
+    return replace(profile, old_version=random.randrange(OLDEST_SERVED_VERSION, LATEST_VERSION))
 
 
 def _large_messages(profile: Profile, random: Random) -> Profile:

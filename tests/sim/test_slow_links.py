@@ -7,7 +7,6 @@ from itertools import permutations
 
 import pytest
 
-from falconq_cluster.raft.elections import slow_links
 from tests.sim.clients.publishers import DONE
 from tests.sim.test_sick_members import FIVE, THREE, formed, raft_of
 from tests.sim.world.time import US_PER_MS
@@ -115,13 +114,4 @@ def test_a_link_that_stalls_now_and_then_causes_no_election():
             for ends in permutations([cluster.leader.name, cluster.followers[0].name]):
                 cluster.network.link(*ends).stalled_until_us = cluster.world.now_us + stall_ms * US_PER_MS
                 cluster.run(stall_ms + 2500)
-        assert terms(cluster) == before
-
-
-def test_links_are_not_compared_before_all_members_know_the_frames(monkeypatch):
-    monkeypatch.setattr(slow_links, "LINK_PROBES_VERSION", 1000)
-    with loaded() as (cluster, _):
-        before = terms(cluster)
-        narrow(cluster, [cluster.leader], cluster.followers[0])
-        cluster.run(SICK_MS)
         assert terms(cluster) == before

@@ -9,7 +9,7 @@ import pytest
 
 from falconq_cluster.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.broker.room.waits import RoomWaits
-from falconq_cluster.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
+from falconq_cluster.gateway.rendering.cluster_shapes import CheckAnswer, DiskAnswer, ReportAnswer
 from falconq_cluster.node.events import EVENTS_MAX
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins
 from falconq_cluster.node.history import History
@@ -21,7 +21,9 @@ from tests.unit.test_history import SetCluster
 
 PERIOD_MS = 100
 NAMES = ("n1", "n2", "n3")
-REPORT = ReportAnswer(0, "", [], 1, 1, 9, 9, 9, {}, 500, 0, 0, 0, DiskAnswer(1, 2))
+REPORT = ReportAnswer(
+    0, "", [], 1, 1, 9, 9, 9, {}, 500, 0, 0, 0, DiskAnswer(1, 2), [], CheckAnswer(None, None, False, None)
+)
 
 
 class Members:
@@ -42,7 +44,7 @@ class Members:
         self.sent: list[tuple[str, int]] = []
         for name in NAMES:
             self.start(name)
-            self.mailboxes[name].takers = {other: True for other in NAMES if other != name}
+            self.mailboxes[name].peers = {other for other in NAMES if other != name}
 
     def start(self, name: str) -> None:
         history = self.histories[name] = History(name, self.clock, lambda event, **_: None, lambda: (0, 0))
@@ -86,14 +88,7 @@ def test_after_losses_and_a_restart_all_have_the_same_events_and_send_them_no_mo
     assert len({event.id for event in first}) == EVENTS_MAX
     members.sent.clear()
     members.run(REPORT_MS)
-    assert [size < 300 for _, size in members.sent] == [True] * 6
-
-
-def test_a_member_of_an_older_release_is_sent_nothing() -> None:
-    members = Members()
-    members.mailboxes["n1"].takers["n3"] = members.mailboxes["n2"].takers["n3"] = False
-    members.run(REPORT_MS)
-    assert {to for to, _ in members.sent} == {"n1", "n2"}
+    assert [size < 400 for _, size in members.sent] == [True] * 6
 
 
 def test_the_report_of_a_silent_member_stays_and_says_its_age() -> None:

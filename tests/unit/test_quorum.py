@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.node import member_report
 from falconq_cluster.node.gossip import REPORT_MS, Bulletins
 from falconq_cluster.node.history import History
 from falconq_cluster.node.member_report import Vitals
-from falconq_cluster.node.node import Node
 from falconq_cluster.node.status import NodeReport
 from falconq_cluster.node.workers import Workers
 from falconq_cluster.raft.view import NodeView
@@ -55,9 +52,7 @@ class Members:
 
 
 @pytest.fixture
-def members(monkeypatch):
-    hello = Node.hello
-    monkeypatch.setattr(Node, "hello", lambda node: replace(hello(node), takes_bulletins=True))
+def members():
     with QuietCluster.formed(flush_entries=5, journal_keep_entries=0) as cluster:
         yield Members(cluster)
 
@@ -132,12 +127,8 @@ def test_healthy_members_count_all_the_time_under_load(members):
         assert [members.needed(host) for host in members.cluster.hosts.values()] == [""] * 3
 
 
-@pytest.mark.parametrize("names_peers", [True, False], ids=["this release", "release 0.3.0"])
-def test_the_leader_is_needed_while_its_followers_do_not_reach_each_other(members, monkeypatch, names_peers):
+def test_the_leader_is_needed_while_its_followers_do_not_reach_each_other(members):
     cluster, one, other = members.cluster, *sorted((members.healthy.name, members.patient.name))
-    if not names_peers:
-        report_answer = member_report.ReportAnswer
-        monkeypatch.setattr(member_report, "ReportAnswer", lambda **fields: report_answer(**fields | {"peers": None}))
     cluster.network.block(one, other)
     cluster.network.block(other, one)
     cluster.network.cut(one, other)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from falconq_cluster.raft.journal.journal import Journal
 from falconq_cluster.raft.membership.disk_identity import read_identity
 from falconq_cluster.storage.files import RealFileSystem
 from tests.memory_store import MemoryStore
+from tests.stored import histories
 from tests.stored.make import QUOTAS, write
 from tests.stored.opened import archive_of, unpack
 from tests.stored.replicas import pairs_of, replica_of
@@ -78,7 +80,7 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
 
 
 def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
-    """Two releases run side by side during an upgrade, and would diverge otherwise.
+    """A node replays its journal after a crash, and would lose answered requests otherwise.
 
     If this fails, the cluster version has to say from when on the new bytes are written (machine/versions.py).
     """
@@ -95,6 +97,16 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
     with replica_of(data) as replica:
         assert pairs_of(store) == pairs_of(replica.store)
         assert machine.digest == replica.machine.digest
+
+
+def test_recorded_histories_give_the_hashes_that_release_0_8_0_gave() -> None:
+    versions = Counter[int]()
+    for history in histories.read():
+        for machine, recorded in zip(history.replay(), history.hashes, strict=True):
+            assert machine.digest.startswith(recorded), f"seed {history.seed} differs at entry {machine.applied_index}"
+            versions[machine.cluster.version] += 1
+    assert max(versions) == 13
+    assert versions[13] > 5000
 
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:

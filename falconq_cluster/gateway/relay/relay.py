@@ -70,13 +70,13 @@ class Relay:
         self._lists = Lists(local, peers, self._sending, shards.work)
         self._routes: dict[str, Pool | bool] = {}
         """Caches the results of `route_of` by topic. It is cleared when the directory changes."""
-        self._on_record = {""}
-        """The cluster ids of the shards that may relay requests here. "" is for release 0.2.0, which sends none."""
+        self._on_record: set[str] = set()
+        """The cluster ids of the shards that may relay requests here."""
         local.on_change = self._directory_changed
 
     def _directory_changed(self) -> None:
         self._routes.clear()
-        self._on_record = {"", *(shard.cluster_id for shard in self._local.directory.shards.values())}
+        self._on_record = {shard.cluster_id for shard in self._local.directory.shards.values()}
 
     def route_of(self, topic: str, hop: Hop | None) -> Pool | bool:
         """Returns the connection pool of the topic's home shard, or True if this node serves the topic.

@@ -68,7 +68,7 @@ class Sending:
             request.signer if isinstance(request, Exchange) else None,
             traceparent=request.span or "",
             origin=self._local.state.cluster.cluster_id,
-            knows_unfit=isinstance(request, Exchange),
+            wants_unfit=isinstance(request, Exchange),
         )
         wait_ms = _asked_wait_ms(request, body) if operation.may_wait else 0
         response = await self._peers.pool(shard).relay(

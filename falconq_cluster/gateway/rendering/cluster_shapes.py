@@ -45,7 +45,7 @@ class ReportAnswer(msgspec.Struct, frozen=True, rename="camel"):
     waiting_operations: Annotated[int, describe("Operations of its clients that wait to be sent.")]
     journal_bytes: Annotated[int, describe("Size of its journal files.")]
     disk: Annotated[DiskAnswer, describe("File system of its data.")]
+    peers: Annotated[list[str], describe("Members that it is connected to.")]
+    check: Annotated[CheckAnswer, describe("The check of its data.")]
     admin_address: Annotated[str | None, describe("Its address for operators; null if it has none.")] = None
     host_name: Annotated[str | None, describe("The machine that it runs on; null unless `host_name` is set.")] = None
-    peers: Annotated[list[str] | None, describe("Members that it is connected to; null before release 0.4.0.")] = None
-    check: Annotated[CheckAnswer | None, describe("The check of its data; null before release 0.5.0.")] = None

@@ -29,7 +29,7 @@ class WallClocks:
         """By member, its wall clock and the monotonic time at which that arrived."""
 
     def heard(self, member: str, wall_ms: int) -> None:
-        """Takes a member's reading. A release before 0.4.0 sends none, which is 0."""
+        """Takes a member's reading. It is 0 in a reply that answers no keepalive."""
         if wall_ms:
             self._readings[member] = wall_ms, self._clock.monotonic_ms()
 

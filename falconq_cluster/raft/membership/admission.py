@@ -5,6 +5,7 @@ Rules:
 - A replaced disk is refused for good, and a node that learns that its own disk was replaced stops (P4).
 - A node stops if its settings name other members than the record, unless the membership has been changed online.
 - A node whose release can't read the cluster's version is refused, and stops (P18).
+- A node stops beside a member that keeps the cluster below the oldest version that is served (P18).
 - Of two processes with one name, the one whose disk is on record stays connected; otherwise the first one.
 """
 
@@ -67,7 +68,7 @@ class Admission:
         if refusal is None:
             own = membership.record()
             reason = self._objection(heard if heard.is_newer_than(own) else own)
-            reason = reason or membership.versions.objection(hello.cluster_version)
+            reason = reason or membership.versions.objection_to(hello)
             if reason is not None:
                 self._stop(StopProcess(reason, EXIT_CONFIGURATION))
                 return reason

@@ -8,7 +8,7 @@ from falconq_cluster.raft.membership.record import MembersRecord
 
 def explain(membership: Membership) -> list[str]:
     """The membership's reasons why this node can't serve yet, each with what to do; empty when it can."""
-    reasons = _explain(membership)
+    reasons = _explain(membership) or _explain_version(membership)
     return reasons and reasons + membership.obstacles.sentences()
 
 
@@ -34,6 +34,14 @@ def _explain(membership: Membership) -> list[str]:
     if len(counted) < needed:
         text += f" (connected with a disk on record: {', '.join(counted) or 'none'}; {_way_out()})"
     return [text]
+
+
+def _explain_version(membership: Membership) -> list[str]:
+    versions = membership.versions
+    if versions.is_served or not (missing := ", ".join(versions.missing(membership.members))):
+        return []
+    text = f"the cluster's version must rise from {versions.current} before it serves, which needs every member"
+    return [f"{text}: start {missing} with this release, on an empty data directory if its data is lost"]
 
 
 def _explain_quorum(membership: Membership, record: MembersRecord) -> list[str]:

@@ -1,7 +1,7 @@
 """Fetches the snapshot that replaces a damaged store (P27).
 
-A leader serves its snapshot to any member that asks, so this also works under a leader of an earlier release. The node
-goes on taking entries meanwhile, because the leader may need it for a majority.
+A leader serves its snapshot to any member that asks. The node goes on taking entries meanwhile, because the leader may
+need it for a majority.
 
 A follower whose disk has no room for a snapshot beside its intact store restarts, and then takes the same path.
 """

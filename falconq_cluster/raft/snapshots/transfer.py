@@ -279,7 +279,7 @@ class SnapshotPuller:
             return None
         if pull.is_whole or chunk.number != pull.next_number:
             return None
-        if chunk.seal and chunk.seal != seal_of(chunk):
+        if chunk.seal != seal_of(chunk):
             self.give_up()
             return f"chunk {chunk.number} from {peer} does not fit its seal"
         for key, value in chunk.pairs:

@@ -43,7 +43,7 @@ class _Offer(NamedTuple):
         return self.candidate.name
 
     async def find_link(self, families: Sequence[str]) -> tuple[str, str] | None:
-        examine = Examine(families=tuple(families), family_dots=self.family_dots, is_split=True)
+        examine = Examine(families=tuple(families), family_dots=self.family_dots)
         return (await self.pool.call(examine, Examination, CALL_MS)).link
 
     def serving_as(self, shard: Shard) -> Shard:

@@ -8,7 +8,7 @@ import msgspec
 
 from falconq_cluster.broker.homes import Target
 from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.directory import FIRST, Shard, TopicSeed
+from falconq_cluster.machine.commands.directory import FIRST, Shard
 from falconq_cluster.machine.commands.imports import EXPECTED_MAX
 from falconq_cluster.machine.format.rows import MoveStatus
 from falconq_cluster.machine.machine import Machine
@@ -44,20 +44,17 @@ class Examination(msgspec.Struct, frozen=True):
 
     link: tuple[str, str] | None
     """A topic and its dead-letter topic that would be separated if the families left, or None."""
-    seeds: tuple[TopicSeed, ...] | None
-    """An empty tuple means that the families have no topics and no dead-letter links to other families.
-
-    Otherwise it is None, except that older releases list the topics here if these have never held a message.
-    """
-    unused_group: tuple[str, ...] = ()
+    seeds: tuple[()] | None
+    """It is empty if the families have no topics and no dead-letter links to other families, and otherwise None."""
+    unused_group: tuple[str, ...]
     """The examined families, and all that are connected to them by dead-letter topics.
 
     It is empty if any of them has ever held a message.
     """
-    load: Load | None = None
-    """The resources that the families' topics use. Releases before 0.4.0 send none."""
-    id_index: int | None = None
-    """An upper bound of the ids that the shard has issued (`Machine.id_index`). Releases before 0.5.0 send none."""
+    load: Load
+    """The resources that the families' topics use."""
+    id_index: int
+    """An upper bound of the ids that the shard has issued (`Machine.id_index`)."""
 
     @property
     def is_empty(self) -> bool:
@@ -66,11 +63,11 @@ class Examination(msgspec.Struct, frozen=True):
     @property
     def is_unused(self) -> bool:
         """Whether the families have never held a message, and share no dead-letter topic with another family."""
-        return self.link is None and (self.seeds is not None or bool(self.unused_group))
+        return self.link is None and (self.is_empty or bool(self.unused_group))
 
     def yields_to(self, copy: FamilySize | None) -> bool:
         """Whether another shard's copy may replace what the home has, without losing a message or a schedule."""
-        is_spare = self.is_unused and not (self.load and self.load.schedules)
+        is_spare = self.is_unused and not self.load.schedules
         return self.is_empty or (is_spare and (copy is None or copy.messages > 0))
 
 

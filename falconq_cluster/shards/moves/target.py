@@ -32,7 +32,6 @@ from falconq_cluster.shards.moves.source import Rows
 from falconq_cluster.shards.transport.calls import (
     CALL_MS,
     EndMove,
-    Expect,
     FailMove,
     Fence,
     GetMoves,
@@ -81,7 +80,7 @@ class _FinalError(FalconQError):
 @dataclass(slots=True)
 class _Attempts:
     number: int
-    """The number of the move in the directory, or 0 if only this shard's log has it."""
+    """The number of the move in the directory."""
     copied_bytes: int = 0
     total_bytes: int = 0
     error: str | None = None
@@ -103,17 +102,11 @@ class Importer:
     def _groups(self) -> dict[Families, int]:
         """Returns each group of families that moves here together, in the order in which the groups are moved.
 
-        The value is the move's number in the directory, or 0 if only this shard's log records the move.
+        The value is the move's number in the directory.
         """
         state = self._local.state
-        unrecorded: dict[tuple[int, int], list[str]] = {}
-        for family, arrival in state.arrivals.items():
-            source = state.directory.home_of(family)
-            if source != state.shard_number and state.directory.last_move(family) is None:
-                unrecorded.setdefault((arrival.number, source), []).append(family)
         recorded = changes.moves_by_group(state.directory, state.shard_number).items()
-        running = {families: move.number for families, move in recorded if move.state is MoveState.RUNNING}
-        return {tuple(unrecorded[key]): 0 for key in sorted(unrecorded)} | running
+        return {families: move.number for families, move in recorded if move.state is MoveState.RUNNING}
 
     async def moves(self, _call: GetMoves) -> Moves:
         """Returns the moves into this shard. Only the leader knows their sizes and errors."""
@@ -125,22 +118,6 @@ class Importer:
             source = local.directory.shards[local.directory.home_of(families[0])].name
             moves.append(Progress(families, source, phase, known.copied_bytes, known.total_bytes, known.error))
         return Moves(moves, is_leader)
-
-    async def expect_before_v10(self, call: Expect) -> list[str]:
-        """Begins or aborts a move that is recorded in this shard's log, as is needed before cluster version 10.
-
-        Returns the families of the existing moves that include any of the named ones. An abort ends those moves whole.
-        """
-        local = self._local
-        await local.catch_up()
-        unrecorded = (group for group, number in self._groups().items() if not number)
-        groups = [group for group in unrecorded if not set(group).isdisjoint(call.families)]
-        if not call.is_expected:
-            for group in groups:
-                await local.commit(ExpectFamilies(NO_DEADLINE, group, is_expected=False))
-        elif not set(call.families) <= {family for group in groups for family in group}:
-            await local.commit(ExpectFamilies(NO_DEADLINE, call.families, is_expected=True))
-        return [family for group in groups for family in group]
 
     def _has_work(self) -> bool:
         state = self._local.state
@@ -186,13 +163,11 @@ class Importer:
         groups = self._groups()
         if any(map(self._is_complete, groups)):
             return
-        wanted = {family for families in groups for family in families}
-        if ended := tuple(islice((family for family in local.state.arrivals if family not in wanted), EXPECTED_MAX)):
-            await local.commit(ExpectFamilies(NO_DEADLINE, ended, is_expected=False))
+        # Old data may have a move that only this shard recorded. Forgetting it aborts it: shard 0 lifts its fences.
+        if unrecorded := tuple(islice(local.state.arrivals, EXPECTED_MAX)):
+            await local.commit(ExpectFamilies(NO_DEADLINE, unrecorded, is_expected=False))
         if (staging := local.state.imports.staging) is not None:
-            is_unrecorded = self._groups().get(staging.families) == 0
-            if not is_unrecorded or local.state.staged:
-                await local.commit(ExpectFamilies(NO_DEADLINE, staging.families, is_expected=is_unrecorded))
+            await local.commit(ExpectFamilies(NO_DEADLINE, staging.families, is_expected=False))
         for fences in filter(None, map(self._fences, groups)):
             await self._end(fences, is_complete=False)
 
@@ -223,8 +198,6 @@ class Importer:
             log.warning("move_failed", families=list(families), reason=error.message, is_final=is_final)
             call = FailMove(families=families, target=local.state.shard_number, reason=error.message, is_final=is_final)
             await self._peers.ask(self._peers.first(), call, type(None))
-            if is_final and not attempts.number:
-                await local.commit(ExpectFamilies(NO_DEADLINE, families, is_expected=False))
 
     def _fences(self, families: Families) -> tuple[Home, ...]:
         """Returns the directory entries of those families that are paused (fenced) for a move to this shard."""
@@ -276,9 +249,7 @@ class Importer:
         rows = await fetch(0)
         attempts.copy_count += 1
         while rows.finish is None:
-            if attempts.number and any(
-                local.directory.target_of(each) != local.state.shard_number for each in families
-            ):
+            if any(local.directory.target_of(each) != local.state.shard_number for each in families):
                 raise refused("the move was aborted, or another one came after it")
             if rows.sent_bytes > SMALL_COPY_BYTES and not fence_position and local.spare_bytes() < 0:
                 text = f"{local.name} had no room to spare after {rows.sent_bytes / 1e6:,.0f} MB"

@@ -55,10 +55,10 @@ class Follow(_Call, frozen=True, kw_only=True):
 class Followed(msgspec.Struct, frozen=True):
     number: int
     page: Page
-    id_index: int = 0
+    id_index: int
     """An upper bound of the ids that other shards have issued for the families that the page assigns.
 
-    The receiver raises its own ids above it. Releases before 0.5.0 send none.
+    The receiver raises its own ids above it.
     """
     requires_tokens: bool = False
     """Whether the settings of the responding member turn access control on."""
@@ -88,13 +88,13 @@ class Status(msgspec.Struct, frozen=True):
     messages: int
     bytes: int
     candidates: list[Candidate]
-    members_count: int = 0
-    version: int = 0
-    """Its cluster version, or 0 from release 0.2.0."""
-    is_following: bool = False
+    members_count: int
+    version: int
+    """Its cluster version."""
+    is_following: bool
     """Whether its last request for the directory succeeded."""
-    room: Load | None = None
-    """The shard's remaining capacity. Releases before 0.4.0 don't report it."""
+    room: Load
+    """The shard's remaining capacity."""
 
 
 class Announce(_Call, frozen=True, kw_only=True):
@@ -128,11 +128,6 @@ class Examine(_Call, frozen=True, kw_only=True):
 
     families: tuple[str, ...]
     family_dots: int
-    is_split: bool = False
-    """Makes releases before 0.4.0 always look for dead-letter topics shared with other families.
-
-    Without it, they do so only if the families have never held a message.
-    """
 
 
 class GetTarget(_Call, frozen=True, kw_only=True):
@@ -146,16 +141,6 @@ class Join(_Call, frozen=True, kw_only=True):
 
     topic: str
     other: str
-
-
-class Expect(_Call, frozen=True, kw_only=True):
-    """Begins or aborts a move to the receiver's shard, if the cluster version is too old for `Move` entries.
-
-    The result lists the families of the receiver's existing moves that include any of `families`.
-    """
-
-    families: tuple[str, ...]
-    is_expected: bool
 
 
 class GetRows(_Call, frozen=True, kw_only=True):
@@ -238,7 +223,7 @@ class Queues(msgspec.Struct, frozen=True):
     moved_position: int
 
 
-class AwaitMessages(_Call, frozen=True, kw_only=True, tag="Watch"):  # Earlier releases know it by this tag.
+class AwaitMessages(_Call, frozen=True, kw_only=True, tag="Watch"):  # Release 0.8.0 knows it by this tag.
     """The receiver waits until a consumer may have messages, and takes none. The result is a list of `Seen`."""
 
     consumers: tuple[tuple[str, str], ...]
@@ -263,7 +248,7 @@ class Seen(msgspec.Struct, frozen=True):
     reason: str | None
     """Why there is no message. None means that there may be one."""
     held_count: int = 0
-    """The leases that the first try of a retried pull holds. Releases before 0.6.0 report none."""
+    """The leases that the first try of a retried pull holds."""
 
 
 class WaitReport(msgspec.Struct, frozen=True):
@@ -273,10 +258,7 @@ class WaitReport(msgspec.Struct, frozen=True):
 
 
 class ReportWaits(_Call, frozen=True, kw_only=True):
-    """Says that publishes of the receiver's jobs wait for room in the caller's shard. This call has no result.
-
-    Releases before 0.6.0 don't know it.
-    """
+    """Says that publishes of the receiver's jobs wait for room in the caller's shard. This call has no result."""
 
     reports: tuple[WaitReport, ...]
 
@@ -300,4 +282,4 @@ Call = (
     | Match
     | GetQueues
     | AwaitMessages
-) | (Expect | GetRows | Fence | EndMove | FailMove | GetMoves | Join | ReportWaits)
+) | (GetRows | Fence | EndMove | FailMove | GetMoves | Join | ReportWaits)

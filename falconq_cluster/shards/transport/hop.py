@@ -44,11 +44,11 @@ class Hop(msgspec.Struct, array_like=True):
     traceparent: str = ""
     """It names the span of the relaying node, if that node traces the request."""
     origin: str = ""
-    """The cluster id of the relaying node. Release 0.2.0 sends none."""
-    knows_unfit: bool = False
-    """Whether the relaying node can read `Placement.UNFIT`. Releases before 0.6.0 can't."""
+    """The cluster id of the relaying node."""
+    wants_unfit: bool = False
+    """Whether the relaying node tries another member after `Placement.UNFIT`."""
 
     def note_refusal(self, error: FalconQError) -> None:
         """Tells the relaying node if another member may serve the request that has ended with this error."""
-        if self.knows_unfit and error.code.code in ("not_ready", "no_leader"):
+        if self.wants_unfit and error.code.code in ("not_ready", "no_leader"):
             self.placement = Placement.UNFIT

@@ -309,7 +309,11 @@ class Pool:
             raise FalconQError(
                 failure.code, failure.message, details={"shard": self.shard, "position": response.position}
             )
-        return cast(T, msgspec.msgpack.decode(response.body, type=cast(Any, result)))
+        try:
+            return cast(T, msgspec.msgpack.decode(response.body, type=cast(Any, result)))
+        except msgspec.ValidationError as error:
+            text = f"the response of {self.shard} can't be read ({error}); install this release on all its nodes"
+            raise FalconQError("shard_unavailable", text, details={"shard": self.shard}) from error
 
     async def _exchange(
         self, framed: Callable[[int], bytes], within_ms: int, grace_ms: int, *, changes: bool, waits: bool

@@ -8,12 +8,12 @@ import pytest
 from botocore.exceptions import ClientError
 
 from falconq_cluster.client import AsyncClient, JobUnknown
-from falconq_cluster.machine.versions import RAISED_IDS_VERSION
 from tests.cluster.support.operated_shards import invoke
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.sqs import INVALID, open_endpoints, sqs_client, sqs_url
-from tests.cluster.support.waiting import DEADLINE_SECONDS, until
+from tests.cluster.support.waiting import DEADLINE_SECONDS
 from tests.history import RELEASE_0_4_0
+from tests.stored.legacy import send
 from tests.stored.opened import archive_of, unpack
 
 HOUR_MS = 3_600_000
@@ -89,7 +89,8 @@ async def test_data_that_release_0_4_0_has_restored_gets_fresh_ids_with_its_upgr
     node.start(**old.environment)
     await cluster.wait_ready()
     file = await take_backup(cluster, tmp_path / "backup")
-    lost = await publish(cluster, "alice", 30)
+    job = {"message": "alice", "keepOutcomeMs": HOUR_MS}
+    lost = [(await send(node, "POST", "pdfs/messages", job))["id"] for _ in range(30)]
     node.kill()
     node.wipe()
     await invoke(["node", "restore", str(file), "--data-dir", str(node.data)], 0)
@@ -97,11 +98,7 @@ async def test_data_that_release_0_4_0_has_restored_gets_fresh_ids_with_its_upgr
     await cluster.wait_ready()
     assert node.terminate() == 0
     node.start()
-
-    async def is_upgraded():
-        return (await cluster.view(node) or {}).get("clusterVersion", 0) >= RAISED_IDS_VERSION
-
-    await until("the cluster's version has risen", is_upgraded)
+    await cluster.wait_ready()
     await publish(cluster, "bob", 30, lost)
 
 

@@ -22,10 +22,8 @@ from falconq_cluster.storage.manifest import current_manifest
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.operated_shards import invoke, sharded
 from tests.cluster.support.processes import Node
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.shard_load import SETTINGS, judged
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until, wait_for
-from tests.history import RELEASE_0_4_0
 from tests.table_damage import PARTS, flip, flip_in, hide_all_keys, hide_all_rows, manifest_records
 
 pytestmark = pytest.mark.slow
@@ -206,12 +204,10 @@ async def test_a_follower_whose_damaged_filter_hides_rows_repairs_instead_of_bla
     await cluster.compare_stores()
 
 
-async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs_from_release_0_4_0(make_cluster, tmp_path):
-    cluster, old = make_cluster(), earlier_release(RELEASE_0_4_0, tmp_path)
-    node, others = cluster["n1"], [cluster["n2"], cluster["n3"]]
-    node.start()
-    for other in others:
-        other.start(**old.environment)
+async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs(make_cluster):
+    cluster = make_cluster()
+    node = cluster["n1"]
+    cluster.start()
     await cluster.wait_ready()
     await store_old_messages(cluster)
     await cluster.terminate_all()
@@ -220,7 +216,7 @@ async def test_a_member_that_lost_a_table_waits_for_a_leader_and_repairs_from_re
     assert "its store is damaged" in (await cluster.readiness(node)).body["reasons"][0]
     for path in ("/v1/topics/f0.old", "/v1/topics"):
         assert (await cluster.http.get(node, path)).status == 503
-    others[0].start(**old.environment)  # It needs the damaged member's vote.
+    cluster.start("n2")  # It needs the damaged member's vote.
     await wait_repaired(cluster, node)
     await cluster.converge()
     assert len(await cluster.read_all(node, "f0.old")) == MESSAGES

@@ -55,7 +55,7 @@ async def test_jobs_of_0_8_0_outlast_a_rolling_upgrade_under_load_and_then_a_yea
         await ring.put(retention="7d")
         await ring.publish("dropped")
 
-        async with Load(nodes, ledger) as load:
+        async with Load(nodes, ledger, old) as load:
             for node in nodes:
                 await load.goes_on()
                 assert await asyncio.to_thread(node.terminate) == 0

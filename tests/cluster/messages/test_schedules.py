@@ -5,7 +5,6 @@ import json
 import subprocess
 import sys
 import time
-from contextlib import suppress
 from datetime import UTC, datetime
 
 import pytest
@@ -21,7 +20,6 @@ from falconq_cluster.client.errors import (
     BodyTooLarge,
     Forbidden,
     KeyReused,
-    OperationUnknown,
     Overloaded,
     QuotaExceeded,
     ScheduleNotFound,
@@ -30,7 +28,6 @@ from falconq_cluster.client.errors import (
     UnknownPartition,
     UnknownPriority,
 )
-from tests.cluster.support.clients import Http
 from tests.cluster.support.faketime import faketime_library
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node, free_ports, node_environment
@@ -38,7 +35,7 @@ from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.timed_scenarios import client_of, ms_of, runs_across_a_killed_leader
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
-from tests.history import RELEASE_0_3_0, RELEASE_0_4_0, RELEASE_0_8_0
+from tests.history import RELEASE_0_3_0, RELEASE_0_8_0
 
 ADMIN = "an-admin-token-that-is-long-enough"
 RARELY = {"cron": "0 0 29 2 *"}
@@ -395,27 +392,3 @@ async def test_each_run_is_published_once_across_a_killed_leader(cluster):
         times_ms = sorted(at_ms for own, at_ms in runs if own == name)
         assert times_ms == list(range(times_ms[0], times_ms[-1] + 1, 1000))
     await cluster.compare_stores()
-
-
-@pytest.mark.slow
-def test_a_priority_that_release_0_4_0_would_refuse_is_accepted_only_after_the_upgrade(tmp_path):
-    cluster = Cluster(tmp_path, Http())
-    try:
-        cluster["n3"].start(**earlier_release(RELEASE_0_4_0, tmp_path).environment)
-        cluster.start("n1", "n2")
-        with Client(cluster["n1"].url, timeout_s=DEADLINE_SECONDS) as client:
-            client.put_topic("t")
-
-            def put(priority):
-                with suppress(OperationUnknown):
-                    return client.put_schedule("t", priority, priority, priority=priority, **RARELY)
-
-            wait_for("the mixed cluster takes schedules", lambda: put("high"))
-            assert put("normal") is None
-            cluster["n3"].kill()
-            cluster.start("n3")
-            wait_for("the upgraded cluster takes the priority", lambda: put("normal"))
-            client.run_schedule("t", "normal")
-            assert [run.message for run in client.pull("t", "c", wait_ms=20_000)] == ["normal"]
-    finally:
-        cluster.close()

@@ -14,7 +14,7 @@ from tests.cluster.support.waiting import until
 from tests.history import BEFORE_0_1_0
 from tests.stored.legacy import CONSUME, KEYED, contents, first_half, second_half, send
 
-NO_ROLLING = "runs a build before 0.1.0, from which there is no rolling upgrade"
+NO_ROLLING = "runs an unreleased build, from which there is no rolling upgrade"
 AGED = {"levels": ["a", "b", "c"], "scheduler": {"policy": "aged", "maxWaitMs": {"a": 60_000}}}
 
 
@@ -45,11 +45,8 @@ async def test_the_cluster_is_whole_on_every_node_after_a_stop_of_all(make_clust
         second.kill()
         second.wipe()
         second.start()
-
-        async def is_refused():
-            return NO_ROLLING in str((await cluster.readiness(second)).body)
-
-        await until("an empty node says why it can't join", is_refused)
+        assert await asyncio.to_thread(second.wait) == EXIT_CONFIGURATION, second.log_tail()
+        assert NO_ROLLING in second.log_tail()
         cluster.kill_all()
 
         cluster.start()

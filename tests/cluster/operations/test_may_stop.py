@@ -1,22 +1,14 @@
-"""A node may stop only if the others are connected to each other, also beside members of release 0.3.0."""
+"""A node may stop only if the others are connected to each other."""
 
 from __future__ import annotations
 
-import pytest
-
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import until
-from tests.history import RELEASE_0_3_0
 
 
-@pytest.mark.parametrize("old_names", [(), ("n2", "n3")], ids=["this release", "followers of 0.3.0"])
-async def test_the_leader_is_needed_while_the_link_between_its_followers_is_cut(
-    make_cluster, http, tmp_path, old_names
-):
+async def test_the_leader_is_needed_while_the_link_between_its_followers_is_cut(make_cluster, http):
     cluster = make_cluster(is_proxied=True)
     leader = cluster["n1"]
-    for name, node in cluster.nodes.items():
-        node.start(**(earlier_release(RELEASE_0_3_0, tmp_path / name).environment if name in old_names else {}))
+    cluster.start()
     await cluster.wait_ready()
 
     async def leads():

@@ -1,116 +1,100 @@
-"""A rolling upgrade under load from the real release 0.1.0, with a roll back before the point of no return.
+"""A rolling upgrade under load from the real release 0.8.0, with a roll back before the point of no return.
 
-No request of a client fails, and no message is lost or stored twice.
+No request of that release's client fails, and no message is lost or stored twice.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import sys
+from asyncio.subprocess import PIPE
 from collections.abc import Callable
-from itertools import count
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-import pytest
-
 from falconq_cluster import __version__
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.client.errors import OperationUnknown
 from falconq_cluster.errors import EXIT_CONFIGURATION
 from falconq_cluster.machine.versions import LATEST_VERSION
+from tests.cluster.support import numbered_load
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.ledger import Ledger
+from tests.cluster.support.numbered_load import PUBLISHERS
 from tests.cluster.support.processes import Node
 from tests.cluster.support.releases import Release, earlier_release
-from tests.cluster.support.sqs import Queue, open_endpoints, refused, sqs_client, sqs_url
 from tests.cluster.support.waiting import until
-from tests.history import RELEASE_0_1_0
+from tests.history import RELEASE_0_8_0
 from tests.stored.legacy import KEYED, send
 
-TOPIC, CONSUMER = "jobs", "workers"
-OLD, OLD_VERSION = "0.1.0", 7
+TOPIC = "jobs"
+OLD, OLD_VERSION = "0.8.0", 13
 KEYED_COUNT = 8
 """The number of messages in `KEYED`."""
-PUBLISHERS = 4
-PACE_SECONDS = 0.05
-BATCH, LEASE_MS = 200, 5000
 
 
 class Load:
-    """Publishers and a worker that use the Python client; an error that it raises fails the test."""
+    """Runs `numbered_load` with a release's client. An error that it raises fails the test."""
 
-    def __init__(self, nodes: list[Node], ledger: Ledger) -> None:
-        self._client = AsyncClient([node.url for node in nodes])
+    def __init__(self, nodes: list[Node], ledger: Ledger, release: Release) -> None:
+        self._command = sys.executable, numbered_load.__file__, TOPIC, *(node.url for node in nodes)
+        self._environment = os.environ | release.environment
         self._ledger = ledger
-        self._is_over = False
-        self._publishers: list[asyncio.Task[None]] = []
-        self._worker: asyncio.Task[None] | None = None
+        self._stopped_count = 0
         self.processed: set[str] = set()
 
     async def __aenter__(self) -> Self:
-        self._publishers = [asyncio.create_task(self._publish(f"p{number}")) for number in range(PUBLISHERS)]
-        self._worker = asyncio.create_task(self._work())
+        self._process = await asyncio.create_subprocess_exec(
+            *self._command, stdin=PIPE, stdout=PIPE, env=self._environment
+        )
+        self._reading = asyncio.create_task(self._read())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """All that was published is processed."""
-        self._is_over = True
         try:
             if error is None:
-                await asyncio.gather(*self._publishers)
-                await until("all is processed", self._has_processed_all)
+                assert self._process.stdin is not None
+                self._process.stdin.close()
+                await self._until("the publishers have stopped", lambda: self._stopped_count == PUBLISHERS)
+                await self._until("all is processed", lambda: len(self.processed) == self._ledger.size)
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await self._client.close()
-
-    @property
-    def _tasks(self) -> list[asyncio.Task[None]]:
-        return self._publishers if self._worker is None else [*self._publishers, self._worker]
+            if self._process.returncode is None:
+                self._process.kill()
+            await self._process.wait()
+            await self._reading
 
     async def goes_on(self) -> None:
         """Waits until messages that are published from now on are processed."""
         published = self._ledger.size + PUBLISHERS
+        await self._until("the load goes on", lambda: len(self.processed) > published)
 
+    async def _until(self, what: str, is_true: Callable[[], bool]) -> None:
         async def probe() -> bool:
-            for task in self._tasks:
-                if task.done():
-                    task.result()
-            return len(self.processed) > published
+            assert not self._reading.done(), "the load has failed"
+            return is_true()
 
-        await until("the load goes on", probe)
+        await until(what, probe)
 
-    async def _has_processed_all(self) -> bool:
-        assert self._worker is not None
-        if self._worker.done():
-            self._worker.result()
-        return len(self.processed) == self._ledger.size
-
-    async def _publish(self, name: str) -> None:
-        for number in count():
-            if self._is_over:
-                return
-            message = f"{name}-{number}"
-            done = await self._client.publish(TOPIC, message)
-            answer = {"partitionID": done.partition, "offset": done.offset, "priority": done.priority}
-            self._ledger.note(TOPIC, message, kind="acknowledged", node="any", answer=answer)
-            await asyncio.sleep(PACE_SECONDS)
-
-    async def _work(self) -> None:
-        while True:
-            messages = await self._client.pull(TOPIC, CONSUMER, count=BATCH, wait_ms=100, lease_ms=LEASE_MS)
-            leases = {message.lease.id: message.message for message in messages if message.lease is not None}
-            if leases:
-                await self._client.settle(TOPIC, CONSUMER, ack=leases)
-            self.processed.update(leases.values())
+    async def _read(self) -> None:
+        assert self._process.stdout is not None
+        async for line in self._process.stdout:
+            event, message, answer = json.loads(line)
+            if event == "published":
+                self._ledger.note(TOPIC, message, kind="acknowledged", node="any", answer=answer)
+            elif event == "processed":
+                self.processed.add(message)
+            else:
+                self._stopped_count += 1
 
 
 async def purge_delayed(node: Node) -> int:
-    """Requests what only this release can do."""
+    """Returns how many messages the keyed publishes have stored."""
     async with AsyncClient(node.url) as client:
         return await client.purge_topic("scheduled", delayed=True)
 
@@ -145,22 +129,19 @@ async def expect(cluster: Cluster, *, version: int, awaited: list[str], releases
     await until(f"version {version}, waiting for {awaited}, with {releases}", probe)
 
 
-async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_works_once_all_nodes_have_it(
+async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing(
     make_cluster: Callable[..., Cluster], tmp_path: Path, ledger: Ledger
 ) -> None:
-    old = earlier_release(RELEASE_0_1_0, tmp_path)
+    old = earlier_release(RELEASE_0_8_0, tmp_path)
     cluster = make_cluster()
     nodes = first, second, third = [cluster[name] for name in cluster.members]
-    open_endpoints(cluster)
-    sqs = sqs_client(sqs_url(first), tries=5)
     for node in nodes:
         node.start(**old.environment)
     async with Http(is_checked=False) as cluster.http:
         await cluster.wait_ready()
-        async with Load(nodes, ledger) as load:
+        async with Load(nodes, ledger, old) as load:
             await expect(cluster, version=OLD_VERSION, awaited=[], releases=[OLD] * 3)
             await publish_keyed(first, 1)
-            await send(first, "POST", "/v1/topics/older/messages", {"message": "from 0.1.0"})
 
             await change(cluster, first)
             await expect(cluster, version=OLD_VERSION, awaited=["n2", "n3"], releases=[__version__, OLD, OLD])
@@ -169,10 +150,6 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
             await send(second, "POST", "/v1/cluster/leader", {"to": first.name})
             await publish_keyed(second, 3)
             await load.goes_on()
-            with pytest.raises(OperationUnknown, match="n2, n3"):
-                await purge_delayed(first)
-            with refused("AWS.SimpleQueueService.UnsupportedOperation"):
-                await asyncio.to_thread(Queue, sqs, "older")
 
             await change(cluster, first, old)  # It is not too late to go back.
             for stage, node in enumerate(nodes, start=4):
@@ -182,7 +159,6 @@ async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing_and_what_is_new_wo
             await expect(cluster, version=LATEST_VERSION, awaited=[], releases=[__version__] * 3)
             await publish_keyed(second, 6)
             assert await purge_delayed(second) == KEYED_COUNT + 6
-            assert await asyncio.to_thread(lambda: Queue(sqs, "older").bodies()) == ["from 0.1.0"]
 
             assert await asyncio.to_thread(third.terminate) == 0
             third.start(**old.environment)  # Now it is too late.

@@ -127,9 +127,10 @@ async def test_a_request_that_is_cancelled_after_its_response_leaves_the_link_to
     with closing(pool):
         await pool.call(Reach(), type(None), PATIENCE_MS)  # This opens the only link.
         first, second = loop.create_future(), loop.create_future()
-        answered = pool.begin(Hop(remaining_ms=PATIENCE_MS), PUBLISH, first.set_result)
+        hop = Hop(remaining_ms=PATIENCE_MS, origin=(await shards[HOME].views())[0]["clusterID"])
+        answered = pool.begin(hop, PUBLISH, first.set_result)
         assert (await first).status == 201
-        assert pool.begin(Hop(remaining_ms=PATIENCE_MS), PUBLISH, second.set_result) is not None
+        assert pool.begin(hop, PUBLISH, second.set_result) is not None
         answered.cancel()
         assert getattr(await second, "status", "unknown outcome") == 201
 

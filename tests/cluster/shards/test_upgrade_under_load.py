@@ -18,7 +18,7 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
-from tests.history import RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0, RELEASE_0_8_0
+from tests.history import RELEASE_0_7_0, RELEASE_0_8_0
 
 HOMES = {"f1": "shard-1", "f0": "shard-0"}
 """The manual upgrades the first shard last."""
@@ -177,20 +177,16 @@ async def check_work(client, application, family):
     )
 
 
-RELEASES = {
-    "0.5.0": (RELEASE_0_5_0, 11, [begin_slow_work]),
-    "0.6.0": (RELEASE_0_6_0, 12, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
-    "0.7.0": (RELEASE_0_7_0, 13, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
-    "0.8.0": (RELEASE_0_8_0, 13, [begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue]),
-}
-"""Each release's commit, its cluster version, and the work that stays unfinished during its upgrade."""
+RELEASES = {"0.7.0": RELEASE_0_7_0, "0.8.0": RELEASE_0_8_0}
+OLD_VERSION = 13
+BEGINNINGS = begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue
+"""This work stays unfinished during the upgrade."""
 
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.usefixtures("client_for_any_release")
 async def test_shards_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp_path, release):
-    commit, old_version, beginnings = RELEASES[release]
-    old = earlier_release(commit, tmp_path)
+    old = earlier_release(RELEASES[release], tmp_path)
     async with Http(is_checked=False) as http:
         with sharded(tmp_path, http) as cluster:
             for name in sorted(HOMES.values()):
@@ -202,16 +198,16 @@ async def test_shards_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp
             urls = [node.url for shard in cluster for node in shard.running]
             async with AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client:
                 for family, home in HOMES.items():
-                    await until_version(cluster[home], old_version)
+                    await until_version(cluster[home], OLD_VERSION)
                     for name in QUEUES:
                         await client.put_topic(f"{family}.{name}", {"workQueue": True, "retention": "100MB"})
                     assert (await client.home(family)).shard == home
-                finishers = [await begin(client, family) for family in HOMES for begin in beginnings]
+                finishers = [await begin(client, family) for family in HOMES for begin in BEGINNINGS]
 
                 with Application(tmp_path).running(release, old, urls) as application:
                     await application.goes_on()
                     for family in HOMES:
-                        await upgrade(cluster[HOMES[family]], old_version, application)
+                        await upgrade(cluster[HOMES[family]], application)
                         for name in QUEUES:
                             declared = await client.put_topic(f"{family}.{name}", {"workQueue": True})
                             assert declared.settings["workQueue"]
@@ -225,9 +221,9 @@ async def test_shards_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp
                 await shard.compare_stores()
 
 
-async def upgrade(shard, old_version, application):
+async def upgrade(shard, application):
     for node in shard.nodes.values():
-        await until_version(shard, old_version)
+        await until_version(shard, OLD_VERSION)
         assert await asyncio.to_thread(node.terminate) == 0
         node.start()
         await shard.wait_ready()

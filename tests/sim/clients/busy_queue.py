@@ -17,7 +17,7 @@ from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, T
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import OVERFLOW_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.machine.views.topics import Views
 from tests.costs import check_reads
 from tests.sim.clients.publishers import REFUSED
@@ -65,7 +65,7 @@ class BusyQueue(Workload):
         if not steps:
             for begin in (self._publish, self._work, self._work):
                 self._soon(begin, 10)
-        elif self._is_upgraded():
+        elif self._is_formed():
             self._submit(steps[0], then)
         elif not self._is_over:
             self._soon(partial(self._set_up, *steps), 500)
@@ -73,8 +73,8 @@ class BusyQueue(Workload):
     def _machines(self):
         return [host.node.node.machine for host in self._cluster.live_hosts()]
 
-    def _is_upgraded(self):
-        return any(machine.cluster.version >= OVERFLOW_VERSION for machine in self._machines())
+    def _is_formed(self):
+        return any(machine.cluster.version >= OLDEST_SERVED_VERSION for machine in self._machines())
 
     def _publish(self):
         def then(request):

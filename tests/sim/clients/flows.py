@@ -29,7 +29,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.stored_settings import REJECT, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import FLOWS_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.machine.views.jobs import ENDED
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
@@ -80,7 +80,7 @@ class Flows(BrokerClients):
 
     def _set_up(self, left: list[str]) -> None:
         versions = [host.node.node.machine.state.cluster.version for host in self._cluster.live_hosts()]
-        if min(versions, default=0) < FLOWS_VERSION:
+        if min(versions, default=0) < OLDEST_SERVED_VERSION:
             self._world.at(200 * US_PER_MS, partial(self._set_up, left))
         elif left:
             # The pages of a few documents fill their topic, so that forwards are refused. Parts fit into its reserve.

@@ -41,7 +41,6 @@ from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.dedupe import digest_of
 from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import JOB_FACTS_VERSION
 from falconq_cluster.machine.views.jobs import JobState
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
@@ -98,10 +97,6 @@ class Jobs(Workload):
             action()
             self._soon(partial(self._repeat, action), self._pace_ms)
 
-    def _has_facts(self) -> bool:
-        """Whether some node knows that the cluster has the operations for progress, steps and cancellation."""
-        return any(host.node.node.machine.cluster.version >= JOB_FACTS_VERSION for host in self._cluster.live_hosts())
-
     # Callers.
 
     def _new_jobs(self, count: int, keep_ms: int = 0) -> tuple[list[bytes], list[bytes], int]:
@@ -145,7 +140,7 @@ class Jobs(Workload):
                 states, answer = _look_up(views, host.node.node.machine, job)
                 self._model.answers[host.node.node.machine.applied_index].append((job, answer))
                 actions.extend(filter(None, (self._action(views, state) for state in states)))
-            actions.extend(self._actions_on_topic(views) if views.version >= JOB_FACTS_VERSION else ())
+            actions.extend(self._actions_on_topic(views))
 
         self._cluster.read_as(host, look_up)
         for operation in actions:
@@ -158,7 +153,7 @@ class Jobs(Workload):
         if random.random() >= ACTS:
             return None
         kinds = [RetryJobs, RetryJobs, GiveUpJobs] * (state.status in ("running", "retrying"))
-        if views.version >= JOB_FACTS_VERSION and state.position is not None and state.position.offset >= 0:
+        if state.position is not None and state.position.offset >= 0:
             kinds += [CancelJobs] * (3 if state.status == "running" else random.random() < CANCELS)
         if kinds:
             kind, at = random.choice(kinds), state.position
@@ -195,7 +190,7 @@ class Jobs(Workload):
             if not request.messages:
                 return
             after_us = int(self._random.choice((5, 50, 200)) * self._random.random() * US_PER_MS)
-            if self._random.random() < REPORTS and self._has_facts():
+            if self._random.random() < REPORTS:
                 self._world.at(after_us // 2, partial(self._report, consumer, request.messages, nonce))
             if self._random.random() >= FORGETS:
                 end = self._forward if self._random.random() < FORWARDS else self._settle
@@ -210,7 +205,7 @@ class Jobs(Workload):
 
     def _forward(self, consumer: str, jobs: list[DeliveredMessage], nonce: bytes) -> None:
         leases = [(job.partition, job.offset, nonce) for job in jobs]
-        inherits = self._random.random() < 0.5 and self._has_facts()
+        inherits = self._random.random() < 0.5
         bodies, (record,), keep_ms = self._new_jobs(1, inherits * max(self._keeps_ms[job.message] for job in jobs))
         dedupe_id, keeps_ms = DedupeId(key_of(leases), digest=digest_of((0, record))), [0 if inherits else keep_ms]
         append = AppendManyKept(0, TOPIC, [Part(0, 0, 1, record)], False, dedupe_id=dedupe_id, keeps_ms=keeps_ms)

@@ -21,7 +21,7 @@ from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, LeaseSe
 from falconq_cluster.machine.format.records import UNIQUE_KEY, iter_records, write_headers
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.stored_settings import BY_KEY, Retry, TopicSettings
-from falconq_cluster.machine.versions import PAUSES_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.workload import ignore
@@ -44,7 +44,7 @@ class Pauses(BrokerClients):
 
     def start(self) -> None:
         versions = [host.node.node.machine.state.cluster.version for host in self._cluster.live_hosts()]
-        if min(versions, default=0) < PAUSES_VERSION:
+        if min(versions, default=0) < OLDEST_SERVED_VERSION:
             self._world.at(200 * US_PER_MS, self.start)
             return
         self._numbers = count()

@@ -19,7 +19,7 @@ from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.stored_settings import Retry, TopicSettings
-from falconq_cluster.machine.versions import CRASHES_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.room.judge import messages_from
@@ -49,7 +49,7 @@ class Poison(BrokerClients):
 
     def _set_up(self) -> None:
         versions = [host.node.node.machine.state.cluster.version for host in self._cluster.live_hosts()]
-        if min(versions, default=0) < CRASHES_VERSION:
+        if min(versions, default=0) < OLDEST_SERVED_VERSION:
             self._world.at(200 * US_PER_MS, self._set_up)
             return
         given = TopicSettings(deliveries_max=self._deliveries_max, retry=Retry(0, 0))

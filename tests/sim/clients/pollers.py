@@ -27,7 +27,6 @@ from falconq_cluster.machine.commands.consumers import DeleteConsumer
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.versions import EXISTING_CONSUMER_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import Clients
@@ -212,8 +211,7 @@ class Pollers(Workload):
             if isinstance(result, Pulled | Leased):
                 messages = views.read_ranges(operation.topic, ranges_of(result))
                 request.logged += [(operation.topic, each.id, each.message) for each in messages]
-                if views.version >= EXISTING_CONSUMER_VERSION:
-                    request.consumers.add(consumer)
+                request.consumers.add(consumer)
         self._existing = {each for each in product(POLLED, (READER, WORKER)) if views.consumer_exists(*each)}
 
     def _request_of(self, operation: Pull | LeasePull) -> _Request:

@@ -20,7 +20,7 @@ from falconq_cluster.machine.commands.append import Append, Appended, AppendedKe
 from falconq_cluster.machine.commands.base import Done, Refused
 from falconq_cluster.machine.commands.codec import ClientOperation
 from falconq_cluster.machine.commands.consumers import ConsumerResult
-from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pull, Pulled, Range, Settle
+from falconq_cluster.machine.commands.deliver import Leased, LeaseSettled, Pull, Pulled, Range, Settle
 from falconq_cluster.machine.commands.edit import MessageChanged, RedrivenInOrder
 from falconq_cluster.machine.commands.schedules import ScheduleSet
 from falconq_cluster.machine.commands.topics import Purged, TopicSet
@@ -164,7 +164,7 @@ class Clients:
             self._world.note("client", "asks", f"{_name(request)} at {host.name}")
             try:
                 deadline = node.node.engine.clock.monotonic_ms() + deadline_ms
-                sent = _shortened(operation, node.node.engine.views().version)
+                sent = _shortened(operation)
                 self.path_of(node).submit(sent, deadline, done)
             except FalconQError as error:
                 _check_refusal(error)
@@ -285,9 +285,9 @@ def ranges_of(result: Pulled | Leased) -> list[Range]:
     return result.ranges if isinstance(result, Pulled) else [found.messages for found in result.ranges]
 
 
-def _shortened(operation: ClientOperation, version: int) -> ClientOperation:
+def _shortened(operation: ClientOperation) -> ClientOperation:
     """Converts acknowledgements to ranges where the broker would do so."""
-    if type(operation) is not Settle or version < AckRanges.since:
+    if type(operation) is not Settle:
         return operation
     actions = [
         LeaseAction(kind=ActionKind(item.kind), lease_id=lease_id(item.partition, item.offset, item.nonce))

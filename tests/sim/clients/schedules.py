@@ -46,7 +46,7 @@ from falconq_cluster.machine.events import SchedulesRan
 from falconq_cluster.machine.format.records import iter_records, pack_record
 from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import RESERVE_VERSION, SCHEDULED_FLOWS_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.machine.views.jobs import ENDED
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
@@ -77,8 +77,6 @@ class Schedules(Workload):
         self._has_operator = self._random.random() < 0.6
         self._keeps_ms = {}
         self._last_split = None
-        self._lost_count = 0
-        """The runs of the untouched schedule that were refused for good."""
         self._tenant_runs = defaultdict(list)
         """The elapsed times of the tenant's runs, by term."""
         self._deliveries = defaultdict(deque)
@@ -132,8 +130,8 @@ class Schedules(Workload):
         return SetOwnedSchedule(*astuple(plain), TENANT, len(OF_TENANT))
 
     def _set_split(self):
-        """Sets the schedule whose runs are forwarded as steps, once the cluster's version waits for those."""
-        if (machine := self._latest()) is not None and machine.cluster.version >= SCHEDULED_FLOWS_VERSION:
+        """Sets the schedule whose runs are forwarded as steps, once the cluster has formed."""
+        if (machine := self._latest()) is not None and machine.cluster.version >= OLDEST_SERVED_VERSION:
             plain = self._set(SPLIT, Timing(every_ms=EVERY_MS), ScheduleOptions(skips_while_unsettled=True))
             self._submit(SetKeptSchedule(*astuple(plain), None, 10, keep_ms=YEAR_MS), ignore)
         if SPLIT not in self._rows():
@@ -179,13 +177,12 @@ class Schedules(Workload):
         timing = random.choice((Timing(every_ms=EVERY_MS), Timing(every_ms=1500), Timing("* * * * *", "Asia/Tokyo")))
         plain = self._set(name, timing, ScheduleOptions(random.random() < 0.5, random.random() < 0.5))
         row, operations = self._rows().get(name), [plain]
-        if self._latest() is not None and self._latest().cluster.version >= SetOwnedSchedule.since:
+        if self._latest() is not None and self._latest().cluster.version >= OLDEST_SERVED_VERSION:
             # A next run that is a year ahead was computed just before the clock was set back.
             ahead = replace(plain, next_ms=plain.next_ms + random.choice((0, YEAR_MS)))
             expected = ANY_SCHEDULE if row is None else row.version
             operations.append(SetOwnedSchedule(*astuple(ahead), ScheduleOwner("operator"), 10, expected))
-            if self._latest().cluster.version >= SetKeptSchedule.since:
-                operations.append(SetKeptSchedule(*astuple(operations[-1]), keep_ms=random.choice((500, YEAR_MS))))
+            operations.append(SetKeptSchedule(*astuple(operations[-1]), keep_ms=random.choice((500, YEAR_MS))))
         if row is not None:
             operations += [
                 PauseSchedule(0, TOPIC, name, not row.is_paused, row.version, self._soon_ms()),
@@ -225,8 +222,6 @@ class Schedules(Workload):
     def replayed(self, applied, operations, views):
         topic = views.state.topics.get(TOPIC)
         ran = {name for event in applied.events if isinstance(event, SchedulesRan) for _, name, _, _ in event.runs}
-        if STEADY in ran and views.version < RESERVE_VERSION:
-            *_, self._lost_count = topic.schedules[STEADY].counts
         for _ in ran.intersection(OF_TENANT):
             self._ran_for_tenant(applied)
         if SPLIT in ran:
@@ -290,7 +285,7 @@ class Schedules(Workload):
         row, steady = topic.schedules[STEADY], {at_ms for body, at_ms in runs if body == STEADY}
         due = range(self._first_ms, row.next_ms, EVERY_MS)
         published_count, missed_count, *_ = row.counts
-        is_counted = len(steady) == published_count == len(due) - missed_count - self._lost_count
+        is_counted = len(steady) == published_count == len(due) - missed_count
         if not is_counted or not all(at_ms in due for at_ms in steady):
             raise Violation(f"the runs {sorted(steady)} and the counts of {row} don't fit the times {due}")
         self.done_count = len(steady)

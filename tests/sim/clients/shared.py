@@ -253,17 +253,13 @@ class SharedTopics(BrokerClients):
             body, key = b'"%b"' % self._clients.next_marker("x"), random.choice(KEYS)
             delay_ms = random.choice((0, 0, 0, 100, 1000)) if self._has("delays") else 0
             ttl_ms = random.choice((0, 0, 0, 0, 300, 2000)) if self._has("retention") else 0
-            keep_ms = random.choice((0, 1500, 3_600_000)) if self._may_keep_outcomes() else 0
+            keep_ms = random.choice((0, 1500, 3_600_000)) if self._has("outcomes") else 0
             options = Options(delay_ms=delay_ms, ttl_ms=ttl_ms, keep_outcome_ms=keep_ms)
             options = options if delay_ms or ttl_ms or keep_ms else None
             batch.add(body, random.choices(LEVELS, (4, 1))[0], key, None, options)
             messages[body] = Sent(topic.name, key, delay_ms > 0, ttl_ms)
         self._model.sent |= messages
         return batch, messages
-
-    def _may_keep_outcomes(self) -> bool:
-        """A cluster that is being upgraded refuses such publishes, so there most batches do without."""
-        return self._has("outcomes") and (not self._has("rolling_upgrade") or self._random.random() < 0.1)
 
     def _await_outcome(self, host: Host, topic: _Topic) -> None:
         def then(result: JobLookup | JobSteps | FalconQError) -> None:

@@ -18,7 +18,7 @@ from falconq_cluster.machine.commands.access import (
 )
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.stored_settings import Quotas
-from falconq_cluster.machine.versions import REVOKED_SECRETS_VERSION, TOKEN_SETS_VERSION
+from falconq_cluster.machine.versions import TOKEN_SETS_VERSION
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
@@ -79,14 +79,14 @@ class TokenAdmin(Workload):
         self._submit(WithdrawToken(0, name), withdrawn)
 
     def _revoke(self, creation: CreateToken) -> None:
-        name, is_remembered = creation.name, self._cluster.version >= REVOKED_SECRETS_VERSION
+        name = creation.name
 
         def then(request: Request) -> None:
             if request.code == "token_not_found":
                 raise Violation(f"{name} was created, and its first revocation does not find it")
             if request.state in (DONE, REFUSED):
                 self._exists[name] = request.state == REFUSED
-            if request.state == DONE and is_remembered:
+            if request.state == DONE:
                 self._submit(creation, ignore)  # The final check finds the token if this brings it back.
 
         del self._exists[name]

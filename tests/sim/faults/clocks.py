@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from falconq_cluster.machine.commands.cluster import SetClockBack
 from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_S
@@ -29,21 +28,15 @@ class AllClocks:
         self._cluster, self._world, self._submit = cluster, cluster.world, submit
 
     def all_clocks_jump(self) -> None:
-        self._move(self._draw_jump_s())
+        self._move(self._world.random.choice(JUMPS_S))
 
     def clock_reset(self) -> None:
         """Sets all clocks ahead and corrects them. An operator then asks any node for the step back."""
-        jump_s, corrected_us = self._draw_jump_s(), self._world.random.randrange(US_PER_S, 3 * US_PER_S)
+        jump_s, corrected_us = self._world.random.choice(JUMPS_S), self._world.random.randrange(US_PER_S, 3 * US_PER_S)
         self._move(jump_s)
         self._world.at(corrected_us, lambda: self._move(-jump_s))
         for number in range(1, 4):
             self._world.at(corrected_us + number * US_PER_S, self._ask)
-
-    def _draw_jump_s(self) -> int:
-        """Earlier cluster versions count a jump toward the age of messages, so a year would empty every topic."""
-        jump_s = self._world.random.choice(JUMPS_S)
-        is_old = self._cluster.profile.has("rolling_upgrade") and self._cluster.version < CLOCK_STEPS_VERSION
-        return min(jump_s, JUMPS_S[-2]) if is_old else jump_s
 
     def _ask(self) -> None:
         host = self._world.random.choice(list(self._cluster.hosts.values()))

@@ -211,7 +211,7 @@ class QueueModel:
                 before = pull.deliver(message)
                 retry = topic.config.retry
                 wait_ms = drawn_wait_ms(
-                    retry, 1, drawing_position(found.messages, message[0], now, is_alone=topic.is_last(1))
+                    retry, 1, drawing_position(found.messages, message[0], is_alone=topic.is_last(1))
                 )
                 held = _InFlight(message[1], message[1], result.nonce, until_ms, wait_ms, 0, 1, topic.is_last(1))
                 if before is not None:
@@ -389,7 +389,7 @@ def _settle(topic: _Topic, consumer: _Consumer, item: SettleItem, now: Moment) -
         case SettleKind.EXTEND:
             consumer.held[position] = replace(held, until_ms=now_ms + item.ms)
         case SettleKind.RELEASE:
-            consumer.held[position] = replace(held, nonce=b"", until_ms=now_ms, is_released=now.puts_released_first)
+            consumer.held[position] = replace(held, nonce=b"", until_ms=now_ms, is_released=True)
         case SettleKind.NACK:
             failed_count = held.failed_count + 1
             wait_ms = drawn_wait_ms(topic.config.retry, failed_count, position) if item.ms < 0 else item.ms

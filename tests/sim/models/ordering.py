@@ -185,9 +185,7 @@ class OrderModel:
             for offset in range(found.messages.offset, found.messages.offset + found.messages.count):
                 position = found.messages.partition, offset
                 before = pull.give(position, found.messages.level)
-                drawing = drawing_position(
-                    found.messages, position, self._now, is_alone=bool(number) or topic.is_last(1)
-                )
+                drawing = drawing_position(found.messages, position, is_alone=bool(number) or topic.is_last(1))
                 held = self._leased(topic, topic.by_position[position], before, result, number, drawing)
                 if (held.failed_count + 1, held.acquired_count) != (found.delivery_count, found.acquired_count):
                     raise Violation(f"{position} has the wrong delivery counts in {found}; the model: {held}")
@@ -263,7 +261,7 @@ class OrderModel:
             case SettleKind.EXTEND:
                 consumer.held[position] = replace(held, until_ms=self._now.elapsed + item.ms)
             case SettleKind.RELEASE:
-                consumer.held[position] = replace(back, is_released=self._now.puts_released_first)
+                consumer.held[position] = replace(back, is_released=True)
             case SettleKind.NACK:
                 failed_count = held.failed_count + 1
                 wait_ms = drawn_wait_ms(topic.config.retry, failed_count, position) if item.ms < 0 else item.ms

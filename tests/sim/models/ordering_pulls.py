@@ -17,7 +17,6 @@ from math import gcd
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.stored_settings import AGED, WEIGHTED
-from falconq_cluster.machine.versions import AGED_TURNS_VERSION, STORED_RETRIES_VERSION
 from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Position, Topic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
@@ -223,8 +222,6 @@ class Giving:
             ]
             mine = self._overdue_ms(given, self._slack_ms)
             if overdue or mine is not None:
-                if self._count and self._now.version < AGED_TURNS_VERSION:
-                    return  # Those cluster versions finish a key's turn first.
                 if mine is None or any(other + self._slack_ms < mine for other in overdue):
                     raise Violation(f"{given} is delivered before a message that is more overdue: {deliverable}")
                 return
@@ -248,7 +245,7 @@ class Giving:
         for waiting in rivals:
             if waiting.is_fresh or (given.is_fresh and not self._is_ordered):
                 continue
-            if waiting.has_failed and self._is_ordered and self._now.version >= STORED_RETRIES_VERSION:
+            if waiting.has_failed and self._is_ordered:
                 continue  # It waits for the turn of its key.
             # A message that was blocked by ordering is queued among the redeliveries, by its time.
             slack_ms = self._slack_ms if given.is_fresh else 0

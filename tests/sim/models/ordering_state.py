@@ -166,7 +166,7 @@ class Consumer:
                 continue
             was_taken = is_alone and held.nonce[:LINEAGE_BYTES] != operation.nonce[:LINEAGE_BYTES]
             back = replace(held, number=0, before=(held.nonce[:LINEAGE_BYTES], held.number) if was_taken else (b"", 0))
-            released = replace(back, nonce=b"", until_ms=now.elapsed, is_released=now.puts_released_first)
+            released = replace(back, nonce=b"", until_ms=now.elapsed, is_released=True)
             self.held[position] = released if held.is_leased(now.elapsed) else back
 
 

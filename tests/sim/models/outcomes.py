@@ -38,7 +38,6 @@ from falconq_cluster.machine.format.records import batch_records, read_batch_hea
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID
-from falconq_cluster.machine.versions import JOB_FACTS_VERSION, OWN_TIMES_VERSION
 from falconq_cluster.machine.views.jobs import ENDED, JobState
 from falconq_cluster.machine.views.topics import Views
 from tests.sim.world.time import Violation
@@ -110,13 +109,13 @@ class OutcomeModel:
         """The dead jobs without a dead letter. That of an ordered consumer waits for those of earlier deaths."""
         self._redrives: list[list[_Owed]] = []
         """The jobs that each `RedriveInOrder` of the current entry has moved."""
-        self._elapsed_ms = self._version = 0
+        self._elapsed_ms = 0
         self._deleted_ms = self._swept_ms = -1
         """The elapsed times of the last deletion of outcomes that has begun, and of the last that has finished."""
 
     def applied(self, applied: Applied, outcomes: Iterable[tuple[AnyOperation, Result]], views: Views) -> None:
         """Follows one entry, and checks the lookups that saw the state after it. Raises: Violation."""
-        self._elapsed_ms, self._version = max(self._elapsed_ms, applied.elapsed_ms), views.version
+        self._elapsed_ms = max(self._elapsed_ms, applied.elapsed_ms)
         id_index = applied.index + views.state.imports.id_shift
         for operation, result in outcomes:
             if getattr(operation, "topic", "") == TOPIC and not isinstance(result, Refused | Duplicate):
@@ -138,7 +137,7 @@ class OutcomeModel:
             case Settle(), _:
                 self._follow_settle(operation, result)
             case AckAndAppend(), _:
-                step_ids = (f"{id_index}.{result.first_id}",) * (views.version >= JOB_FACTS_VERSION)
+                step_ids = (f"{id_index}.{result.first_id}",)
                 for partition, offset, _ in operation.leases:
                     self._end((self._bodies[partition, offset], operation.consumer), "acked", step_ids=step_ids)
             case GiveUpJobs() | CancelJobs(), LeaseSettled(failed=[]):
@@ -275,8 +274,7 @@ class OutcomeModel:
             return [whole]
         # The progress of a cancelled job is in its history, which may go before the page with its status.
         rests = [whole._replace(result=None), UNKNOWN, *[Told(end.status)] * (end.status == "cancelled")]
-        if self._version >= OWN_TIMES_VERSION:
-            rests.append(Told(end.status, step_ids=end.step_ids))  # The other consumer keeps the message.
+        rests.append(Told(end.status, step_ids=end.step_ids))  # The other consumer keeps the message.
         if self._elapsed_ms >= end.elapsed_ms + job.keep_ms or end.elapsed_ms < self._swept_ms:
             return rests
         if end.elapsed_ms > self._deleted_ms:

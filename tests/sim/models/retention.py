@@ -43,12 +43,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
-from falconq_cluster.machine.versions import (
-    EXPIRED_GAPS_VERSION,
-    JOINED_GAPS_VERSION,
-    KEPT_MESSAGES_VERSION,
-    SETTLED_GAPS_VERSION,
-)
+from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
@@ -170,7 +165,7 @@ class KeepModel:
     def _appended(self, topic: KeptTopic, operation: AppendMany, result: Result, index: int, views: Views) -> None:
         key = operation.dedupe_id.name if operation.dedupe_id is not None else ""
         first, kept = topic.first(key, self._now.elapsed), list(topic.kept())
-        if views.version >= SETTLED_GAPS_VERSION and not isinstance(result, Refused):
+        if not isinstance(result, Refused):
             kept = [message for message in kept if not self.may_be_settled(topic, message)]
         refusal = _refusal_of(topic, operation, kept)
         if isinstance(result, Refused) and not refusal and self._may_be_full_of_remains(topic, operation, kept, views):
@@ -240,10 +235,7 @@ class KeepModel:
     # Pulls.
 
     def _consumer(self, topic: KeptTopic, name: str) -> Consumer:
-        # Before cluster version 10, a new consumer counts gaps as lost if they are trimmed before it passes them.
-        gap_count = sum(message.is_in_gap for partition in topic.partitions for message in partition)
-        gap_count = gap_count if self._now.version < JOINED_GAPS_VERSION else 0
-        return topic.consumers.setdefault(name, Consumer(lost_most=gap_count))
+        return topic.consumers.setdefault(name, Consumer())
 
     def _delivered(self, topic: KeptTopic, operation: Pull | LeasePull, result: Pulled | Leased, views: Views) -> None:
         if topic.is_work_queue and topic.consumers and result.consumer not in topic.consumers:
@@ -326,7 +318,7 @@ class KeepModel:
 
     def _is_unneeded(self, topic: KeptTopic, message: Message, views: Views) -> bool:
         """Returns whether the message is settled, or has expired and no consumer needs it any more."""
-        is_over = self._now.version >= EXPIRED_GAPS_VERSION and message.is_over(self._now.log)
+        is_over = message.is_over(self._now.log)
         consumers = topic.consumers.values()
         if is_over and all(consumer.may_be_done_with(message, self._now) for consumer in consumers):
             return True

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Range, SettleItem, SettleKind
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.machine.stored_settings import STRICT, TopicConfig
-from falconq_cluster.machine.versions import SKIPPING_VERSION
 from tests.sim.models.retries import drawing_position, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
@@ -215,7 +214,7 @@ def leased(stock: Stock, consumer: Consumer, operation: LeasePull, result: Lease
             failed_count = 0 if before is None else before.failed_count + bool(before.nonce)
             if failed_count + 1 != found.delivery_count:
                 raise Violation(f"{message} has the wrong delivery count in {found} after {failed_count} failures")
-            drawing = drawing_position(found.messages, message.position, now, is_alone=stock.is_last(1))
+            drawing = drawing_position(found.messages, message.position, is_alone=stock.is_last(1))
             consumer.held[message.position] = Held(
                 message,
                 message.level if before is None else before.priority,
@@ -270,8 +269,6 @@ class Giving:
         self._stock, self._consumer, self._now = stock, consumer, now
         self._level_min, self._has_returned = level_min, has_returned
         self._given: set[Position] = set()
-        self._over_count = self._count_over()
-        self._expired_partitions = len({level_id[0] for level_id in self._queues_with_expired()})
 
     def give(self, message: Message) -> Held | None:
         """Checks and records one delivery, and returns the message's previous state if it is a redelivery."""
@@ -296,10 +293,7 @@ class Giving:
         count, waiting = len(self._given), self._waiting()
         if count > count_most:
             raise Violation(f"the pull delivered {count} messages, but its limit is {count_most}")
-        # Before cluster version 10, dropped redeliveries count towards the limit, and a pull skips expired messages in
-        # only so many partitions.
-        is_excused = count + self._over_count >= count_least or self._expired_partitions > count_least
-        if count < count_least and waiting and not (is_excused and self._now.version < SKIPPING_VERSION):
+        if count < count_least and waiting:
             raise Violation(f"the pull delivered only {count} of {count_least} messages; deliverable: {waiting}")
 
     def _waiting(self) -> list[_Head]:
@@ -327,13 +321,3 @@ class Giving:
             is_ready = held.ready_ms <= self._now.elapsed and not held.is_dead(self._now.elapsed)
             if is_ready and held.priority >= self._level_min and position not in self._given:
                 yield held
-
-    def _count_over(self) -> int:
-        return sum(held.message.is_over(self._now.log) for held in self._returned())
-
-    def _queues_with_expired(self) -> Iterator[LevelId]:
-        for level_id, queue in self._stock.queues.items():
-            for message in queue[self._consumer.passed.get(level_id, 0) :]:
-                if message.is_in_gap or (message.is_over(self._now.log) and not message.is_gone):
-                    yield level_id
-                    break

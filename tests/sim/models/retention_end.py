@@ -18,7 +18,6 @@ from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.state.lease_runs import LeaseRun
 from falconq_cluster.machine.state.state import TopicState
 from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.versions import SETTLED_GAPS_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Request
@@ -42,8 +41,7 @@ def check_kept(model: KeepModel, machine: Machine, reader: Reader, request: Sequ
         state = machine.state.topics[name]
         _check_messages(views, topic)
         _check_limits(model, topic, now)
-        if machine.cluster.version >= SETTLED_GAPS_VERSION:
-            _check_settled(model, topic)
+        _check_settled(model, topic)
         _check_store(reader, topic, state, now.elapsed)
         check_graves(views, name, topic, topic.consumers, now)
         for consumer_name, consumer in topic.consumers.items():

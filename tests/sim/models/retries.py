@@ -10,8 +10,6 @@ from fractions import Fraction
 
 from falconq_cluster.machine.commands.deliver import Range
 from falconq_cluster.machine.stored_settings import FACTOR_ONE, Retry
-from falconq_cluster.machine.versions import LEASE_RUNS_VERSION
-from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 
 ROUNDING_MS = 4
@@ -30,10 +28,10 @@ def drawn_wait_ms(retry: Retry, failed_count: int, position: tuple[int, int]) ->
     return drawn_ms
 
 
-def drawing_position(found: Range, position: tuple[int, int], now: Moment, *, is_alone: bool) -> tuple[int, int]:
+def drawing_position(found: Range, position: tuple[int, int], *, is_alone: bool) -> tuple[int, int]:
     """Returns the position that determines the jitter of the backoff when the lease at `position` expires.
 
     Consecutive messages that are leased together form a lease run, and share the backoff of the first. `is_alone` means
     that the message has its own lease, because it goes to an event stream or this is its last delivery.
     """
-    return position if is_alone or now.version < LEASE_RUNS_VERSION else (found.partition, found.offset)
+    return position if is_alone else (found.partition, found.offset)

@@ -19,7 +19,7 @@ from falconq_cluster.broker.api.topics import TopicRequest
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.later_settings import LaterTopicSettings
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import FLOWS_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.flows import CONSUMER, KEEP_MS, LEASE_MS, WITHIN_US, have_all_ended
 from tests.sim.clients.workload import ignore
@@ -55,7 +55,7 @@ class FullFlows(BrokerClients):
 
     def _set_up(self, left: list[str]) -> None:
         versions = [host.node.node.machine.state.cluster.version for host in self._cluster.live_hosts()]
-        if min(versions, default=0) < FLOWS_VERSION:
+        if min(versions, default=0) < OLDEST_SERVED_VERSION:
             self._world.at(200 * US_PER_MS, partial(self._set_up, left))
         elif left:
             request = self._settings_of(left[0])

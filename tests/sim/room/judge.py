@@ -3,7 +3,7 @@
 - Every job that was accepted ends once: a sound one succeeds, and a rejected one becomes a dead letter.
 - A job is delivered again only if its handler has failed, or if a fault has disturbed its worker.
 - The unfinished jobs of a queue exceed its limit by no more than the reserve and one write.
-- If its node has proposed a forward as accepted work, which needs `RESERVE_VERSION`, every step of a kept job has an
+- If its node has proposed a forward as accepted work, every step of a kept job has an
   outcome, and the topic's size refuses no forward that adds no more than it frees.
 - Once a topic is stored as a work queue, its dead letters stay until the operator deletes them. A limit of their own
   topic drops them only if the operator names that, or has set it while an earlier cluster version dropped by default.
@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, Le
 from falconq_cluster.machine.commands.topics import Purge
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION, RESERVE_VERSION
+from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
 from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.reading import DeliveredMessage
 from falconq_cluster.machine.views.topics import Views
@@ -137,7 +137,7 @@ class RoomJudge:
         if stored.ending:
             raise Violation(f"{job.name} ends twice")
         stored.ending = ending
-        if not stored.is_kept or ending != ACKED or views.version < RESERVE_VERSION:
+        if not stored.is_kept or ending != ACKED:
             return
         state, queue = self._look_up(stored, views).together, self._plan.queues[job.topic]
         result, why_missing = views.jobs(0).result(state)

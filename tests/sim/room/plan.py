@@ -88,7 +88,7 @@ class Queue:
 class Plan:
     """The pipeline of one seed."""
 
-    def __init__(self, random: Random, *, is_upgrading: bool) -> None:
+    def __init__(self, random: Random) -> None:
         self._random = random
         self.queues = {
             name: Queue(name, random.randint(2, 4))
@@ -107,7 +107,7 @@ class Plan:
         self.jobs: dict[bytes, Job] = {}
         """All jobs that were ever drawn, by their bodies."""
         self._handlers = random.choices(list(HANDLERS), list(HANDLERS.values()), k=random.choice((1, 1, 2, 3)))
-        self.keeps_by_default = random.random() < 0.2 and not is_upgrading
+        self.keeps_by_default = random.random() < 0.2
         """Whether the queues keep all outcomes, so that no publish asks for that."""
         self._kept_share = random.choice((0, 0.5, 1))
         self._is_outage, self._is_explosion = random.random() < OUTAGE_SHARE, random.random() < EXPLOSION_SHARE
@@ -148,9 +148,9 @@ class Plan:
     def _bytes_for(self, count: int) -> int:
         return count * JOB_BYTES + self._random.randrange(JOB_BYTES)
 
-    def new_job(self, *, may_keep: bool) -> Job:
+    def new_job(self) -> Job:
         """Draws a job for the first queue, with all its later steps."""
-        return self._job(0, 0, is_kept=may_keep and self._random.random() < self._kept_share)
+        return self._job(0, 0, is_kept=self._random.random() < self._kept_share)
 
     def _job(self, stage: int, depth: int, *, is_kept: bool) -> Job:
         random, names = self._random, list(self.queues)

@@ -72,7 +72,7 @@ class PipelineWorkers(BrokerClients):
 
     def __init__(self, cluster: SimCluster, clients: Clients, random: Random) -> None:
         super().__init__(cluster, clients, random)
-        self._plan = Plan(random, is_upgrading=cluster.profile.has("rolling_upgrade"))
+        self._plan = Plan(random)
         self._judge = RoomJudge(self._plan)
         self._workers = [Worker(queue, self._any_host()) for queue in self._plan.queues.values()]
         self._is_draining = False

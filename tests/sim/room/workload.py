@@ -40,7 +40,7 @@ from falconq_cluster.machine.stored_settings import (
     Retry,
     TopicSettings,
 )
-from falconq_cluster.machine.versions import JOBS_VERSION, LATEST_VERSION
+from falconq_cluster.machine.versions import LATEST_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerNode
@@ -152,8 +152,7 @@ class FullPipeline(PipelineWorkers):
         if count < 1 or (self._is_over and not is_last):
             then(count < 1)
             return
-        may_keep = state.cluster.version >= JOBS_VERSION
-        jobs = [self._plan.new_job(may_keep=may_keep) for _ in range(random.randint((count + 1) // 2, count))]
+        jobs = [self._plan.new_job() for _ in range(random.randint((count + 1) // 2, count))]
         batch = batch_of(jobs, asks_to_keep=not self._plan.keeps_by_default)
         batch.idempotency_key = jobs[0].name
 
@@ -185,9 +184,6 @@ class FullPipeline(PipelineWorkers):
         plan = self._plan
         self._world.note("checker", "last phase", plan.limits)
         self._await("the pipeline exists", lambda: self._is_ready and self._state().cluster.version >= LATEST_VERSION)
-        # An earlier cluster version has stored only the settings that the word stands for.
-        older = [queue for queue in plan.queues.values() if not self._state().topics[queue.name].later.is_work_queue]
-        self._do("the topics are work queues", [_set_queue(queue, 0) for queue in older])
         self._restart_with(plan.capacity)
         plan.has_delays = plan.capacity.delayed_per_topic_max > 0
         self._fill_for_the_last_time()

@@ -28,7 +28,7 @@ from falconq_cluster.gateway.server import Gateway
 from falconq_cluster.machine.commands.directory import Member
 from falconq_cluster.machine.events import DirectoryChanged
 from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.versions import SHARDS_VERSION
+from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.shards.local import LocalShard
 from falconq_cluster.shards.service import Shards, ShardSettings
 from falconq_cluster.shards.tokens import ShardTokens
@@ -300,7 +300,9 @@ class Groups:
         """Starts shards with these numbers of members, and adds them."""
         for number, size in enumerate(members):
             self.start(f"shard-{number}", size)
-        await until(lambda: all(group.state().cluster.version >= SHARDS_VERSION for group in self.groups.values()))
+        await until(
+            lambda: all(group.state().cluster.version >= OLDEST_SERVED_VERSION for group in self.groups.values())
+        )
         for name in list(self.groups)[1:]:
             await self.until_ok("POST", "/v1/shards", {"name": name, "open": is_open})
         await asyncio.sleep(1.5)  # Every member reports its address.

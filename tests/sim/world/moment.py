@@ -12,7 +12,7 @@ from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.rows import ClusterRow, decode_row
 from falconq_cluster.machine.machine import Applied, Machine
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.versions import CLOCK_STEPS_VERSION, FIRST_VERSION, RELEASED_FIRST_VERSION
+from falconq_cluster.machine.versions import FIRST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,10 +35,6 @@ class Moment:
         """Log time minus elapsed time."""
         return self.log - self.elapsed
 
-    @property
-    def puts_released_first(self) -> bool:
-        return self.version >= RELEASED_FIRST_VERSION
-
     def age_of(self, stamp_ms: int) -> int:
         """Returns the age of a message for retention."""
         return self.log - stamp_ms - sum(size for end, size in self.jumps if end > stamp_ms)
@@ -49,7 +45,7 @@ class Moment:
         record = dict(applied.changes).get(keys.CLUSTER)
         version = self.version if record is None else decode_row(record, ClusterRow).version
         step = log - elapsed - self.ahead if self.log else 0
-        jumps = (*self.jumps, (log, step)) if step >= JUMP_MS_MIN and version >= CLOCK_STEPS_VERSION else self.jumps
+        jumps = (*self.jumps, (log, step)) if step >= JUMP_MS_MIN else self.jumps
         return Moment(log, elapsed, self.drift + abs(step), version, jumps, log if log < self.log else self.set_back)
 
     @classmethod

@@ -111,31 +111,40 @@ def test_an_empty_node_that_listens_alone_forms_only_if_no_member_of_its_cluster
 
 
 def test_a_release_that_cannot_read_the_clusters_version_is_refused_by_the_others_and_stops_itself():
-    ahead = Hand(record=MembersRecord("c", FORMED, 5), version=2, reads_version=2)
-    old = msgspec.structs.replace(ahead.hello("n2", "d2"), release="0.0.9", reads_version=1, cluster_version=1)
-    assert "release 0.0.9 on n2 reads up to 1" in refusal(ahead, old)
-    assert refusal(ahead, msgspec.structs.replace(old, reads_version=3)) == ""
-    behind = Hand(record=MembersRecord("c", FORMED, 5), version=1, reads_version=1)
-    hello = msgspec.structs.replace(behind.hello("n2", "d2"), reads_version=2, cluster_version=2)
+    ahead = Hand(record=MembersRecord("c", FORMED, 5), version=14, reads_version=14)
+    for reads in (12, 13):
+        old = msgspec.structs.replace(ahead.hello("n2", "d2"), release="0.0.9", reads_version=reads, cluster_version=12)
+        assert f"release 0.0.9 on n2 reads up to {reads}" in refusal(ahead, old)
+    assert refusal(ahead, msgspec.structs.replace(old, reads_version=15)) == ""
+    behind = Hand(record=MembersRecord("c", FORMED, 5), version=13, reads_version=13)
+    hello = msgspec.structs.replace(behind.hello("n2", "d2"), reads_version=14, cluster_version=14)
     assert "install the release that the other nodes run" in stop(behind, hello)
 
 
+@pytest.mark.rule("P18")
+def test_a_node_with_old_data_stops_only_beside_a_release_that_cannot_reach_a_served_version():
+    hand = Hand(record=MembersRecord("c", FORMED, 5), version=12)
+    assert refusal(hand, msgspec.structs.replace(hand.hello("n2", "d2"), reads_version=13)) == ""
+    old = msgspec.structs.replace(hand.hello("n2", "d2"), release="0.6.0", reads_version=12)
+    assert "n2 runs release 0.6.0, from which there is no rolling upgrade: stop all nodes" in stop(hand, old)
+
+
 def test_the_version_rises_only_while_every_member_is_connected_and_reads_the_next_one():
-    hand = Hand(record=MembersRecord("c", FORMED, 5), version=1, reads_version=2)
+    hand = Hand(record=MembersRecord("c", FORMED, 5), version=13, reads_version=14)
     versions = hand.membership.versions
 
-    def heard(peer: str, reads: int) -> tuple[int | None, list[str]]:
+    def heard(peer: str, reads: int) -> tuple[list[int], list[str]]:
         hand.membership.heard_hello(peer, msgspec.structs.replace(hand.hello(peer, f"d{peer[1]}"), reads_version=reads))
-        return versions.next_version(FORMED), versions.missing(FORMED)
+        return list(versions.ahead(FORMED)), versions.missing(FORMED)
 
-    assert heard("n2", 2) == (None, ["n3"])
-    assert heard("n3", 1) == (None, ["n3"])
-    assert heard("n3", 3) == (2, [])
+    assert heard("n2", 14) == ([], ["n3"])
+    assert heard("n3", 13) == ([], ["n3"])
+    assert heard("n3", 15) == ([14], [])
     hand.membership.lost("n2")
-    assert (versions.next_version(FORMED), versions.missing(FORMED)) == (None, ["n2"])
-    hand.version = 2
-    # This node knows no version 3, and n3 does.
-    assert (versions.next_version(FORMED), versions.missing(FORMED)) == (None, ["n1", "n2"])
+    assert (list(versions.ahead(FORMED)), versions.missing(FORMED)) == ([], ["n2"])
+    hand.version = 14
+    # This node knows no version 15, and n3 does.
+    assert (list(versions.ahead(FORMED)), versions.missing(FORMED)) == ([], ["n1", "n2"])
     hand.membership.lost("n3")
     assert versions.missing(FORMED) == []
 

@@ -8,7 +8,7 @@ from falconq_cluster.errors import FalconQError
 from falconq_cluster.machine.commands.cluster import Form, RaiseVersion, SetDisk
 from falconq_cluster.machine.commands.codec import decode_command, decode_entry
 from falconq_cluster.machine.commands.topics import DeleteTopic
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
 from falconq_cluster.raft import frames as f
 from falconq_cluster.raft.membership.explanation import explain
 from falconq_cluster.raft.membership.membership import FRESH_MS, Membership
@@ -299,7 +299,7 @@ def test_a_power_loss_of_all_while_forming_still_ends_in_one_cluster(ms: int):
         cluster.until_equal()
 
 
-@pytest.mark.parametrize("oldest", [1, 7, LATEST_VERSION])
+@pytest.mark.parametrize("oldest", [OLDEST_SERVED_VERSION, LATEST_VERSION])
 def test_a_new_cluster_has_the_latest_version_that_all_members_read_when_it_first_serves(oldest: int):
     with QuietCluster.started() as cluster:
         host = cluster.hosts["n3"]

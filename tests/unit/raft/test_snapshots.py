@@ -112,10 +112,7 @@ def test_a_puller_that_installs_for_long_keeps_the_index_pinned():
 def damaged(frame: Frame) -> Frame:
     assert isinstance(frame, SnapshotChunk)
     key, value = frame.pairs[0]
-    return SnapshotChunk(
-        frame.transfer_id, frame.number, frame.index, frame.term, [(key, value + b"x"), *frame.pairs[1:]],
-        frame.is_last, frame.digest,
-    )  # fmt: skip
+    return replace(frame, pairs=[(key, value + b"x"), *frame.pairs[1:]])
 
 
 @pytest.mark.rule("S7")
