@@ -25,7 +25,7 @@ async def main(url, publish_count, lookup_count):
         opening = asyncio.create_task(open_files())
         published = await asyncio.gather(*(client.publish("t", number) for number in range(int(publish_count))))
         found = await asyncio.gather(*(client.job("t", each.id) for each in published[: int(lookup_count)]))
-        assert [each["message"] for each in found] == list(range(int(lookup_count)))
+        assert [each.message for each in found] == list(range(int(lookup_count)))
         assert not opening.done(), opening.exception()
         print(len({each.id for each in published}))
 

@@ -9,6 +9,7 @@ import struct
 
 import pytest
 
+from falconq_cluster import min_release
 from falconq_cluster.errors import FalconQError
 from tests.unit.gateway.bad_input import CASES, Case
 from tests.unit.gateway.rig import Rig, exchange, request, running_gateway, until
@@ -155,6 +156,7 @@ async def test_headers_that_the_route_does_not_read_keep_a_head_plain(rig: Rig) 
 
     assert is_plain(X_Request_Id="1", X_Forwarded_For="192.0.2.1", Authorization="Bearer " + "a" * 6000)
     assert is_plain(Use_Reserve="true")
+    assert is_plain(FalconQ_Min_Release=min_release.RELEASE)
     assert not any(is_plain(**{name: "a"}) for name in ("Origin", "FalconQ_Other", "Content_Encoding", "ce_id"))
 
 
