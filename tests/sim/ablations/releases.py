@@ -16,7 +16,7 @@ def proposes_unsupported_operations() -> Patches:
 
 
 def raises_the_version_without_all_members() -> Patches:
-    return [(Versions, "missing", lambda self, members: [])]
+    return [(Versions, "ahead", lambda self, members: range(self.current + 1, self.reads + 1))]
 
 
 def forgets_the_version_of_a_backup() -> Patches:
