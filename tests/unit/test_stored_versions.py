@@ -74,7 +74,9 @@ def test_a_data_directory_is_read_with_all_that_it_holds(data: Path) -> None:
         assert sum(state.topics[name].delayed_count for name in HELD) == 2 + has_sizes
         assert state.cluster.version >= 8 or len(state.deletions) == 2
         assert bool(state.topics["shares"].delayed_bytes) == has_sizes
-        tokens = {name: token.quotas for name, token in state.tokens.items()}
+        tokens = {name: token.quotas for name, token in state.tokens.items() if not token.token_set}
+        declared = [name for name, token in state.tokens.items() if token.token_set == "release"]
+        assert declared == (["kept"] if state.cluster.version >= 14 else [])
         assert tokens == {"ci": NO_QUOTAS} | ({"limited": QUOTAS} if state.cluster.version > 1 else {})
         assert state.topics["shares"].quotas == tokens.get("limited", NO_QUOTAS)
 
