@@ -457,15 +457,21 @@ def stored_headers(raw: bytes) -> bytes:
     if raw in (b"", b"null"):
         return raw
     quote_count = raw.replace(b"\\\\", b"").replace(b'\\"', b"").count(b'"')
-    if quote_count > HEADER_COUNT_MAX * _PAIR_QUOTES:  # Checked first: decoding 300,000 names would take 0.2 s.
-        count = -(-quote_count // _PAIR_QUOTES)
-        raise bad_field("headers", f"field 'headers' has {count} names; at most {HEADER_COUNT_MAX} are kept")
+    # This is checked first, because decoding 300,000 names would take 0.2 s.
+    if quote_count > (HEADER_COUNT_MAX + len(_BROKER_HEADERS)) * _PAIR_QUOTES:
+        raise _too_many_headers(-(-quote_count // _PAIR_QUOTES))
     try:
         headers = _headers_decoder.decode(raw)
     except msgspec.ValidationError as error:
         raise bad_field("headers", f"field 'headers' must be an object of strings: {error}") from error
     if len(headers) * _PAIR_QUOTES != quote_count:
         raise bad_field("headers", "field 'headers' has a name more than once; give it one value")
+    # A worker may pass its job's headers on, so those that the broker has added count toward no limit.
+    if not _BROKER_HEADERS.isdisjoint(headers):
+        headers = {name: value for name, value in headers.items() if name not in _BROKER_HEADERS}
+        raw = msgspec.json.encode(headers)
+    if len(headers) > HEADER_COUNT_MAX:
+        raise _too_many_headers(len(headers))
     for name, value in headers.items():
         if not 1 <= len(name) <= HEADER_NAME_CHARS_MAX or len(value) > HEADER_VALUE_CHARS_MAX:
             raise bad_field(
@@ -473,9 +479,11 @@ def stored_headers(raw: bytes) -> bytes:
                 f"header {quoted(name)} is too long; a name has 1 to {HEADER_NAME_CHARS_MAX} characters, "
                 f"a value up to {HEADER_VALUE_CHARS_MAX}",
             )
-    if _BROKER_HEADERS.isdisjoint(headers):
-        return raw
-    return msgspec.json.encode({name: value for name, value in headers.items() if name not in _BROKER_HEADERS})
+    return raw
+
+
+def _too_many_headers(count: int) -> FalconQError:
+    return bad_field("headers", f"field 'headers' has {count} names; at most {HEADER_COUNT_MAX} are kept")
 
 
 TRACEPARENT = Text(
