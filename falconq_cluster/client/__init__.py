@@ -38,6 +38,7 @@ from falconq_cluster.client.job_info import (
 from falconq_cluster.client.leased import AsyncLeasedMessage, LeasedMessage
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
+from falconq_cluster.client.question import Question
 from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
 from falconq_cluster.client.workers.async_worker import AsyncWorker
@@ -89,6 +90,7 @@ __all__ = (
     "Progress",
     "ProxyError",
     "Published",
+    "Question",
     "Queue",
     "Reject",
     "RejectMessage",

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, overlo
 
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.client import Client
+from falconq_cluster.client.question import Question, queue_of
 from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.values import Duration
 from falconq_cluster.client.workers import options as of_workers
@@ -64,11 +65,14 @@ class Handlers:
         self._entries: dict[str, _Entry] = {}
         self._middleware: list[Any] = []
 
-    def on(self, queue: Queue[Body, Result], **options: Unpack[HandlerOptions]) -> QueueDecorator[Body, Result]:
-        """Returns a decorator that registers the queue's handler. Each option replaces that of `Handlers(...)`.
+    def on(
+        self, queue: Queue[Body, Result] | Question[Body, Any, Result], **options: Unpack[HandlerOptions]
+    ) -> QueueDecorator[Body, Result]:
+        """Returns a decorator that registers the handler of a queue or question.
 
-        Raises: ValueError if the queue has a handler here already.
+        Each option replaces that of `Handlers(...)`. Raises: ValueError if the queue has a handler here already.
         """
+        queue = queue_of(queue)
         if not isinstance(queue, Queue):
             raise TypeError(f"handlers.on takes a Queue, as in @handlers.on(EMAILS), not {type(queue).__name__}")
         of_workers.worker(queue.name, message_type=queue.message_type, **options)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from types import GenericAlias, UnionType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
 from falconq_cluster.client.answers import Published
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls import messages as of_messages
-from falconq_cluster.client.calls.building import listed, path
+from falconq_cluster.client.calls.building import body, listed, path
 from falconq_cluster.client.calls.messages import NewMessage, encode_message
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.connections.exchange import Call
@@ -19,10 +19,11 @@ from falconq_cluster.client.job_info import FlowProgress, JobInfo
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
-from falconq_cluster.client.values import Duration, Key, Moment
+from falconq_cluster.client.values import Duration, Key, Moment, key_text
 from falconq_cluster.client.workers.job import FinalJob, Job
 
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 Body = TypeVar("Body")
 if TYPE_CHECKING:
     import typing_extensions
@@ -59,6 +60,13 @@ class MessageOptions(QueueOptions, total=False):
     expires_at: Moment | None
 
 
+class HasResult(Protocol[T_co]):
+    """A `Queue` or a `Question`."""
+
+    @property
+    def result_type(self) -> type[T_co]: ...
+
+
 class Queue(Generic[Body, Result]):
     """A kind of job: the name of its topic, the types of its messages and results, and its default options.
 
@@ -90,8 +98,8 @@ class Queue(Generic[Body, Result]):
 
         `partition_key` and `unique_key` are functions that derive those keys from a message. The options `priority`,
         `headers`, `delay_ms`, `ttl_ms`, `keep_outcome_ms`, `if_waiting` and `replace_within_ms` are defaults for each
-        message. With a `result_type`, outcomes are kept for a day, unless the call, the queue or the topic names a
-        time.
+        message. With a `result_type` or a unique key, outcomes are kept for a day, unless the call, the queue or the
+        topic names a time.
         """
         path(name)  # Mistakes are raised here, when the module is imported.
         self._messages = RoundTrip(message_type)
@@ -133,7 +141,7 @@ class Queue(Generic[Body, Result]):
 
         Raises: TypeError if a handler would not get an equal message, as every method that takes a message does.
         """
-        return _send(
+        return send(
             client, lambda: of_messages.publish(self.name, self._new(message, options), idempotency_key=idempotency_key)
         )
 
@@ -172,7 +180,7 @@ class Queue(Generic[Body, Result]):
             ready = [self._new(each, options) for each in listed(messages, "messages", of_messages=True)]
             return of_messages.publish_batch(self.name, ready, atomic=atomic, idempotency_key=idempotency_key)
 
-        return _send(client, call)
+        return send(client, call)
 
     def forward(
         self,
@@ -252,9 +260,10 @@ class Queue(Generic[Body, Result]):
     def flow_progress(
         self,
         client: Client,
-        job_id: str,
+        job_id: str | None = None,
         *,
-        final_queue: Queue[Any, FinalResult] | None = None,
+        unique_key: Key | None = None,
+        final_queue: HasResult[FinalResult] | None = None,
         partition_key: Key | None = None,
         consumer: str | None = None,
         wait_ms: Duration = 0,
@@ -263,9 +272,10 @@ class Queue(Generic[Body, Result]):
     def flow_progress(
         self,
         client: AsyncClient,
-        job_id: str,
+        job_id: str | None = None,
         *,
-        final_queue: Queue[Any, FinalResult] | None = None,
+        unique_key: Key | None = None,
+        final_queue: HasResult[FinalResult] | None = None,
         partition_key: Key | None = None,
         consumer: str | None = None,
         wait_ms: Duration = 0,
@@ -273,20 +283,22 @@ class Queue(Generic[Body, Result]):
     def flow_progress(
         self,
         client: Client | AsyncClient,
-        job_id: str,
+        job_id: str | None = None,
         *,
-        final_queue: Queue[Any, FinalResult] | None = None,
+        unique_key: Key | None = None,
+        final_queue: HasResult[FinalResult] | None = None,
         partition_key: Key | None = None,
         consumer: str | None = None,
         wait_ms: Duration = 0,
     ) -> FlowProgress[FinalResult] | Coroutine[Any, Any, FlowProgress[FinalResult]]:
         """Works like `Client.flow_progress`, for a flow whose first job is in this queue.
 
-        `final_queue` is the queue of the flow's final job, and gives the flow's `result` its type.
+        `final_queue` is the queue or question of the flow's last job, and gives the flow's `result` its type.
         """
         return _checked_client(client).flow_progress(
             self.name,
             job_id,
+            unique_key=unique_key,
             partition_key=partition_key,
             consumer=consumer,
             result_type=None if final_queue is None else final_queue.result_type,
@@ -306,6 +318,23 @@ class Queue(Generic[Body, Result]):
         from falconq_cluster import outbox  # noqa: PLC0415
 
         return outbox.row(self.name, self._new(message, options))
+
+    def outbox_cancel(
+        self, unique_key: Key, *, partition_key: Key | None = None, schema: str | None = "falconq"
+    ) -> Insert:
+        """Returns the SQLAlchemy statement that has the relay call `Client.cancel_flow` for this key.
+
+        The relay first publishes the key's earlier rows, and ignores an unknown flow. Its token needs the role `track`.
+        """
+        from falconq_cluster.outbox.statement import insert_row  # noqa: PLC0415 (SQLAlchemy is optional)
+
+        return insert_row(schema, *self.outbox_cancel_row(unique_key, partition_key=partition_key))
+
+    def outbox_cancel_row(self, unique_key: Key, *, partition_key: Key | None = None) -> tuple[str, str]:
+        """Like `outbox_cancel`, but returns the columns `topic` and `body` for any cursor."""
+        if not (key := key_text(unique_key)):
+            raise ValueError("a cancellation needs the unique key of its flow's first job")
+        return self.name, body(cancelFlow=True, uniqueKey=key, partitionKey=key_text(partition_key)).decode()
 
     def _new(self, message: Body, options: Mapping[str, Any], *, is_forwarded: bool = False) -> NewMessage:
         """Returns the message with the call's options, and else with the queue's keys and defaults.
@@ -327,11 +356,14 @@ class Queue(Generic[Body, Result]):
         if "headers" in defaults and "headers" in given:
             given["headers"] = defaults["headers"] | given["headers"]
         fields = defaults | keys | given
-        needs_outcome = self.result_type is not None and "keep_outcome_ms" not in fields and not is_forwarded
+        is_looked_up = self.result_type is not None or fields.get("unique_key") is not None
+        needs_outcome = is_looked_up and "keep_outcome_ms" not in fields and not is_forwarded
         return NewMessage(encoded, **fields, work_queue=True, keep_outcome=needs_outcome or None)
 
 
-def _send(client: Client | AsyncClient, build: Callable[[], Call[T]]) -> T | Coroutine[Any, Any, T]:
+def send(client: Client | AsyncClient, build: Callable[[], Call[T]]) -> T | Coroutine[Any, Any, T]:
+    """Builds the call and sends it. An `AsyncClient` does both when the result is awaited."""
+
     async def send_async(client: AsyncClient) -> T:
         return await client.ask(build())  # Raised here, a wrong message fails only its own call in `asyncio.gather`.
 

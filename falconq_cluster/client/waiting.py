@@ -92,7 +92,7 @@ class Waiting(Generic[T]):
     def __init__(
         self,
         topic: str,
-        job_id: str,
+        job_id: str | None,
         *,
         consumer: str | None,
         result_type: Any,
@@ -196,6 +196,12 @@ class WaitingForSteps(Waiting[T]):
     _steps: JobSteps | None = None
     _pages: list[JobStep] | None = None
 
+    def __init__(self, topic: str, job_id: str | None, unique_key: Key | None, **options: Any) -> None:
+        super().__init__(topic, job_id, **options)
+        self._options["unique_key"] = unique_key
+        if job_id is None:
+            self._name = f"the job with that unique key in topic {topic}"
+
     def take(self, response: Any) -> Any:
         if isinstance(response, JobSteps):
             if response.status == "acked" and (response.following is not None or self._pages is not None):
@@ -255,8 +261,9 @@ def wait(
 
 def wait_for_steps(
     topic: str,
-    job_id: str,
+    job_id: str | None = None,
     *,
+    unique_key: Key | None = None,
     timeout_s: Duration | None = None,
     consumer: str | None = None,
     result_type: type[Result] | UnionType | None = None,
@@ -268,7 +275,13 @@ def wait_for_steps(
     steps have ended, if one has failed, and the exception's `job` is that step.
     """
     return WaitingForSteps(
-        topic, job_id, consumer=consumer, result_type=result_type, timeout_s=timeout_s, partition_key=partition_key
+        topic,
+        job_id,
+        unique_key,
+        consumer=consumer,
+        result_type=result_type,
+        timeout_s=timeout_s,
+        partition_key=partition_key,
     )
 
 

@@ -28,6 +28,15 @@ def keys_of(row: Row) -> list[Hashable]:
         return [row.key]
 
 
+def unique_key_of(row: Row) -> str | None:
+    """Returns the row's unique key, or None if it has none or is unreadable."""
+    try:
+        key = msgspec.json.decode(row.body or "", type=_Keys).unique_key
+    except (ValueError, RecursionError):
+        return None
+    return None if key is None else str(key)
+
+
 def chains(rows: Sequence[Row]) -> list[list[Row]]:
     """Groups the rows that must be published one after the other. A row with several keys joins their chains."""
     joined_to: dict[Hashable, Hashable] = {}

@@ -1,4 +1,4 @@
-"""A row's publish, and what its errors mean for the row, for its topic and for the relay."""
+"""A row's publish or cancellation, and what its errors mean for the row, for its topic and for the relay."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import re
 from contextlib import suppress
 from datetime import datetime
 from http import HTTPStatus
+from typing import Literal
 
 import msgspec
 
 from falconq_cluster.client import ProblemError, errors
 from falconq_cluster.client.calls.building import JSON, key_header, path
+from falconq_cluster.client.calls.jobs import flow_path
 from falconq_cluster.client.connections.exchange import NODE, Call, Reply
 from falconq_cluster.config.addresses import NAME_PATTERN, NAME_RULE
 from falconq_cluster.errors import quoted
@@ -53,8 +55,24 @@ class _Due(msgspec.Struct, rename="camel"):
     delay_ms: float | None = None
 
 
+class Cancellation(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
+    """The body of a row that cancels a flow. Applications write it, so every later relay must read it."""
+
+    cancel_flow: Literal[True]
+    unique_key: str
+    partition_key: str | None = None
+
+
+def cancellation_of(row: Row) -> Cancellation | None:
+    """Returns None for any other row. A node refuses one that is neither a cancellation nor a message."""
+    if row.body is not None and "cancelFlow" in row.body:
+        with suppress(ValueError, RecursionError):
+            return msgspec.json.decode(row.body, type=Cancellation)
+    return None
+
+
 def publish(row: Row) -> Call[None]:
-    """Returns the row's publish. It does not wait for room, since that would hold up the whole round.
+    """Returns the row's request. It does not wait for room, since that would hold up the whole round.
 
     Raises: one of `BAD_MESSAGE` if no node could accept the row. A proxy might not let a node say so.
     """
@@ -62,6 +80,10 @@ def publish(row: Row) -> Call[None]:
         raise errors.BadRequest(f"{quoted(row.topic)} is not a valid name; {NAME_RULE}")
     if row.body is None:
         raise errors.BodyTooLarge(f"the body has more than {BODY_BYTES_MAX} bytes, which no node accepts")
+    if (flow := cancellation_of(row)) is not None:
+        target = flow_path(row.topic, None, flow.unique_key, "cancel", partitionKey=flow.partition_key)
+        codes = _ONLY_FROM_NODES | {errors.MessageNotFound.kind}
+        return Call("POST", target, _read_cancelled, may_pause=False, result_codes=codes)
     target, headers = path("v1", "topics", row.topic, "messages"), {**JSON, **key_header(row.key)}
     body = _body(row.body, row.created_s)
     return Call("POST", target, _read, body, headers, may_pause=False, result_codes=_ONLY_FROM_NODES)
@@ -102,6 +124,11 @@ def _read(reply: Reply) -> None:
     if reply.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         raise errors.BodyTooLarge("a proxy refused the publish with status 413; raise its limit for bodies")
     raise errors.ProxyError(f"a proxy refused a publish with status {reply.status}", details={"status": reply.status})
+
+
+def _read_cancelled(reply: Reply) -> None:
+    with suppress(errors.MessageNotFound, errors.TopicNotFound):  # Such a flow has nothing left to cancel.
+        _read(reply)
 
 
 def is_of_one_topic(error: ProblemError) -> bool:

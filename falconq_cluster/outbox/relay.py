@@ -7,6 +7,8 @@ idempotency keys, so nothing is lost or stored twice.
 Rules:
 - Each row is a publish of its own, with its own idempotency key. The client lets overlapping publishes share a request.
 - The rows of a topic that share a key form a *chain*. A row is sent only when the one before it is stored or refused.
+- A row may cancel the flow of a unique key instead. That has no idempotency key, so the key's next row waits for the
+  next round. Otherwise a repeated round would cancel the job of that row.
 - If the cluster refuses the message itself, the row gets an error, and its chain goes on without it. A row that has
   merely expired is deleted instead.
 - After any other failure, the row stays, and its topic is paused while the other topics go on.
@@ -26,9 +28,9 @@ from typing import NamedTuple
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import DelayedFull
-from falconq_cluster.outbox.chains import chains
+from falconq_cluster.outbox.chains import chains, unique_key_of
 from falconq_cluster.outbox.passing import Passing
-from falconq_cluster.outbox.publishes import BAD_MESSAGE, has_merely_expired, is_of_one_topic, publish
+from falconq_cluster.outbox.publishes import BAD_MESSAGE, cancellation_of, has_merely_expired, is_of_one_topic, publish
 from falconq_cluster.outbox.table import ADVICE, WAIT_S, DatabaseError, Row, Table
 
 log = logging.getLogger("falconq.outbox")
@@ -184,10 +186,15 @@ class OutboxRelay:
     async def _publish_chains(self, waiting: Iterator[list[Row]], this: Round, deadline: float) -> None:
         """Publishes one chain after the other. No publish starts after the monotonic time `deadline`."""
         for chain in waiting:
+            cancelled: set[str] = set()
             for row in chain:
                 if row.topic in this.failures or self._is_stopping or time.monotonic() > deadline:
                     break
+                if cancelled and unique_key_of(row) in cancelled:
+                    break
                 await self._publish(row, this)
+                if (flow := cancellation_of(row)) is not None:
+                    cancelled.add(flow.unique_key)
 
     async def _publish(self, row: Row, this: Round) -> None:
         """Publishes the row, and records what becomes of it."""

@@ -3,63 +3,162 @@
 from __future__ import annotations
 
 import time
-from typing import Any
+from collections.abc import Generator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, TypeAlias
 
-from falconq_cluster.client import AsyncClient, AsyncWorker, Client, FlowProgress, Handlers, Queue, Worker
+from falconq_cluster.client import (
+    AsyncClient,
+    AsyncWorker,
+    Client,
+    FlowProgress,
+    Handlers,
+    JobStep,
+    Question,
+    Queue,
+    Worker,
+)
 from falconq_cluster.client.log import log
+from falconq_cluster.client.values import Key
 
 IDLE_S = 3.0
 _PAUSE_MS = 20
+_PAGE_COUNT = 1000
+
+Answers: TypeAlias = Mapping[Any, Any]
+_Requests: TypeAlias = Generator[Any, Any, FlowProgress]
+"""It yields what each call of the client has returned, and is sent its value, which an `AsyncClient` must await."""
 
 
 def drain_flow(
-    client: Client, topic: Queue[Any, Any] | str, job_id: str, *workers: Handlers | Worker[Any], idle_s: float = IDLE_S
+    client: Client,
+    topic: Queue[Any, Any] | str,
+    *id_and_workers: str | Handlers | Worker[Any],
+    unique_key: Key | None = None,
+    answers: Answers | None = None,
+    idle_s: float = IDLE_S,
 ) -> FlowProgress:
     """Drains the workers in turn until the kept job and all its steps have ended, and returns their counts.
 
-    A final job is due a moment after its last step, so a single `drain` may miss it. If no worker has had anything to
-    do for `idle_s`, as when a step waits for its retry, this logs a warning and returns, so check `ended`.
+    Pass the job's id before the workers, or else its `unique_key`. `answers` maps a `Question`, or a pair of it and a
+    name, to the answer that it gets once it is asked. None makes it time out.
+
+    A final job is due a moment after its last step, so a single `drain` may miss it. This returns early if the flow
+    waits only for other answers. If no worker has had anything to do for `idle_s`, as when a step waits for its retry,
+    it logs a warning and returns. So check `ended`.
     """
-    if any(isinstance(each, AsyncClient | AsyncWorker) for each in (client, *workers)):
+    if any(isinstance(each, AsyncClient | AsyncWorker) for each in (client, *id_and_workers)):
         raise TypeError("drain_flow blocks; with an AsyncClient or its workers, await drain_flow_async instead")
-    flow = _Flow(topic, job_id, idle_s)
-    while True:
-        count = sum(each.drain(client) if isinstance(each, Handlers) else each.drain() for each in workers)
-        if flow.is_over(count, progress := client.flow_progress(flow.topic, job_id, wait_ms=_PAUSE_MS)):
-            return progress
+    requests, response = _Drain(client, topic, id_and_workers, unique_key, answers or {}, idle_s).run(), None
+    try:
+        while True:
+            response = requests.send(response)
+    except StopIteration as end:
+        progress: FlowProgress = end.value
+        return progress
 
 
 async def drain_flow_async(
     client: AsyncClient,
     topic: Queue[Any, Any] | str,
-    job_id: str,
-    *workers: Handlers | AsyncWorker[Any],
+    *id_and_workers: str | Handlers | AsyncWorker[Any],
+    unique_key: Key | None = None,
+    answers: Answers | None = None,
     idle_s: float = IDLE_S,
 ) -> FlowProgress:
     """Works like `drain_flow`, for an `AsyncClient`. Handlers that are `async` run in the test's event loop."""
-    if any(isinstance(each, Client | Worker) for each in (client, *workers)):
+    if any(isinstance(each, Client | Worker) for each in (client, *id_and_workers)):
         raise TypeError("drain_flow_async takes an AsyncClient and its workers; for a Client, call drain_flow instead")
-    flow = _Flow(topic, job_id, idle_s)
-    while True:
-        count = sum([await (each.drain(client) if isinstance(each, Handlers) else each.drain()) for each in workers])
-        if flow.is_over(count, progress := await client.flow_progress(flow.topic, job_id, wait_ms=_PAUSE_MS)):
-            return progress
+    requests, response = _Drain(client, topic, id_and_workers, unique_key, answers or {}, idle_s).run(), None
+    try:
+        while True:
+            response = await requests.send(response)
+    except StopIteration as end:
+        progress: FlowProgress = end.value
+        return progress
 
 
-class _Flow:
-    """Decides when the drain of a flow ends."""
+class _Drain:
+    """The drain of one flow, for either kind of client."""
 
-    def __init__(self, topic: Queue[Any, Any] | str, job_id: str, idle_s: float) -> None:
-        self.topic = topic if isinstance(topic, str) else topic.name
-        self._job_id = job_id
-        self._idle_s = idle_s
-        self._idle_until = time.monotonic() + idle_s
+    def __init__(
+        self,
+        client: Any,
+        topic: Queue[Any, Any] | str,
+        id_and_workers: Sequence[Any],
+        unique_key: Key | None,
+        answers: Answers,
+        idle_s: float,
+    ) -> None:
+        ids = [each for each in id_and_workers if isinstance(each, str)]
+        if len(ids) + (unique_key is not None) != 1:
+            raise TypeError("name the flow by either the id or the unique_key of its first job")
+        self._client, self._idle_s = client, idle_s
+        self._topic = topic if isinstance(topic, str) else topic.name
+        self._flow = {"job_id": ids[0]} if ids else {"unique_key": unique_key}
+        self._workers = [each for each in id_and_workers if not isinstance(each, str)]
+        self._answers: dict[tuple[str, str | None], tuple[Question[Any, Any, Any], Any]] = {}
+        for key, answer in answers.items():
+            question, name = key if isinstance(key, tuple) else (key, None)
+            if not isinstance(question, Question):
+                raise TypeError(f"a key of answers must be a Question, or a pair of it and a name, not {key!r}")
+            self._answers[question.name, name] = question, answer
 
-    def is_over(self, succeeded_count: int, progress: FlowProgress) -> bool:
-        if succeeded_count:
-            self._idle_until = time.monotonic() + self._idle_s
-        if progress.ended or time.monotonic() < self._idle_until:
-            return progress.ended
-        text = "The flow of job %s has not ended, but no worker has had a job for %g s."
-        log.warning(text, self._job_id, self._idle_s)
+    def run(self) -> _Requests:
+        client, idle_until = self._client, time.monotonic() + self._idle_s
+        while True:
+            count = 0
+            for each in self._workers:
+                count += yield each.drain(client) if isinstance(each, Handlers) else each.drain()
+            progress: FlowProgress = yield client.flow_progress(self._topic, **self._flow, wait_ms=_PAUSE_MS)
+            if progress.ended:
+                return progress
+            steps = [] if count else (yield from self._steps())
+            for step in steps:
+                count += yield from self._answer(step)
+            if count:
+                idle_until = time.monotonic() + self._idle_s
+            elif _waits_only_for_answers(steps, time.time() + self._idle_s):
+                return progress
+            elif time.monotonic() >= idle_until:
+                [name] = self._flow.values()
+                log.warning(
+                    "The flow of job %s has not ended, but no worker has had a job for %g s.", name, self._idle_s
+                )
+                return progress
+
+    def _steps(self) -> Generator[Any, Any, list[JobStep]]:
+        """Reads all steps. On pages, each is directly followed by its own steps."""
+        steps, after = list[JobStep](), None
+        while True:
+            page = yield self._client.steps(self._topic, **self._flow, count=_PAGE_COUNT, after=after)
+            steps += page.steps
+            if (after := page.following) is None:
+                return steps
+
+    def _answer(self, step: JobStep) -> Generator[Any, Any, bool]:
+        """Answers the step if it is an open question for which the test has an answer, and returns whether it was."""
+        given = self._answers.get((step.topic, step.question)) or self._answers.get((step.topic, None))
+        if step.awaits != "answer" or given is None:
+            return False
+        question, answer = given
+        if answer is None:
+            yield self._client.change_message(step.topic, step.id, delay_ms=0)
+        else:
+            yield question.answer(self._client, answer, to=self._topic, **self._flow, name=step.question or "")
         return True
+
+
+def _waits_only_for_answers(steps: Sequence[JobStep], until_s: float) -> bool:
+    """Whether each step that has not ended is a question that stays open until then, or a final job behind one."""
+    path: list[str] = []
+    above_questions, before_finals = set[str](), set[str]()
+    for step in steps:
+        path[step.depth or 0 :] = [f"{step.topic}/{step.id}"]
+        if step.awaits == "answer" and datetime.fromisoformat(step.next_try_at or "").timestamp() > until_s:
+            above_questions.update(path)
+        elif step.awaits == "steps":
+            before_finals.update(path[-2:-1])
+        elif not step.ended:
+            return False
+    return bool(above_questions) and before_finals <= above_questions

@@ -12,9 +12,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress, Queue
-from falconq_cluster.client.calls.messages import encode_message
+from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress, Question, Queue
+from falconq_cluster.client.calls.messages import encode_message, encode_value
 from falconq_cluster.client.job_info import JobStep, JobSteps, result_decoder, with_result_type
+from falconq_cluster.client.question import ANSWER_HEADER, queue_of
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
 from falconq_cluster.client.tracebacks import describe
@@ -34,7 +35,8 @@ _read_message = messages_reader(Message, None)
 def make_job(
     message: Body,
     *,
-    queue: Queue[Body, Any] | None = None,
+    queue: Queue[Body, Any] | Question[Body, Any, Any] | None = None,
+    answer: Any = None,
     headers: Mapping[str, str] | None = None,
     partition_key: Key | None = None,
     unique_key: Key | None = None,
@@ -52,14 +54,21 @@ def make_job(
 
     The message is encoded as `publish` does it, and decoded as a worker of this `message_type` does it. Without one,
     a model, dataclass or struct is decoded into its own class, and any other value stays as it is. Bytes are in `data`.
-    With a `queue`, the job has that queue's message type, keys and headers.
+    With a `queue`, the job has that queue's message type, keys and headers. If that is a `Question`, the job has the
+    `answer`, and has timed out without one.
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
     `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`. An
     exception among them stands for a step that has died of it.
     Raises: TypeError or ValueError if the message could not be published, and ValueError if it does not fit.
     """
     now, published = datetime.now(UTC), message
+    if answer is not None:
+        if not isinstance(queue, Question):
+            raise TypeError("only the job of a question has an answer; pass the Question as queue")
+        text = bytes(encode_value(queue._checked(answer))).decode()  # noqa: SLF001
+        headers = {**(headers or {}), ANSWER_HEADER: text}
     if queue is not None:
+        queue = queue_of(queue)
         given = {"headers": headers and dict(headers), "partition_key": partition_key, "unique_key": unique_key}
         own = queue._new(message, given)  # noqa: SLF001
         published, headers, partition_key, unique_key = own.message, own.headers, own.partition_key, own.unique_key

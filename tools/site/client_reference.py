@@ -86,7 +86,7 @@ SUBJECTS = {
     ("Publishing", "guides/publishing.md"): "publish publish_batch publish_bytes producer spread_producer",
     ("Receiving", "guides/queues.md"): "worker pull pull_topics settle forward events consume",
     ("Following a job", "guides/results.md"): "wait job cancel_jobs delete_outcomes",
-    ("Flows", "guides/flows.md"): "wait_for_steps steps flow_progress retry_flow cancel_flow",
+    ("Flows", "guides/flows.md"): "wait_for_steps steps flow_progress retry_flow answer_flow cancel_flow",
     ("Unique jobs", "guides/unique-jobs.md"): "unique_job cancel_unique_job",
     ("Finding messages", "guides/messages.md"): "change_message cancel_message peek replay",
     ("Failed jobs", "guides/retries.md"): (
@@ -124,7 +124,7 @@ def page() -> str:
     classes = {
         each for each in (*exported, *results, DeadLetterPage) if each not in internal and each.__name__[0] != "_"
     }
-    first = [client.Queue, client.Handlers, client.Worker, client.Job, client.Message, client.Client]
+    first = [client.Queue, client.Question, client.Handlers, client.Worker, client.Job, client.Message, client.Client]
     common = (f"- `{kind}`: `{'`, `'.join(names.split())}`\n" for kind, names in COMMON_ARGUMENTS.items())
     parts = [HEAD, "".join(common)]
     for each in first:
@@ -155,7 +155,8 @@ def _class(kind: type, documented: set[type]) -> Iterator[str]:
         yield f"It extends {_link(base)}.\n"
         owners = [each for each in owners if each not in base.__mro__]
     is_raised_by_users = issubclass(kind, Exception) and not issubclass(kind, client.JobError)
-    is_built_by_users = kind in (client.Client, client.Handlers, client.Queue, client.Spread) or is_raised_by_users
+    built = client.Client, client.Handlers, client.Question, client.Queue, client.Spread
+    is_built_by_users = kind in built or is_raised_by_users
     if is_built_by_users and any("__init__" in vars(owner) for owner in owners):
         yield from _function(kind.__name__, kind.__init__, has_heading=False)
     rows = [row for owner in owners for row in _fields(owner)]

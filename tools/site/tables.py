@@ -44,7 +44,7 @@ GUIDES = {
     "getJobSteps": "rules.md#steps-and-flows",
     "getFlowProgress": "../guides/flows.md",
     "retryFlow": "../guides/flows.md",
-    "answerFlow": "../guides/flows.md",
+    "answerFlow": "../guides/approvals.md",
     "cancelFlow": "../guides/cancel.md",
     "getUniqueJob": "../guides/unique-jobs.md",
     "lookUpUniqueKeys": "../guides/unique-jobs.md",

@@ -5,7 +5,7 @@ const ts = require(compiler);
 
 const program = ts.createProgram([index], { strict: true, module: ts.ModuleKind.NodeNext, target: ts.ScriptTarget.ES2022 });
 const checker = program.getTypeChecker();
-const FIRST = ["Queue", "QueueOptions", "Handlers", "Client", "ClientOptions", "Worker", "WorkerOptions", "RunOptions", "Job", "Delivery"];
+const FIRST = ["Queue", "QueueOptions", "Question", "QuestionOptions", "Handlers", "Client", "ClientOptions", "Worker", "WorkerOptions", "RunOptions", "Job", "Delivery"];
 const SCHEMA = /(?:components\["schemas"\]|Schemas)\["(\w+)"\](?!\[)/g;
 const LINE_CHARS_MAX = 110;
 
@@ -74,9 +74,9 @@ function section(name, symbol, type) {
   if (bases.length) parts.push(`It extends ${bases.map((each) => link(each.symbol.name)).join(" and ")}.`);
   const isInherited = (each) => bases.some((base) => base.getProperty(each.name)?.declarations[0] === each.declarations[0]);
   const members = type.getProperties().filter((each) => isOurs(each.declarations[0]) && isPublic(each.declarations[0]));
-  const own = members.filter((each) => !isInherited(each) && !(ts.isClassDeclaration(node) && each.name === "name" && name !== "Queue"));
+  const own = members.filter((each) => !isInherited(each) && !(ts.isClassDeclaration(node) && each.name === "name" && !["Queue", "Question"].includes(name)));
   const constructors = ts.isClassDeclaration(node) ? node.members.filter(ts.isConstructorDeclaration) : [];
-  if (constructors.length && (["Client", "Queue", "Handlers"].includes(name) || node.getSourceFile().fileName.endsWith("outcomes.ts")))
+  if (constructors.length && (["Client", "Queue", "Question", "Handlers"].includes(name) || node.getSourceFile().fileName.endsWith("outcomes.ts")))
     parts.push(...callable(`new ${name}`, constructors));
   parts.push(table(own.filter((each) => !(each.flags & ts.SymbolFlags.Method))));
   for (const method of own.filter((each) => each.flags & ts.SymbolFlags.Method))

@@ -24,6 +24,12 @@ export function jobId(id: string): string {
   throw new TypeError(`${shown} is not the id of a job; use the string that its publish returned, such as "52.0"`);
 }
 
+/** Returns the text of a key that names a flow. Anything else is refused, since `undefined` would become a key too. */
+export function keyText(what: string, key: string | number | bigint): string {
+  if ((typeof key === "string" && key !== "") || typeof key === "bigint" || Number.isSafeInteger(key)) return `${key}`;
+  throw new TypeError(`${what} must be an integer or a string that is not empty`);
+}
+
 /** Returns the query of a URL with its question mark. Undefined values are left out. */
 export function query(parameters: Record<string, string | number | undefined>): string {
   const given = Object.entries(parameters).filter(([, value]) => value !== undefined);

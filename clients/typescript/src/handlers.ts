@@ -2,6 +2,7 @@
 
 import type { Client } from "./client.js";
 import type { WithUnits } from "./durations.js";
+import type { Question } from "./question.js";
 import type { Queue } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
 import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./schema.js";
@@ -32,13 +33,15 @@ export class Handlers {
     this.#options = options;
   }
 
-  /** Registers the queue's handler, and returns it. Each option replaces that of `new Handlers(...)`. */
-  on<Message, Result, MessageInput, ResultInput>(
-    queue: Queue<Message, Result, MessageInput, ResultInput>,
+  /** Registers the handler of a queue or question, and returns it. Each option replaces that of `new Handlers(...)`. */
+  on<Message, Result, MessageInput, ResultInput, Answer, AnswerInput>(
+    queue:
+      | Queue<Message, Result, MessageInput, ResultInput>
+      | Question<Message, Answer, Result, MessageInput, AnswerInput, ResultInput>,
     handler: (job: Job<Message>) => ResultInput | Promise<ResultInput>,
     options: WithUnits<HandlerOptions> = {},
   ): (job: Job<Message>) => ResultInput | Promise<ResultInput> {
-    if (typeof queue?.forward !== "function" || typeof handler !== "function") {
+    if (!("messageSchema" in Object(queue)) || typeof handler !== "function") {
       throw new TypeError("handlers.on takes a Queue and a function, as in handlers.on(emails, async (job) => {})");
     }
     if (this.#entries.has(queue.name)) {

@@ -2,13 +2,13 @@
 
 import type { Client } from "./client.js";
 import { type Duration, inMilliseconds, type WithUnits } from "./durations.js";
-import { segment } from "./encoding.js";
+import { keyText, segment } from "./encoding.js";
 import { NoResult } from "./jobs.js";
 import { type OutboxOptions, type OutboxRow, outboxRow } from "./outbox.js";
 import { roundTrip } from "./round-trip.js";
 import { atOnce, awaiting, type Checking, isSchema, Misfit, readStored, type StandardSchema } from "./schema.js";
-import type { BatchOptions, FlowProgress, JobInfo, JobOptions, NewMessage, Published } from "./types.js";
-import type { ForwardOptions, Job } from "./worker/types.js";
+import type { BatchOptions, FlowName, FlowProgress, JobInfo, JobOptions, NewMessage, Published } from "./types.js";
+import type { FinalJobOptions, ForwardOptions, Job } from "./worker/types.js";
 
 const DEFAULTS = ["priority", "headers", "delayMs", "ttlMs", "keepOutcomeMs", "ifWaiting", "replaceWithinMs"] as const;
 const KEYS = ["partitionKey", "uniqueKey"] as const;
@@ -58,7 +58,7 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     messageSchema: StandardSchema<MessageInput, Message>,
     ...options: OptionsWithoutResultSchema<Message, Result>
   );
-  /** With a result schema, outcomes are kept for a day, unless the call, the queue or the topic names a time. */
+  /** With a result schema or a unique key, outcomes are kept for a day, unless the call, the queue or the topic names a time. */
   constructor(
     name: string,
     messageSchema: StandardSchema<MessageInput, Message>,
@@ -123,11 +123,11 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
   setFinalJob(
     job: Job,
     message: MessageInput,
-    { keepKey, keepPriority, ...options }: QueueMessageOptions & ForwardOptions = {},
+    { despiteFailures, keepKey, keepPriority, ...options }: QueueMessageOptions & FinalJobOptions = {},
   ): void {
     // A final job is due when its steps have ended, so the queue's times don't apply to it.
     const final = { ...atOnce(this.#checked(message, options)), delayMs: options.delayMs, ttlMs: options.ttlMs };
-    job.setFinalJob(this.name, final as NewMessage, { keepKey, keepPriority });
+    job.setFinalJob(this.name, final as NewMessage, { despiteFailures, keepKey, keepPriority });
   }
 
   /** Works like `Client.wait`, with the queue's result type. A job that forwards has no result of its own. */
@@ -139,25 +139,41 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
 
   /**
    * Works like `Client.flowProgress`, for a flow whose first job is in this queue.
-   * `finalQueue` is the queue of the flow's final job, and gives the flow's `result` its type.
+   * `finalQueue` is the queue or question of the flow's last job, and gives the flow's `result` its type.
    */
   async flowProgress<FinalResult = unknown>(
     client: Client,
-    id: string,
+    flow: FlowName,
     {
       finalQueue,
       ...options
     }: WithUnits<JobOptions> & { finalQueue?: { resultSchema: StandardSchema<unknown, FinalResult> | undefined } } = {},
   ): Promise<FlowProgress<FinalResult>> {
-    const flow = await client.flowProgress<FinalResult>(this.name, id, options);
-    if ("result" in flow) await parseResult(flow, finalQueue?.resultSchema, null);
-    return flow;
+    const progress = await client.flowProgress<FinalResult>(this.name, flow, options);
+    if ("result" in progress) await parseResult(progress, finalQueue?.resultSchema, null);
+    return progress;
   }
 
   /** Returns the outbox's row for this message, as the function `outboxRow` does. */
   outboxRow(message: MessageInput, options: QueueMessageOptions = {}): OutboxRow {
     const { message: copy, ...fields } = atOnce(this.#checked(message, options));
     return outboxRow(this.name, copy, this.#keepingResult(fields));
+  }
+
+  /**
+   * Returns the outbox's row that has the relay call `Client.cancelFlow` for this key.
+   * The relay first publishes the key's earlier rows, and ignores an unknown flow. Its token needs the role `track`.
+   */
+  outboxCancelRow(
+    uniqueKey: string | number | bigint,
+    { partitionKey }: Pick<OutboxOptions, "partitionKey"> = {},
+  ): OutboxRow {
+    const fields = {
+      cancelFlow: true,
+      uniqueKey: keyText("uniqueKey", uniqueKey),
+      partitionKey: partitionKey == null ? undefined : keyText("partitionKey", partitionKey),
+    };
+    return { topic: this.name, body: JSON.stringify(fields) };
   }
 
   /** Returns what to send so that the handler gets this message, and throws a `TypeError` if it would get another. */
@@ -190,7 +206,8 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
 
   /** A forwarded message does not ask for this, because it inherits a kept outcome from the job that forwards it. */
   #keepingResult<T extends Omit<NewMessage, "message">>(fields: T): T {
-    return this.resultSchema && fields.keepOutcomeMs == null ? { ...fields, keepOutcome: true } : fields;
+    const isLookedUp = this.resultSchema !== undefined || fields.uniqueKey != null;
+    return isLookedUp && fields.keepOutcomeMs == null ? { ...fields, keepOutcome: true } : fields;
   }
 }
 
@@ -204,7 +221,7 @@ function listed<T>(messages: readonly T[]): T[] {
 }
 
 /** A program may have several copies of this package, so `instanceof` would refuse a client of another one. */
-function checkedClient(client: Client): Client {
+export function checkedClient(client: Client): Client {
   if (typeof client?.publishBatch !== "function") throw new TypeError("the first argument must be a Client");
   return client;
 }

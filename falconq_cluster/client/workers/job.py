@@ -79,10 +79,10 @@ class JobState(TypedDict, total=False):
     """What the handler has passed to `forward`, or None if it has called only `set_final_job`."""
     encoded: list[bytes]
     """The forwarded messages as JSON."""
+    questions: list[str]
+    """For each forwarded message, the name under which `Question.ask` has asked it."""
     final_job: FinalJob
     encoded_final: msgspec.Raw
-    queues: set[str]
-    """The topics of the steps and of the final job that belong to a `Queue`, and must exist before the forward."""
     failure: Exception
     result: Any
     completion: Completion
@@ -340,8 +340,10 @@ def forward_of(job: Job, topic: str, consumer: str) -> Call[Any]:
     """Returns the job's forward, with the messages as they were when the handler passed them."""
     state = job.__dict__
     messages = b"[%b]" % b",".join(state.get("encoded", ()))
-    final = state.get("encoded_final")
-    return forward_encoded(topic, consumer, [job.lease.id], targets_of(job)[0], messages, final=final)
+    final, questions = state.get("encoded_final"), state.get("questions")
+    return forward_encoded(
+        topic, consumer, [job.lease.id], targets_of(job)[0], messages, final=final, questions=questions
+    )
 
 
 def _refuse_queue(to: object, example: str) -> None:

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
 import { setTimeout } from "node:timers/promises";
-import { Client, Handlers, NoResult, Queue, Unreachable } from "falconq-cluster";
+import { Client, Handlers, NoResult, Question, Queue, Unreachable } from "falconq-cluster";
 import { z } from "zod";
 
 const [url, token, name] = process.argv.slice(2);
@@ -13,6 +13,9 @@ const logger = { warn: (text) => lines.push(`warn: ${text}`), error: (text) => l
 const handlers = new Handlers({ logger });
 const Build = z.object({ number: z.number(), branch: z.string().default("main") });
 const BUILDS = new Queue("apps", Build, z.coerce.date(), { partitionKey: (build) => build.number });
+const UPLOADS = new Queue("docs", z.string(), { uniqueKey: (id) => id, partitionKey: () => "acme" });
+const Verdict = z.object({ by: z.bigint(), at: z.date() });
+const REVIEWS = new Question("docs.reviews", z.string(), Verdict, { timeoutMs: "3d" });
 const DAY_MS = 86_400_000;
 
 async function until(condition) {
@@ -37,6 +40,65 @@ const cases = {
     const job = await BUILDS.wait(client, id);
     assert.deepEqual([job.result, job.keepOutcomeMs, lines], [new Date(0), DAY_MS, []]);
     await assert.rejects(new Queue("apps", Build, z.number()).wait(client, id), NoResult);
+  },
+
+  async a_question_gets_its_answer_or_times_out() {
+    const [seen, verdict] = [{}, { by: 2n ** 60n, at: new Date(0) }];
+    const answer = (uniqueKey, given = verdict, more = {}) =>
+      REVIEWS.answer(client, given, { to: UPLOADS, flow: { uniqueKey }, ...more });
+    const refused = (reason) => (error) => error.code === "precondition_failed" && error.details.reason === reason;
+    handlers.on(UPLOADS, (job) => REVIEWS.ask(job, job.message, job.message === "slow" ? { timeoutMs: 1 } : {}));
+    handlers.on(REVIEWS, async (job) => void (seen[job.message] = await REVIEWS.answerOf(job)));
+    await UPLOADS.publishBatch(client, ["early", "a/late & one", "slow", "cancelled"]);
+    await answer("early");
+    await until(async () => (await handlers.drain(client), "slow" in seen));
+    const open = (await client.steps("docs", { uniqueKey: "a/late & one" })).steps[1];
+    assert.deepEqual([open.awaits, open.question, seen], ["answer", "", { early: verdict, slow: null }]);
+
+    await client.cancelFlow("docs", { uniqueKey: "cancelled" }, { partitionKey: "acme" });
+    await assert.rejects(answer("a/late & one", verdict, { partitionKey: "birch" }), { code: "message_not_found" });
+    await assert.rejects(answer("a/late & one", "yes"), /TypeError: the answer does not fit question docs.reviews/);
+    await assert.rejects(answer(undefined), /TypeError: uniqueKey must be/);
+    for (const _ of [1, 2]) await answer("a/late & one");
+    await assert.rejects(answer("a/late & one", { ...verdict, by: 1n }), refused("answered"));
+    await assert.rejects(answer("slow"), refused("timed_out"));
+    await assert.rejects(answer("cancelled"), refused("cancelled"));
+    assert.equal(await handlers.drain(client), 1);
+    assert.equal((await client.waitForSteps("docs", { uniqueKey: "a/late & one" })).status, "acked");
+    assert.equal((await UPLOADS.flowProgress(client, { uniqueKey: "cancelled" })).flowStatus, "cancelled");
+    assert.deepEqual([seen["a/late & one"], lines], [verdict, []]);
+    assert.equal((await client.uniqueJob("docs", "early")).keepOutcomeMs, DAY_MS);
+  },
+
+  async a_final_job_joins_named_questions() {
+    const [VOTES, SUMS] = [new Question("docs.votes", { timeoutMs: "1h" }), new Queue("docs.sums")];
+    handlers.on(UPLOADS, (job) => {
+      SUMS.setFinalJob(job, "sum");
+      for (const name of ["ann", "bob"]) VOTES.ask(job, name, { name });
+    });
+    handlers.on(VOTES, (job) => VOTES.answerOf(job));
+    handlers.on(SUMS, async (job) => {
+      const votes = [];
+      for await (const each of job.stepResults()) votes.push(each);
+      return votes;
+    });
+    const { id } = await UPLOADS.publish(client, "doc");
+    await handlers.drain(client);
+    await VOTES.answer(client, false, { to: "docs", flow: id, name: "bob" });
+    await client.answerFlow("docs", id, "docs.votes", 0, { name: "ann" });
+    await until(async () => (await handlers.drain(client), (await UPLOADS.flowProgress(client, id)).ended));
+    assert.deepEqual((await UPLOADS.flowProgress(client, id)).result, [0, false]);
+  },
+
+  async a_question_needs_a_timeout() {
+    for (const options of [{}, { timeoutMs: 0 }]) assert.throws(() => new Question("q", options), /timeoutMs above 0/);
+    assert.throws(() => new Question("q", { timeoutMs: 1, uniqueKey: String }), /these options/);
+  },
+
+  async a_cancellation_is_the_row_that_python_writes() {
+    const body = '{"cancelFlow":true,"uniqueKey":"7","partitionKey":"acme"}';
+    assert.deepEqual(UPLOADS.outboxCancelRow(7, { partitionKey: "acme" }), { topic: "docs", body });
+    assert.throws(() => UPLOADS.outboxCancelRow(undefined), TypeError);
   },
 
   async an_existing_topic_decides_and_stays_as_it_is() {
@@ -86,7 +148,7 @@ const cases = {
     const options = { delayMs: "1h", headers: { a: "1" }, uniqueKey: (each) => each, ifWaiting: "replace" };
     const queue = new Queue("apps", options);
     const row = (given) => JSON.parse(queue.outboxRow(7, given).body);
-    const usual = { message: 7, delayMs: 3_600_000, headers: { a: "1" }, uniqueKey: "7", ifWaiting: "replace", workQueue: true };
+    const usual = { message: 7, delayMs: 3_600_000, headers: { a: "1" }, uniqueKey: "7", ifWaiting: "replace", workQueue: true, keepOutcome: true };
     assert.deepEqual(row({ delayMs: undefined }), usual);
     const dueAt = "2030-01-01T00:00:00Z";
     const { delayMs, ...others } = { ...usual, dueAt, uniqueKey: "k", headers: { a: "1", b: "2" } };

@@ -16,3 +16,9 @@ async def mistakes(client: AsyncClient, job: Job[s.Import]) -> None:
     s.handlers.on(s.WELCOME)(s.reindex)  # A handler on the wrong queue.
     s.handlers.on(s.IMPORTS)(s.summarize)  # A handler with the wrong result.
     print((await s.THUMBNAILS.wait(client, "1.0")).result + 1)  # The wrong type of result.
+    s.REVIEWS.ask(job, s.Welcome(user_id=1))  # Another queue's message in a question.
+    await s.REVIEWS.answer(client, "yes", to=s.IMPORTS, unique_key=7)  # The wrong type of answer.
+    print(s.REVIEWS.answer_of(job) + 1)  # A forgotten timeout.
+    s.REVIEWS.set_final_job(job, job.message)  # A step that nobody could answer.
+    s.handlers.on(s.REVIEWS)(s.summarize)  # A question's handler with the wrong result.
+    s.handlers.on(s.VOTES)(s.reindex)  # A handler on the wrong question.

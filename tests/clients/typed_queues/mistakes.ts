@@ -14,4 +14,10 @@ export async function mistakes(client: Client, job: Job<s.Import>, other: s.Rein
   s.handlers.on(s.IMPORTS, s.summarize); // A handler with the wrong result.
   Math.abs((await s.THUMBNAILS.wait(client, "1.0")).result); // The wrong type of result.
   new Queue<string, string>("results"); // Results that nothing would keep.
+  s.REVIEWS.ask(job, other); // Another queue's message in a question.
+  await s.REVIEWS.answer(client, "yes", { to: s.IMPORTS, flow: "1.0" }); // The wrong type of answer.
+  Math.abs(await s.VOTES.answerOf({ ...job, message: "" })); // A forgotten timeout.
+  s.REVIEWS.setFinalJob(job, job.message); // A step that nobody could answer.
+  s.handlers.on(s.REVIEWS, s.summarize); // A question's handler with the wrong result.
+  s.handlers.on(s.VOTES, s.reindex); // A handler on the wrong question.
 }

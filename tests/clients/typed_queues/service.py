@@ -9,7 +9,7 @@ import msgspec
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
-from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Published, Queue
+from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Published, Question, Queue
 from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
 
 
@@ -47,6 +47,8 @@ IMPORTS = Queue("imports", Import, keep_outcome_ms="1d")
 ROWS = Queue("rows", str, int)
 SUMMARIES = Queue("summaries", Import, list[int])
 REPORTS: Queue[Export | Digest] = Queue("reports", Export | Digest)
+REVIEWS = Question("reviews", Import, bool, str, timeout_ms="3d")
+VOTES = Question("votes", str, Welcome, timeout_ms="1h")
 handlers = Handlers(time_limit_s=30)
 
 
@@ -81,6 +83,17 @@ def report(job: Job[Export | Digest]) -> None:
     print(job.message.kind)
 
 
+@handlers.on(REVIEWS)
+def decide(job: Job[Import]) -> str:
+    VOTES.ask(job, "next", name="second round")
+    return str(assert_type(REVIEWS.answer_of(job), bool | None))
+
+
+@handlers.on(VOTES)
+async def count(job: Job[str]) -> None:
+    assert_type(VOTES.answer_of(job), Welcome | None)
+
+
 def blocking(client: Client, session: Session) -> None:
     published = THUMBNAILS.publish(client, {"photo": "cat"}, priority="high")
     assert_type(THUMBNAILS.wait(client, published.id).result, str)
@@ -93,10 +106,16 @@ def blocking(client: Client, session: Session) -> None:
     assert_type(asyncio.run(thumbnail(make_job({"photo": "cat"}, queue=THUMBNAILS))), str)
     session.execute(WELCOME.outbox_insert(Welcome(user_id=1), delay_ms="1h"))
     drain_flow(client, IMPORTS, "1.0", handlers)
+    drain_flow(client, IMPORTS, handlers, unique_key=7, answers={REVIEWS: True, (VOTES, "second round"): None})
+    assert_type(IMPORTS.flow_progress(client, unique_key=7, final_queue=REVIEWS).result, str)
+    assert_type(decide(make_job(Import([]), queue=REVIEWS, answer=True)), str)
+    REVIEWS.answer(client, True, to=IMPORTS, unique_key=7)
+    session.execute(IMPORTS.outbox_cancel(7))
 
 
 async def awaiting(client: AsyncClient) -> None:
     published = await WELCOME.publish(client, Welcome(user_id=1), idempotency_key=1)
     assert_type((await THUMBNAILS.wait(client, published.id)).result, str)
     await drain_flow_async(client, IMPORTS, "1.0", handlers)
+    await VOTES.answer(client, Welcome(user_id=1), to=IMPORTS, job_id="1.0")
     await asyncio.create_task(handlers.run(client))

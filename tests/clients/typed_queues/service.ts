@@ -1,5 +1,5 @@
 // A correct program, in which the compiler may find nothing. It is only checked, and never run.
-import { type Client, Handlers, type Job, Queue } from "falconq-cluster";
+import { type Client, Handlers, type Job, Question, Queue } from "falconq-cluster";
 import { z } from "zod";
 
 export interface Reindex {
@@ -15,16 +15,23 @@ export const IMPORTS = new Queue("imports", Import, { keepOutcomeMs: "1d" });
 export const ROWS = new Queue<string>("rows");
 export const SUMMARIES = new Queue("summaries", Import, z.array(z.number()));
 export const VISITS = new Queue("visits", Import, { uniqueKey: (each) => each.day?.getTime() });
+export const REVIEWS = new Question("reviews", Import, z.boolean(), z.string(), { timeoutMs: "3d" });
+export const VOTES = new Question<string, number>("votes", { timeoutMs: "1h" });
 export const handlers = new Handlers({ timeLimitMs: "30s" });
 
 export const reindex = handlers.on(REINDEX, async (job) => console.log(job.message.documentId), { concurrency: 1 });
 export const summarize = async (job: Job<Import>) => [job.message.rows.length];
 handlers.on(SUMMARIES, summarize);
 handlers.on(THUMBNAILS, (job) => job.message.photo);
+handlers.on(REVIEWS, async (job) => {
+  VOTES.ask(job, job.message.rows.join(), { name: "second round" });
+  return (await REVIEWS.answerOf(job)) ? "approved" : "rejected";
+});
+handlers.on(VOTES, async (job) => console.log(job.message.length, (await VOTES.answerOf(job))?.toFixed()));
 handlers.on(IMPORTS, (job) => {
   console.log(job.message.day?.getFullYear());
   ROWS.forward(job, job.message.rows, { keepKey: true });
-  SUMMARIES.setFinalJob(job, { rows: [], day: "2027-01-04" });
+  SUMMARIES.setFinalJob(job, { rows: [], day: "2027-01-04" }, { despiteFailures: true });
 });
 
 export async function publish(client: Client): Promise<[string, number[] | undefined, string | undefined]> {
@@ -32,6 +39,8 @@ export async function publish(client: Client): Promise<[string, number[] | undef
   await WELCOME.publishBatch(client, [{ userId: 1 }], { atomic: true });
   console.log(WELCOME.outboxRow({ userId: 1 }, { delayMs: "1h" }).body);
   console.log((await IMPORTS.flowProgress(client, id)).ended);
+  await REVIEWS.answer(client, true, { to: IMPORTS, flow: { uniqueKey: 7 }, partitionKey: "acme" });
+  console.log((await IMPORTS.flowProgress(client, { uniqueKey: 7 }, { finalQueue: REVIEWS })).result?.length);
   await handlers.run(client, { signals: ["SIGTERM"] });
   return [
     (await THUMBNAILS.wait(client, id)).result,

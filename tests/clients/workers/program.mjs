@@ -82,7 +82,7 @@ const steps = {
   },
   join(lists, _, job, last) {
     job.forward(topic, lists.map((steps, number) => ({ message: { name: `step ${number}`, steps } })));
-    job.setFinalJob(topic, { message: { name: "final", steps: [[last ?? "gather"]] } });
+    job.setFinalJob(topic, { message: { name: "final", steps: [[last ?? "gather"]] } }, { despiteFailures: last === "list" });
   },
   async gather(_, __, job) {
     const results = [];

@@ -125,7 +125,7 @@ def take(job, step, argument=None, last="gather"):
         job.forward(to, [{"name": name, "steps": [], "padding": "x" * size} for name in names])
     elif step == "join":
         job.forward(ARGUMENT["topic"], [{"name": f"step {n}", "steps": steps} for n, steps in enumerate(argument)])
-        job.set_final_job(ARGUMENT["topic"], {"name": "final", "steps": [[last]]})
+        job.set_final_job(ARGUMENT["topic"], {"name": "final", "steps": [[last]]}, despite_failures=last == "list")
     elif step == "gather":
         report("gathered", results=[each and each[:4] for each in job.step_results()])
     elif step == "list":

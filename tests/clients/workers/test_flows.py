@@ -18,13 +18,25 @@ def test_a_final_job_reads_the_results_of_its_steps_in_their_order(stage):
     assert worker.logged() == []
 
 
-def test_a_final_job_fails_with_the_reason_of_a_dead_step(stage):
+def test_a_dead_step_holds_the_final_job_back(stage):
     [first] = stage.publish(["join", [[["reject"]], [["return", 1]]]], is_kept=True)
     worker = stage.start()
-    worker.wait_for("the final job has failed", lambda: worker.logged("failed", levels=("error",)))
-    final = stage.client.job(stage.topic, first).final_job
-    worker.wait_for("its error is stored", lambda: stage.client.job(stage.topic, final.id).error)
-    error = stage.client.job(stage.topic, final.id).error
+    flow = stage.client.flow_progress(stage.topic, first, wait_ms=20_000)
+    final = stage.client.job(stage.topic, stage.client.job(stage.topic, first).final_job.id)
+    assert (flow.flow_status, flow.dead, final.status, worker.events("gathered")) == ("failed", 1, "skipped", [])
+
+
+def test_reading_the_results_despite_failures_fails_with_the_reason_of_a_dead_step(stage):
+    client, rows = stage.client, f"{stage.topic}.rows"
+    client.put_consumer(rows, CONSUMER, {})
+    [first] = stage.publish(is_kept=True)
+    [job] = client.pull(stage.topic, CONSUMER)
+    final = stage.topic, {"name": "final", "steps": [["gather"]]}
+    client.forward(stage.topic, CONSUMER, [job.lease.id], rows, ["row"], final_job=final, despite_failures=True)
+    client.pull(rows, CONSUMER)[0].reject("it is hopeless")
+    worker, final_id = stage.start(), client.job(stage.topic, first).final_job.id
+    worker.wait_for("its error is stored", lambda: client.job(stage.topic, final_id).error)
+    error = client.job(stage.topic, final_id).error
     assert (JobFailed.__name__ in error, "it is hopeless" in error) == (True, True), error
     assert worker.events("gathered") == []
 
@@ -58,7 +70,7 @@ def test_a_final_job_does_not_report_a_retried_step_before_that_has_ended(stage)
     [first] = stage.publish(is_kept=True)
     [job] = client.pull(stage.topic, CONSUMER)
     final = stage.topic, {"name": "final", "steps": [["list"]]}
-    client.forward(stage.topic, CONSUMER, [job.lease.id], rows, ["row"], final_job=final)
+    client.forward(stage.topic, CONSUMER, [job.lease.id], rows, ["row"], final_job=final, despite_failures=True)
     for topic in rows, stage.topic:
         client.pull(topic, CONSUMER, wait_ms=20_000)[0].reject("the database is down")
     assert client.retry_flow(stage.topic, first).count == 2
@@ -72,19 +84,6 @@ def test_a_final_job_does_not_report_a_retried_step_before_that_has_ended(stage)
     assert client.retry_jobs(stage.topic, CONSUMER, [final_id]).failed == []
     worker.wait_for("the final job has run again", lambda: worker.events("listed"))
     assert [each["steps"] for each in worker.events("listed")] == [[[0, "dead", "it is invalid"]]]
-
-
-def test_a_final_job_at_its_deadline_does_not_report_a_waiting_step_as_failed(stage):
-    client, rows = stage.client, f"{stage.topic}.rows"
-    client.put_consumer(rows, CONSUMER, {})
-    first = client.publish(stage.topic, "import", keep_outcome_ms="5s").id
-    [job] = client.pull(stage.topic, CONSUMER)
-    final = stage.topic, {"name": "final", "steps": [["list"]]}
-    client.forward(stage.topic, CONSUMER, [job.lease.id], rows, ["row"], final_job=final)
-    final_id, worker = client.job(stage.topic, first).final_job.id, stage.start()
-    worker.wait_for("the final job has run", lambda: worker.events("listed") or client.job(stage.topic, final_id).error)
-    assert worker.events("listed") == []
-    assert "the flow's time is over" in client.job(stage.topic, final_id).error
 
 
 def test_a_job_of_a_cancelled_flow_forwards_nothing_and_logs_no_lost_lease(stage):

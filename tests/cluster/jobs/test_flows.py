@@ -4,15 +4,16 @@ tests/unit/jobs has the rules that need no failing node.
 """
 
 import threading
+import time
 
 import pytest
 
-from falconq_cluster.client import JobFailed, JobUnknown, NewMessage, WaitTimeout
+from falconq_cluster.client import JobFailed, JobUnknown, NewMessage
 from falconq_cluster.client.errors import LeaseLost, PreconditionFailed
 from falconq_cluster.testing import drain_flow
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
-from tests.cluster.support.waiting import wait_for
+from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.unit.jobs.album import ADMIN, LEASE_MS, SETTINGS, Album
 
 
@@ -47,8 +48,10 @@ def album(nodes, request):
 
 @pytest.mark.rule("P33")
 @pytest.mark.parametrize("fate", ["dead", "cancelled", "expired", "purged", "unknown"])
-def test_a_step_that_fails_or_is_removed_does_not_block_the_final_job(album, fate):
-    first = album.begin([1, NewMessage(2, priority="high", delay_ms=1500, ttl_ms=100) if fate == "expired" else 2])
+def test_a_step_that_fails_or_is_removed_does_not_block_a_final_job_despite_failures(album, fate):
+    first = album.client.publish(album.albums, "album", keep_outcome_ms="1h").id
+    photos = [1, NewMessage(2, priority="high", delay_ms=1500, ttl_ms=100) if fate == "expired" else 2]
+    album.forward(album.albums, *album.take(album.albums), photos, final_job=(album.zips, "zip"), despite_failures=True)
     jobs = album.take(album.photos, 1 if fate == "expired" else 2)
     album.complete(jobs[0])
     album.kill_leader()
@@ -101,33 +104,33 @@ def test_the_final_job_waits_for_a_chain_that_fails_early_and_for_its_redrive(al
     assert album.run_final() == ["a3", "b"]
 
 
-def test_the_next_try_of_a_final_job_sees_the_result_of_a_retried_step(album):
-    album.client.put_topic(album.zips, {"maxDeliveries": 1})
+def test_a_final_job_that_a_dead_step_has_held_back_sees_the_result_of_its_retry(album):
     first = album.begin([0, 1])
     one, two = album.take(album.photos, 2)
     album.complete(one)
     two.reject("it is blurred")
     worker = album.client.worker(album.zips, "c")
     worker.handler(lambda job: list(job.step_results()))
-    assert drain_flow(album.client, album.albums, first, worker).failed == 2
+    assert drain_flow(album.client, album.albums, first, worker).flow_status == "failed"
     album.kill_leader()
     album.client.retry_jobs(album.photos, "c", [two.id])
     album.complete(*album.take(album.photos))
-    [final] = album.client.jobs(album.zips, "c", "dead")
-    assert "it is blurred" in final.error
-    album.client.retry_jobs(album.zips, "c", [final.id])
-    worker.drain()
-    assert album.client.wait_for_steps(album.albums, first).results == [[0, 1]]
+    assert drain_flow(album.client, album.albums, first, worker, idle_s=DEADLINE_SECONDS).result == [0, 1]
 
 
 @pytest.mark.rule("P33")
-def test_the_deadline_ends_the_wait_for_a_step_without_a_worker_and_no_result_has_expired(album):
-    first = album.begin([0, 1], keep="15s")
-    album.complete(*album.take(album.photos))
+def test_a_final_job_waits_for_a_step_beyond_the_keep_time_and_no_result_has_expired(album):
+    first, until = album.begin([0, 1], keep="3s"), time.monotonic() + 9
+    one, two = album.take(album.photos, 2)
+    album.complete(one)
     album.kill_leader()
-    error = album.run_final()
-    assert (type(error), error.job.status) == (WaitTimeout, "waiting")
-    assert [step.has_result for step in album.client.steps(album.albums, first).steps].count(True) == 2
+    wait_for("three times the keep time has passed", lambda: time.monotonic() > until)
+    assert (album.client.flow_progress(album.albums, first).flow_status, album.final_status(first)) == (
+        "running",
+        "delayed",
+    )
+    album.complete(two)
+    assert album.run_final() == [0, 1]
 
 
 @pytest.mark.rule("P33")

@@ -267,7 +267,14 @@ async def test_a_wrong_message_fails_only_its_own_call(url):
 
 def test_a_call_replaces_the_defaults():
     queue = Queue("apps", int, unique_key=str, delay_ms="1h", headers={"a": "1"}, if_waiting="replace")
-    usual = {"message": 7, "uniqueKey": "7", "headers": {"a": "1"}, "ifWaiting": "replace", "workQueue": True}
+    usual = {
+        "message": 7,
+        "uniqueKey": "7",
+        "headers": {"a": "1"},
+        "ifWaiting": "replace",
+        "workQueue": True,
+        "keepOutcome": True,
+    }
     assert json.loads(queue.outbox_row(7, delay_ms=None)[1]) == usual | {"delayMs": 3_600_000}
     _, body = queue.outbox_row(7, due_at=datetime(2030, 1, 1, tzinfo=UTC), unique_key="k", headers={"b": "2"})
     changed = {"dueAt": "2030-01-01T00:00:00.000Z", "uniqueKey": "k", "headers": {"a": "1", "b": "2"}}

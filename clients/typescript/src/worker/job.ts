@@ -7,9 +7,16 @@ import type { Delivery, NewMessage } from "../types.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
 import { progressText } from "./progress.js";
-import type { ForwardOptions, Job, Subscription } from "./types.js";
+import type { FinalJobOptions, ForwardOptions, Job, Subscription } from "./types.js";
 
 export type StepReader = Pick<Subscription, "topic" | "readSteps">;
+
+/** The key of a job's method that makes its latest step a question. All copies of this package share it. */
+export const ASK: unique symbol = Symbol.for("falconq-cluster.ask");
+
+export interface Asking {
+  [ASK]?: (name: string) => void;
+}
 
 export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, queue: StepReader): Job<T> {
   const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
@@ -33,6 +40,7 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, qu
   Object.defineProperty(job, "setFinalJob", { value: setFinalJob, writable: true });
   Object.defineProperty(job, "stepResults", { value: stepResults, writable: true });
   Object.defineProperty(job, "steps", { value: steps, writable: true });
+  Object.defineProperty(job, ASK, { value: (name: string) => addQuestion(lease, name) });
   return Object.defineProperty(job, "forward", { value: forward, writable: true });
 }
 
@@ -69,7 +77,7 @@ function addForward(
   lease.forwarded = { ...before, to, texts: (before?.texts ?? []).concat(texts) };
 }
 
-function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMessage, options?: ForwardOptions): void {
+function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMessage, options?: FinalJobOptions): void {
   refuseQueue(to, "TOTALS.setFinalJob(job, message)");
   const before = lease.forwarded;
   if (before?.final) {
@@ -78,7 +86,12 @@ function addFinal(delivery: Delivery, lease: Lease, to: string, message: NewMess
   if (typeof message !== "object" || message === null || !("message" in message)) {
     throw new TypeError("the final job must be an object such as { message: 1 }");
   }
-  lease.forwarded = { to, texts: [], ...before, final: { to, text: keptTexts(delivery, [message], options).join() } };
+  const final = { to, text: keptTexts(delivery, [message], options).join(), despiteFailures: options?.despiteFailures };
+  lease.forwarded = { to, texts: [], ...before, final };
+}
+
+function addQuestion({ forwarded }: Lease, name: string): void {
+  if (forwarded) forwarded.questions = [...(forwarded.questions ?? []), name];
 }
 
 function refuseQueue(to: unknown, example: string): void {

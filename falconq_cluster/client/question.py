@@ -1,0 +1,167 @@
+"""A kind of step that waits for an answer from outside its flow."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from types import GenericAlias, UnionType
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from falconq_cluster.client.async_client import AsyncClient
+from falconq_cluster.client.calls import jobs as of_jobs
+from falconq_cluster.client.client import Client
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.queue import Body, Queue, Result, send
+from falconq_cluster.client.typed.decoders import Misfit, decoder_of
+from falconq_cluster.client.typed.records import name_of
+from falconq_cluster.client.typed.round_trip import RoundTrip
+from falconq_cluster.client.values import Duration, Key, milliseconds
+from falconq_cluster.client.workers.job import Job
+
+Answer = TypeVar("Answer")
+
+ANSWER_HEADER = "falconq-answer"
+
+
+class Question(Generic[Body, Answer, Result]):
+    """A kind of step that runs once somebody has answered it, or else after its timeout. It holds no worker meanwhile.
+
+    Register its handler with `Handlers.on`, as for a `Queue`.
+    """
+
+    name: str
+    """The name of the topic, for the calls that take a name."""
+    answer_type: type[Answer]
+    """The type of its answers."""
+    result_type: type[Result]
+    """The type of what its handler returns, or None."""
+
+    if not TYPE_CHECKING:
+        __class_getitem__ = classmethod(GenericAlias)  # Before Python 3.13, `Generic` would demand all arguments.
+
+    def __init__(
+        self,
+        name: str,
+        message_type: type[Body] | UnionType,
+        answer_type: type[Answer] | UnionType,
+        result_type: type[Result] | UnionType | None = None,
+        *,
+        timeout_ms: Duration,
+        partition_key: Callable[[Body], Key | None] | None = None,
+        priority: str | int | None = None,
+    ) -> None:
+        """`timeout_ms` is how long a step waits for its answer, up to a year. The rest works as for a `Queue`."""
+        self._queue: Queue[Body, Result] = Queue(
+            name, message_type, result_type, partition_key=partition_key, priority=priority
+        )
+        self._timeout_ms = _checked_timeout(timeout_ms)
+        self._answers, self._decode_answer = RoundTrip(answer_type), decoder_of(answer_type)
+        vars(self).update(name=name, answer_type=answer_type, result_type=result_type)
+
+    def __repr__(self) -> str:
+        return f"<Question {self.name} of {name_of(self._queue.message_type)}>"
+
+    def ask(
+        self,
+        job: Job[Any],
+        message: Body,
+        *,
+        name: str = "",
+        timeout_ms: Duration | None = None,
+        keep_key: bool = False,
+        keep_priority: bool = False,
+    ) -> None:
+        """Forwards the message as a step of `job` that waits for its answer, as `Queue.forward` does for other steps.
+
+        A flow that asks this question several times gives each a `name`. A job that repeats one becomes a dead letter.
+        """
+        delay_ms = self._timeout_ms if timeout_ms is None else _checked_timeout(timeout_ms)
+        self._queue.forward(job, [message], delay_ms=delay_ms, keep_key=keep_key, keep_priority=keep_priority)
+        job.__dict__.setdefault("questions", []).append(name)
+
+    def answer_of(self, job: Job[Body]) -> Answer | None:
+        """Returns the answer with which the job runs, or None after its timeout. Raises: ValueError for a misfit."""
+        if (text := (job.headers or {}).get(ANSWER_HEADER)) is None:
+            return None
+        try:
+            answer: Answer = self._decode_answer(text.encode())
+        except Misfit as error:
+            raise ValueError(f"the answer is not a valid {name_of(self.answer_type)}: {error}") from None
+        return answer
+
+    @overload
+    def answer(
+        self,
+        client: Client,
+        answer: Answer,
+        *,
+        to: Queue[Any, Any] | str,
+        job_id: str | None = None,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+        name: str = "",
+    ) -> None: ...
+    @overload
+    def answer(
+        self,
+        client: AsyncClient,
+        answer: Answer,
+        *,
+        to: Queue[Any, Any] | str,
+        job_id: str | None = None,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+        name: str = "",
+    ) -> Coroutine[Any, Any, None]: ...
+    def answer(
+        self,
+        client: Client | AsyncClient,
+        answer: Answer,
+        *,
+        to: Queue[Any, Any] | str,
+        job_id: str | None = None,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+        name: str = "",
+    ) -> Coroutine[Any, Any, None] | None:
+        """Works like `Client.answer_flow`, for the flow whose first job is in the queue or topic `to`.
+
+        Raises: TypeError if the handler would not get an equal answer.
+        """
+        return send(client, lambda: self._answering(answer, to, job_id, unique_key, partition_key, name))
+
+    def _answering(
+        self,
+        answer: Answer,
+        to: Queue[Any, Any] | str,
+        job_id: str | None,
+        unique_key: Key | None,
+        partition_key: Key | None,
+        name: str,
+    ) -> Call[None]:
+        return of_jobs.answer_flow(
+            to if isinstance(to, str) else to.name,
+            job_id,
+            unique_key=unique_key,
+            partition_key=partition_key,
+            question_topic=self.name,
+            name=name,
+            answer=self._checked(answer),
+        )
+
+    def _checked(self, answer: Answer) -> Any:
+        try:
+            return self._answers.message(answer)
+        except Misfit as error:
+            text = f"question {self.name} takes answers of the type {name_of(self.answer_type)}"
+            raise TypeError(f"{text}, and this one does not fit: {error}") from None
+
+
+def queue_of(kind: Queue[Body, Result] | Question[Body, Any, Result]) -> Queue[Body, Result]:
+    """Returns the queue itself, or the queue of a question's steps."""
+    return kind._queue if isinstance(kind, Question) else kind  # noqa: SLF001
+
+
+def _checked_timeout(timeout_ms: Duration) -> Duration:
+    if not milliseconds(timeout_ms) > 0:
+        raise ValueError(f"a question's timeout_ms must be above 0, not {timeout_ms!r}")
+    return timeout_ms
