@@ -310,6 +310,7 @@ async def test_the_topics_of_a_stream_are_placed_round_robin_however_full_the_sh
 async def test_a_token_is_valid_in_every_shard_until_it_is_revoked(shards: Shards) -> None:
     await shards.place(mine="shard-2")
     body = {"name": "app", "roles": ["publish:mine", "consume:mine"], "quotas": {"requests": 1}}
+    body |= {"secret": "the-secret-of-this-app", "tokenSet": "shop"}
     created = await shards.call(shards.node("shard-1"), "POST", "/v1/tokens", body)
     assert "FalconQ-Late-Shards" not in created.headers
     headers = {"Authorization": f"Bearer {created.body['token']}"}
@@ -325,6 +326,12 @@ async def test_a_token_is_valid_in_every_shard_until_it_is_revoked(shards: Shard
     assert await statuses("theirs") == [403] * 3
     assert (await shards.call(shards.node(), "GET", "/v1/families/theirs")).body["placed"] is False
     assert (await shards.call(shards.node(), "GET", "/topics", headers=headers)).body == {"topics": ["mine"]}
+    listed = (await shards.call(shards.node("shard-2"), "GET", "/v1/tokens")).body["tokens"]
+    assert {token["name"]: token["tokenSet"] for token in listed}["app"] == "shop"
+    assert (await shards.call(shards.node("shard-2"), "DELETE", "/v1/tokens/app?mode=withdraw")).status == 200
+    assert await statuses("mine") == [401] * 3
+    assert (await shards.call(shards.node("shard-1"), "POST", "/v1/tokens", body)).status == 201
+    assert await statuses("mine") == [201] * 3
     assert (await shards.call(shards.node("shard-2"), "DELETE", "/v1/tokens/app")).status == 200
     assert await statuses("mine") == [401] * 3
 
