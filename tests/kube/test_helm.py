@@ -10,7 +10,7 @@ import yaml
 
 from tests.history import LAST_RELEASE, export
 from tests.kube.guides import block
-from tests.kube.kubectl import image
+from tests.kube.kubectl import image, kubectl
 
 pytestmark = pytest.mark.xdist_group("helm")
 
@@ -174,3 +174,15 @@ def test_a_parent_charts_worker_handles_a_message_with_its_own_token_after_one_i
     reader.run("helm rollback shop -n falconq --wait --wait-for-jobs")
     assert (roles(), reader.secret("shop-falconq-billing-token", "token")) == (before, secret)
     assert "added" not in reader.falconq("schedule", "list", "orders", pod="shop-falconq-0")
+
+
+def test_with_an_admin_port_the_jobs_use_it_and_clients_cannot_manage(reader):
+    reader.write_values("values.yaml", members=1, adminPort=True, topics={"orders": {}})
+    assert "Published and read a test message" in reader.run(
+        f"{block(GUIDE, 'helm upgrade --install').strip()} -f values.yaml"
+    )
+    assert "orders" in reader.falconq("topic", "list")
+    reader.connect_client(token=reader.secret("falconq-admin-token", "token"))
+    script = "falconq publish orders hello && ! falconq topic delete orders --yes"
+    kubectl(*reader.in_client("sh", "-ec", script))
+    assert reader.messages("orders") == ["hello"]
