@@ -82,7 +82,11 @@ IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "outbox", "testing
 """These packages run in a user's program."""
 IN_NODES = ("storage", "machine", "raft", "broker", "shards", "auth", "gateway", "sqs", "node", "assembly", "app")
 """These run in a node. All other parts are either commands, or helpers that both sides use."""
-LOADED_ON_USE = {("client/declaring", "declarations/applying"), ("client/queue", "outbox")}
+LOADED_ON_USE = {
+    ("client/declaring", "declarations/applying"),
+    ("client/queue", "outbox"),
+    ("client/queue", "outbox/statement"),
+}
 """`Client.apply` validates with a node's own code, and a `Queue` makes outbox rows. Both are loaded on use."""
 ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
