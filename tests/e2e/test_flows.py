@@ -1,7 +1,10 @@
-"""The dashboard lists flows with their own status, and retries the dead steps of one."""
+"""The dashboard lists flows with their own status, retries their dead steps, and answers their questions."""
 
 from __future__ import annotations
 
+import re
+
+import pytest
 from playwright.async_api import expect
 
 from tests.cluster.support.clients import Http
@@ -45,7 +48,7 @@ async def test_imports_are_listed_with_their_own_status_and_one_button_retries_t
         async def begin(customer, row_count):
             job = await call(IMPORTS, "messages", message="file", partitionKey=customer, keepOutcomeMs=600_000)
             rows, final = [{"message": line} for line in range(row_count)], {"topic": REPORTS, "job": {"message": 1}}
-            held = await take(IMPORTS)
+            held, final = await take(IMPORTS), final | {"despiteFailures": True}
             await call(IMPORTS, "consumers/worker/forward", ack=held, topic=ROWS, messages=rows, finalJob=final)
             return job["id"]
 
@@ -125,3 +128,143 @@ async def test_a_flow_finds_its_dead_step_on_a_later_page_and_says_why_it_has_no
         await confirm(page, "Retried 1 step.")
         await call(ROWS, "consumers/worker/ack", ack=await take(ROWS))
         await expect(page.get_by_role("region", name="Flow")).to_contain_text("No resultthe flow ends in several jobs")
+
+
+async def begin_import(visit, *rows, **more):
+    """Publishes an import that forwards these rows with a final job, and returns its id."""
+    client = visit.client
+    for topic in (IMPORTS, ROWS, REPORTS):
+        await client.put_topic(topic, {"workQueue": True, "leaseMs": 600_000})
+        await client.put_consumer(topic, "worker")
+    first = await client.publish(IMPORTS, "file", unique_key="file-7", keep_outcome_ms="1h")
+    [job] = await client.pull(IMPORTS, "worker")
+    final = {"topic": REPORTS, "job": {"message": "report"}}
+    body = {"ack": [job.lease.id], "topic": ROWS, "messages": rows, "finalJob": final, **more}
+    async with Http() as http:
+        url = f"{visit.url}/v1/topics/{IMPORTS}/consumers/worker/forward"
+        response = await http.call("POST", url, json=body, headers={"Authorization": f"Bearer {ADMIN}"})
+    assert response.status < 300, response.body
+    return first.id
+
+
+async def test_an_operator_sees_what_a_flow_waits_for_and_answers_its_questions(browser, tmp_path):
+    async with visited(browser, tmp_path, True, "crm") as visit:
+        page, client, names = visit.page, visit.client, ["<b>legal</b>", ""]
+        rows = [{"message": {"draft": number}, "delayMs": 7_200_000} for number in (1, 2)]
+        first = await begin_import(visit, *rows, questions=names)
+        _, legal, unnamed, final = (step.id for step in (await client.steps(IMPORTS, first)).steps)
+
+        await opened(page, visit.url, f"#/topics/{REPORTS}/messages/{final}")
+        await expect(page.locator(".title .badge")).to_have_text(["Waits for steps"])
+        await expect(page.get_by_role("region", name="Status")).to_contain_text("Waiting since")
+        await expect(page.locator("main").get_by_role("button")).to_have_text(["Cancel job"])
+        await expect(page.locator("dt").filter(has_text=re.compile("Due|Next try|Times out"))).to_have_count(0)
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}")
+        await page.get_by_role("link", name="Flows").click()
+        await expect(page.locator("[data-label='Unique key']")).to_have_text(["file-7"])
+        await page.screenshot(path=tmp_path / "flows.png")
+        await page.get_by_role("link", name=first, exact=True).click()
+        statuses = page.locator("[data-label=Status]")
+        await expect(statuses).to_have_text(["Succeeded", "Waits for answer", "Waits for answer", "Waits for steps"])
+        await expect(page.locator("tbody tr").nth(1)).to_contain_text(re.compile("<b>legal</b> Asked .*, times out in"))
+        await expect(page.get_by_role("button", name="Run now")).to_have_count(0)
+        await page.screenshot(path=tmp_path / "flow.png")
+        assert await findings(page) == []
+
+        await page.get_by_role("button", name=f"Answer: {legal}").click()
+        await expect(page.locator("dialog pre")).to_contain_text('"draft"')
+        await page.get_by_label("Answer, as JSON").fill('{"approved": tru}')
+        await page.click("dialog[open] button.primary")
+        await expect(page.get_by_role("alert").filter(has_text="must be JSON")).to_be_visible()
+        await page.screenshot(path=tmp_path / "answer.png")
+        await page.get_by_label("Answer, as JSON").fill('{"limit": 12345678901234567890.10}')
+        await confirm(page, f"Answered the question of job {legal}.")
+        [job] = await client.pull(ROWS, "worker", count=2)
+        assert (job.id, job.headers["falconq-answer"]) == (legal, '{"limit":12345678901234567890.10}')
+
+        await page.get_by_role("link", name=f"{unnamed} in {ROWS}").first.click()
+        await expect(page.get_by_role("region", name="Status")).to_contain_text(re.compile("Waiting since.*Times out"))
+        await page.screenshot(path=tmp_path / "question.png")
+        await page.get_by_role("button", name="Time out now").click()
+        await confirm(page, f"Timed out job {unnamed}.")
+        [job] = await client.pull(ROWS, "worker", wait_ms=20_000)
+        assert job.id == unnamed
+        assert "falconq-answer" not in (job.headers or {})
+
+
+@pytest.mark.parametrize("has_consumer", [True, False])
+async def test_running_all_delayed_jobs_now_times_no_question_out(browser, tmp_path, has_consumer):
+    async with visited(browser, tmp_path, True) as visit:
+        page, client = visit.page, visit.client
+        await begin_import(visit, {"message": "draft", "delayMs": 7_200_000}, questions=["legal"])
+        await client.publish(ROWS, "reminder", delay_ms="1h")
+        if not has_consumer:
+            await client.delete_consumer(ROWS, "worker")
+
+        await opened(page, visit.url, f"#/topics/{ROWS}")
+        await page.get_by_role("link", name="Delayed").first.click()
+        due = page.locator("[data-label=Due]")
+        await expect(due).to_have_text([re.compile("^Waits for answerlegaltimes out in"), re.compile("^in ")])
+        await page.get_by_role("button", name="Select all that match").click()
+        await page.screenshot(path=tmp_path / "delayed.png")
+        await page.get_by_role("button", name="Run now").click()
+        await expect(page.locator("dialog")).to_contain_text("questions and final jobs keep waiting")
+        await confirm(page, "Ended the delay of 1 job.")
+        await expect(due).to_have_count(1)
+        await page.get_by_label("This page").check()
+        await page.get_by_role("button", name="Run now").click()
+        await expect(page.locator("#toast")).to_contain_text("None of these jobs can run now")
+        assert [job.message for job in await client.pull(ROWS, "worker", count=2, wait_ms=20_000)] == ["reminder"]
+
+
+async def test_a_blocked_final_job_waits_for_the_retried_step_and_its_long_result_can_be_read(browser, tmp_path):
+    async with visited(browser, tmp_path, True) as visit:
+        page, client = visit.page, visit.client
+        first = await begin_import(visit, {"message": "row"})
+        await (await client.pull(ROWS, "worker"))[0].reject("no such customer")
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}/messages/{first}")
+        statuses = page.locator("[data-label=Status]")
+        await expect(statuses).to_have_text(["Succeeded", "Dead", "Blocked"])
+        await page.screenshot(path=tmp_path / "blocked.png")
+        await page.get_by_role("button", name="Retry dead steps").click()
+        await confirm(page, "Retried 1 step.")
+        [row] = await client.pull(ROWS, "worker")
+        await expect(statuses).to_have_text(["Succeeded", "Running", "Waits for steps"])
+        assert await client.pull(REPORTS, "worker") == []
+        await row.ack()
+        await (await client.pull(REPORTS, "worker", wait_ms=20_000))[0].ack(result="word " * 100 + "end")
+
+        flow = page.get_by_role("region", name="Flow")
+        await expect(flow.locator("code")).to_contain_text("…")
+        await flow.get_by_text("Show the whole result").click()
+        await expect(flow.get_by_text('word end"')).to_be_visible()
+        await page.screenshot(path=tmp_path / "result.png")
+
+
+async def test_a_deleted_dead_step_is_shown_as_such_and_offers_no_retry(browser, tmp_path):
+    async with visited(browser, tmp_path, True) as visit:
+        page, client = visit.page, visit.client
+        first = await begin_import(visit, {"message": "row"})
+        [row] = await client.pull(ROWS, "worker")
+        await row.reject("no such customer")
+        await opened(page, visit.url, f"#/topics/{IMPORTS}")
+        await page.get_by_role("link", name="Flows").click()
+        await page.get_by_role("button", name="Retry dead steps").click()
+        assert (await client.purge_dead_letters(ROWS)).count == 1
+        await page.click("dialog[open] button.primary")
+        await expect(page.locator("dialog")).to_contain_text("publish its first job again")
+        await page.get_by_role("button", name="Close").click()
+
+        await page.get_by_role("link", name=first, exact=True).click()
+        await expect(page.locator("[data-label=Status]")).to_have_text(["Succeeded", "Dead Deleted", "Blocked"])
+        await expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+        await page.get_by_role("link", name=f"{row.id} in {ROWS}").first.click()
+        await expect(page.locator(".title .badge")).to_have_text(["Dead", "Deleted"])
+        await expect(page.get_by_role("region", name="Status")).to_contain_text("so it can't be retried")
+
+        await page.get_by_role("link", name=f"{first} in {IMPORTS}").click()
+        await page.get_by_role("button", name="Cancel flow").click()
+        await confirm(page, f"job {first} with its steps.")
+        await expect(page.locator("[data-label=Status]").last).to_have_text("Cancelled")

@@ -11,7 +11,7 @@ import { Listing } from "./listing.js";
 import { FLOW_STATUSES, flowBadges, stepsBar } from "./progress.js";
 import { jobHref, tabHref } from "./route.js";
 import { listingView } from "./selection.js";
-import { card, cursorOf, filters, link, muted, refreshButton, searchBox, select } from "./widgets.js";
+import { card, cursorOf, filters, link, muted, refreshButton, searchBox, select, userText } from "./widgets.js";
 
 const jobsPath = ({ topic, consumer }) => topicPath(topic, "consumers", consumer, "jobs");
 const PARAMETERS = { status: "acked", flows: true };
@@ -42,7 +42,10 @@ const JOB_COLUMNS = [TRIES, when("Ended", "endedAt", ago), { title: "Duration", 
 const stepsCell = ({ flow }) =>
   flow ? make("span", { class: "meter" }, stepsBar(flow, flow.cancellation), `${exact(flow.succeeded)} of ${exact(flow.total)}`) : muted("No steps are known");
 
-const flowColumns = (topic) => [
+const UNIQUE_KEY = { title: "Unique key", cell: ({ uniqueKey: key }) => (key ? make("span", { class: "name", title: key }, userText(key)) : muted("–")) };
+
+const flowColumns = (topic, jobs) => [
+  jobs.some((job) => job.uniqueKey) && UNIQUE_KEY,
   when("Published", "publishedAt", ago),
   { title: "Status", class: "text", cell: (job) => make("span", { class: "badges" }, job.flow ? flowBadges(job.flow) : statusBadge(job)) },
   { title: "Succeeded steps", class: "text steps-bar", cell: stepsCell },
@@ -66,11 +69,11 @@ export const succeededTab = {
     const showsFlows = hasFlows(subject) || Boolean(query.flow);
     const controls = [
       muted("Only jobs with keepOutcomeMs, the last published first"),
-      filters(searchBox("Key", "key"), showsFlows && select({ name: "flow", "aria-label": "Status" }, CHOICES)),
+      filters(searchBox(showsFlows ? "Partition key" : "Key", "key"), showsFlows && select({ name: "flow", "aria-label": "Status" }, CHOICES)),
       refreshButton(),
     ];
     const none = query.key || query.flow ? "Nothing matches. A key must match exactly, and the other tabs keep it." : "No job with a kept outcome has succeeded.";
-    const rows = jobRows(showsFlows ? flowColumns(owner.topic) : JOB_COLUMNS, (job) => jobHref(owner, job.jobId, job.id));
+    const rows = jobRows(showsFlows ? flowColumns(owner.topic, listing.page.rows) : JOB_COLUMNS, (job) => jobHref(owner, job.jobId, job.id));
     const deadJobs = link(tabHref(owner, "dead", { key: query.key }), "dead jobs");
     const note = showsFlows && subject.info.deadLetters > 0 && make("p", { class: "bar" }, muted("A flow whose first job has died is among the ", deadJobs, "."));
     return card(showsFlows ? "Flows" : "Succeeded jobs", controls, note, listingView(listing, { actions: [], target: owner, none, rows }));

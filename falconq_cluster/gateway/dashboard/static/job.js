@@ -4,7 +4,7 @@ import { actionButton, mayRun } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, dateTime, duration, exact } from "./format.js";
-import { actionsFor, explanation, possibleIn, statusBadge } from "./job_status.js";
+import { actionsFor, explanation, isDeleted, possibleIn, shownStatus, statusBadge } from "./job_status.js";
 import { details } from "./messages.js";
 import { flowBadges, progressBar } from "./progress.js";
 import { href, hrefWith, jobHref, tabHref } from "./route.js";
@@ -14,6 +14,7 @@ import { badge, card, cursorOf, cursorPager, empty, facts, link, muted, pageTitl
 
 const RAW = { raw: { 1: ["message", "result", "progress"], 3: ["result", "progress"] } };
 const FORWARDED_SHOWN = 3;
+const ENDS_WAIT = { delayed: ["hastenMessages"], question: ["answerQuestion", "timeOutQuestion"] };
 
 const statesOf = (job) => (job.status ? [job, ...job.consumers] : []);
 const block = (title, text) => [make("h3", {}, title), make("pre", { tabindex: "0" }, text)];
@@ -23,17 +24,19 @@ function forwardedLinks({ topic, ids }) {
   return [ids.slice(0, FORWARDED_SHOWN).map((id) => [stepLink({ topic, id }), make("br")]), moreCount > 0 && muted(`and ${exact(moreCount)} more`)];
 }
 
-function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
+function stateCard(job, { topic, id, partitionKey, publishedAt }, consumer, actions) {
   const owner = { topic, consumer: job.consumer, sole: consumer?.sole };
   const [isRunning, isNamed] = [job.status === "running", consumer && !consumer.sole];
   const rows = [
     Number.isInteger(job.tries) && [job.redrives > 0 ? "Tries since it was dead" : "Tries", job.tries],
-    job.nextTryAt && ["Next try", time(job.nextTryAt)],
+    Boolean(job.question) && ["Question", userText(job.question)],
+    job.awaits && publishedAt && ["Waiting since", time(publishedAt)],
+    job.nextTryAt && [job.awaits ? "Times out" : "Next try", time(job.nextTryAt)],
     (isRunning || job.worker) && ["Worker", workerName(job.worker)],
     job.startedAt && (isRunning ? ["Running for", `${duration(job.runningMs)}, since ${dateTime(job.startedAt)}`] : ["Last started", time(job.startedAt)]),
     job.endedAt && ["Ended", time(job.endedAt)],
     Number.isInteger(job.durationMs) && ["Duration", duration(job.durationMs)],
-    job.reason && ["Reason", job.reason === "maxDeliveries" ? "It has used up maxDeliveries." : userText(job.reason)],
+    job.reason && !job.awaits && ["Reason", job.reason === "maxDeliveries" ? "It has used up maxDeliveries." : userText(job.reason)],
     job.redrives > 0 && ["Retried when dead", count(job.redrives, "time")],
     job.forwarded && ["Forwarded", forwardedLinks(job.forwarded)],
     job.finalJob && ["Final job", stepLink(job.finalJob)],
@@ -42,7 +45,7 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
   const isErrorEarlier = job.leaseExpired || !["retrying", "dead"].includes(job.status);
   const error = job.error ?? job.earlierError;
   const story = [
-    make("p", {}, explanation(job, consumer)),
+    make("p", {}, explanation(job, consumer), isDeleted(job, topic) && " Its dead letter was deleted or is no longer retained, so it can't be retried."),
     "progress" in job && block(isRunning ? "Progress" : "Last progress", job.progress),
     "progress" in job && make("p", { class: "own-progress" }, progressBar(job.progress)),
     "result" in job && block("Result", job.result),
@@ -64,7 +67,7 @@ function stateCard(job, { topic, id, partitionKey }, consumer, actions) {
 function content(job) {
   if (!store.may("consume", job.topic)) return empty("The message, its errors and its consumers are shown only to tokens with the role consume.");
   const kept = job.keepOutcomeMs && ["Outcome kept for", duration(job.keepOutcomeMs)];
-  return details({ ...job, id: job.jobId }, [job.uniqueKey && ["Unique key", job.uniqueKey], kept], []);
+  return details({ ...job, id: job.jobId, dueAt: job.awaits ? null : job.dueAt }, [job.uniqueKey && ["Unique key", job.uniqueKey], kept], []);
 }
 
 // Links name a job by the id of its publish. `query.message` is its latest message, in case that id no longer leads there.
@@ -97,16 +100,18 @@ export const jobPage = {
     // A message that no consumer has received is changed for all of them, so its buttons are above their cards.
     const isUntouched = statesOf(job).every(({ status, tries }) => ["delayed", "waiting", "skipped"].includes(status) && !tries) && !job.ended;
     const isShared = isUntouched && mayRun("cancelMessages", topic) && !(others && job.consumers.length);
-    const actions = isShared ? [job.status === "delayed" && "hastenMessages", "cancelMessages"] : [];
+    const actions = isShared ? [...(ENDS_WAIT[shownStatus(job)] ?? []), "cancelMessages"] : [];
     const isRedrive = job.jobId !== id && !info.holdsDeadLetters && !info.sqsQueue?.isDeadLetterQueue;
     const notes = [
       !flow ? statusBadge(job) : flow.progress.error ? badge("Later steps unknown", "warn") : flowBadges(flow.progress),
+      isDeleted(job, topic) && badge("Deleted"),
       job.forwardedBy && make("p", {}, muted("Forwarded by "), stepLink(job.forwardedBy)),
+      job.firstJob && job.firstJob.id !== job.forwardedBy?.id && make("p", {}, muted("In the flow of "), stepLink(job.firstJob)),
       isRedrive && make("p", {}, muted("A retry of job "), link(jobHref({ topic, consumer: query.consumer }, job.jobId), job.jobId)),
       others || null,
     ];
     return [
-      pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => action && actionButton(action, { topic, id: job.id, sole: settings.consumers?.length === 1 })) }),
+      pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => actionButton(action, { topic, id: job.id, sole: settings.consumers?.length === 1 })) }),
       flow && [flowCard(flow, job), stepsCard(flow, query)],
       job.consumers.length ? job.consumers.map((each) => stateCard(each, job, consumerOf(each.consumer), isShared ? [] : possibleIn(info, actionsFor(each)))) : stateCard(job, job, null, []),
       !job.consumers.length && settings.consumers?.length === 0 && make("p", { class: "notice" }, "No worker has asked for this topic's jobs yet."),

@@ -4,8 +4,8 @@ import { NoResponse, Problem, explain, request, search, topicPath } from "./api.
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
 import { field, input, post, remove, textOf } from "./forms.js";
-import { afterAction, selection } from "./listing.js";
-import { select } from "./widgets.js";
+import { afterAction, isAwaiting, selection } from "./listing.js";
+import { select, userText } from "./widgets.js";
 
 const IDS_PER_REQUEST = 400;
 const REQUESTS_AT_ONCE = 6;
@@ -45,12 +45,12 @@ function report(summary, failed, unsentCount) {
 }
 
 // Makes an action that sends its ids in batches. Closing the dialog stops it after the current batch.
-function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST, ...action }) {
+function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST, choose = selection, ...action }) {
   const subject = ({ id, chosen }) => (id ? `${noun} ${id}` : count(chosen.size, noun));
   return {
     role: "manage",
     ...action,
-    prepare: ({ id }) => ({ chosen: id ? new Map([[id, id]]) : selection() }),
+    prepare: ({ id }) => ({ chosen: id ? new Map([[id, id]]) : choose() }),
     title: (target) => question(subject(target)),
     async run(target, values, form) {
       const ids = [...target.chosen.keys()];
@@ -80,12 +80,28 @@ const retry = (target, ids) => post(jobsPath(target, "retry"), { ids, status: ta
 const redrivePath = (topic) => `${topicPath(topic)}/dead-letters:redrive`;
 const receivers = ({ sole }) =>
   !sole && field("Deliver to", select({ name: "to" }, [["failed", "Only the consumer that failed"], ["all", "Every consumer, also those that succeeded"]], "failed"));
-const HASTEN = { label: "Run now", question: (jobs) => `Run ${jobs} now?`, done: "Ended the delay of" };
+
+// Ending the delay of a question would time it out, and a final job has no delay.
+function delayedSelection() {
+  const chosen = new Map([...selection()].filter(([id]) => !isAwaiting(id)));
+  if (!chosen.size) throw new Error("None of these jobs can run now, because questions wait for their answers, and final jobs for their steps");
+  return chosen;
+}
+
+const HASTEN = {
+  label: "Run now",
+  question: (jobs) => `Run ${jobs} now?`,
+  done: "Ended the delay of",
+  choose: delayedSelection,
+  fields: ({ id, chosen }) => !id && chosen.size < selection().size && make("p", {}, "The selected questions and final jobs keep waiting."),
+};
+const endDelay = oneByOne(({ topic }, id) => request(topicPath(topic, "messages", id), { method: "PATCH", body: { delayMs: 0 } }));
 const CANCEL = { dismissal: "Keep", tone: "danger", question: (jobs) => `Cancel ${jobs}?` };
 const cancelLabel = ({ id }) => (id ? "Cancel job" : "Cancel jobs");
 
 const PAUSES_HOLD = "A job still waits for any pause to end.";
 const LIMITS_HOLD = `Rates still hold. ${PAUSES_HOLD} A dead job goes behind the later jobs of its key.`;
+const NO_LETTER = "The dead letter of this step was deleted or is no longer retained. To finish the flow, publish its first job again.";
 const RETRY = { label: "Retry now", tone: "primary", question: (jobs) => `Retry ${jobs} now?`, done: "Retried" };
 
 export const JOB_ACTIONS = {
@@ -116,7 +132,7 @@ export const JOB_ACTIONS = {
     role: "manage",
     tone: "primary",
     title: ({ id }) => `Retry the dead steps of job ${id}?`,
-    text: `A final job that has already succeeded does not run again, so its result stays as it is. ${LIMITS_HOLD}`,
+    text: `A blocked final job runs once they have succeeded. One that has already run keeps its result. ${LIMITS_HOLD}`,
     async run({ topic, id }, _values, form) {
       const failed = [];
       let [retriedCount, after] = [0, undefined];
@@ -124,7 +140,7 @@ export const JOB_ACTIONS = {
         const page = await post(topicPath(topic, "messages", id, "steps", "retry") + search({ after })).catch((error) => {
           throw retriedCount ? new Error(`Only ${count(retriedCount, "step")} are known to be retried, so try again. ${explain(error)}`) : error;
         });
-        failed.push(...page.failed);
+        failed.push(...page.failed.map((each) => (each.code === "message_not_found" ? { ...each, text: NO_LETTER } : each)));
         [retriedCount, after] = [retriedCount + page.count, page.next];
       } while (after && form.isConnected);
       const summary = `Retried ${count(retriedCount, "step")}`;
@@ -148,7 +164,45 @@ export const JOB_ACTIONS = {
     ...HASTEN,
     role: "publish",
     text: ({ sole }) => (sole ? PAUSES_HOLD : `The delay ends for every consumer of the topic. ${PAUSES_HOLD}`),
-    ...oneByOne(({ topic }, id) => request(topicPath(topic, "messages", id), { method: "PATCH", body: { delayMs: 0 } })),
+    ...endDelay,
+  }),
+  answerQuestion: {
+    label: "Answer",
+    role: "publish",
+    tone: "primary",
+    async prepare({ topic, id }) {
+      const job = await request(topicPath(topic, "messages", id), { raw: { 1: ["message"] } });
+      if (job.awaits !== "answer") throw new Error(`Job ${id} no longer waits for an answer`);
+      if (!job.firstJob?.topic) throw new Error("An answer needs a role for the topic of the flow's first job too");
+      return { job };
+    },
+    title: ({ id }) => `Answer the question of job ${id}`,
+    text: "The first answer counts, and can't be changed. It must have the form that the question's handler expects.",
+    fields: ({ job }) => [
+      Boolean(job.question) && make("h3", {}, userText(job.question)),
+      job.hasMessage && make("pre", { tabindex: "0" }, job.message),
+      field("Answer, as JSON", make("textarea", { name: "answer", rows: 4, required: true, spellcheck: "false" })),
+    ],
+    async run({ topic, id, job: { firstJob, question } }, { answer }) {
+      try {
+        JSON.parse(answer);
+      } catch {
+        throw new Error('The answer must be JSON, such as true, "yes" or {"approved": true}');
+      }
+      const body = `{"answer":${answer},${JSON.stringify({ topic, name: question }).slice(1)}`;
+      await post(topicPath(firstJob.topic, "messages", firstJob.id, "steps", "answer"), body);
+      return `Answered the question of job ${id}.`;
+    },
+  },
+  timeOutQuestion: onIds({
+    label: "Time out now",
+    role: "publish",
+    dismissal: "Keep waiting",
+    tone: "danger",
+    question: (job) => `Let ${job} time out now?`,
+    text: "The job runs without an answer, and any later answer is refused. It can't be undone.",
+    done: "Timed out",
+    ...endDelay,
   }),
   cancelMessages: onIds({
     ...CANCEL,

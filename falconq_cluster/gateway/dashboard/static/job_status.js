@@ -1,6 +1,7 @@
 // The statuses of a job: what each is called, what it means, and what can be done about it.
 
 import { count, fromNow } from "./format.js";
+import { store } from "./store.js";
 import { badge } from "./widgets.js";
 
 const WAITS_FOR = {
@@ -24,8 +25,14 @@ function whyWaiting({ ahead, waitsFor, pause }, consumer) {
   return consumer.status === "no_workers" ? `There are no workers. ${queue}` : queue;
 }
 
-// Status -> [name, tone, explanation]. The API reports `cancelling` and `abandoned` as flags of `running` and `skipped`.
+// Only a token with the role consume learns of a job's dead letter.
+export const isDeleted = ({ status, deadLetter }, topic) => status === "dead" && !deadLetter && store.may("consume", topic);
+
+// Status -> [name, tone, explanation]. `shownStatus` derives those that the API reports in other fields.
 const STATUSES = {
+  question: ["Waits for answer", "info", () => "It is a question, which its answer makes due. If it times out first, it runs without an answer."],
+  final: ["Waits for steps", "", () => "It is a final job, which has no due time. It runs once its steps are done."],
+  blocked: ["Blocked", "warn", () => "It is a final job, and one of its steps has failed. It runs once a retry of that step has succeeded."],
   delayed: ["Delayed", "warn", ({ nextTryAt, postponedFor }) => (nextTryAt ? `It is due ${fromNow(nextTryAt)}.${postponedFor ? ` Its worker has postponed it: ${postponedFor}` : ""}` : "It is not due yet.")],
   waiting: ["Waiting", "warn", whyWaiting],
   running: ["Running", "info", ({ leaseExpiresAt }) => `A worker holds it.${leaseExpiresAt ? ` The lease expires ${fromNow(leaseExpiresAt)}.` : ""}`],
@@ -42,7 +49,12 @@ const STATUSES = {
   unknown: ["Unknown", "", () => "Its outcome is no longer known. Publish with keepOutcomeMs to keep outcomes."],
 };
 
-export const shownStatus = ({ status, cancelRequested, abandoned }) => (cancelRequested ? "cancelling" : abandoned ? "abandoned" : status);
+export function shownStatus({ status, cancelRequested, abandoned, awaits, reason }) {
+  if (awaits === "answer") return "question";
+  if (awaits === "steps") return reason ? "blocked" : "final";
+  return cancelRequested ? "cancelling" : abandoned ? "abandoned" : status;
+}
+
 export const statusName = (status) => (Object.hasOwn(STATUSES, status) ? STATUSES[status][0] : status);
 export const statusBadge = (job) => badge(...STATUSES[shownStatus(job)].slice(0, 2));
 export const explanation = (job, consumer) => STATUSES[shownStatus(job)][2](job, consumer);
@@ -50,6 +62,8 @@ export const explanation = (job, consumer) => STATUSES[shownStatus(job)][2](job,
 const ACTIONS = {
   waiting: ["cancelJobs"],
   delayed: ["hastenJobs", "cancelJobs"],
+  question: ["answerQuestion", "cancelJobs"],
+  final: ["cancelJobs"],
   running: ["cancelJobs", "giveUpJobs"],
   cancelling: ["giveUpJobs"],
   retrying: ["retryJobs", "cancelJobs", "giveUpJobs"],

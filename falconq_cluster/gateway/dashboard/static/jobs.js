@@ -20,6 +20,14 @@ const RUNNING_FOR = { title: "Running for", cell: (job) => [duration(job.running
 const PRIORITY = { title: "Priority", cell: (job) => make("span", { class: "name" }, job.priority) };
 const PUBLISHED = when("Published", "publishedAt", ago);
 
+function dueCell(job) {
+  const due = job.nextTryAt && time(job.nextTryAt, fromNow);
+  if (!job.awaits) return due ?? muted("–");
+  return make("span", { class: "badges" }, statusBadge(job), Boolean(job.question) && make("span", { class: "name" }, userText(job.question)), due && muted("times out ", due));
+}
+
+const DUE = { title: "Due", class: "text", cell: dueCell };
+
 export function failure({ error, reason }) {
   const text = [reason !== "maxDeliveries" && reason, error].filter(Boolean).join(": ");
   return text ? make("span", { class: "clamped", title: text }, userText(text)) : muted("No error was reported, as after a crash");
@@ -72,7 +80,7 @@ export const JOB_TABS = {
   waiting: jobsTab("waiting", "Waiting", ["cancelJobs"], [PRIORITY, PUBLISHED]),
   running: jobsTab("running", "Running", ["cancelJobs", "giveUpJobs"], [TRIES, RUNNING_FOR, PROGRESS, WORKER]),
   retrying: jobsTab("retrying", "Retrying", ["retryJobs", "cancelJobs", "giveUpJobs"], [TRIES, when("Next try", "nextTryAt", fromNow), ERROR]),
-  delayed: jobsTab("delayed", "Delayed", ["hastenJobs", "cancelJobs"], [PRIORITY, when("Due", "nextTryAt", fromNow)]),
+  delayed: jobsTab("delayed", "Delayed", ["hastenJobs", "cancelJobs"], [PRIORITY, DUE]),
 };
 
 // This tab belongs to a topic as a whole, so it has only the jobs that their publishers have delayed.
@@ -81,7 +89,7 @@ export const delayedMessagesTab = {
   role: "consume",
   load: ({ info: { topic } }, query, known) => known?.renew() ?? Listing.read({ path: topicPath(topic, "delayed-messages"), field: "messages" }, cursorOf(query)),
   view(listing, { info: { topic } }) {
-    const rows = jobRows([PRIORITY, when("Due", "dueAt", fromNow)], (job) => jobHref({ topic }, job.id), keyText);
+    const rows = jobRows([PRIORITY, DUE], (job) => jobHref({ topic }, job.id), keyText);
     const list = listingView(listing, { actions: FOR_PUBLISHERS.delayed, target: { topic }, none: "No job is delayed.", rows });
     return card("Delayed jobs", [muted("In the order of publishing"), refreshButton()], list);
   },

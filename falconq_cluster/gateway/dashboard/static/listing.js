@@ -60,13 +60,14 @@ const idsOf = (row) => [row.id, shownId(row)];
 export class Listing {
   selected = new Map(); // The id that an action takes -> the id that the user sees.
   selecting = null; // The search for the ids of all that match.
+  awaiting = new Set(); // The ids of the questions and final jobs among the rows that were seen.
 
   // `source` is { path, parameters, field, isWanted }. `field` names the rows in a response, and `isWanted` is an
   // optional filter that the node does not offer.
   static async read(source, after) {
     const listing = Object.assign(new Listing(), { source, after, page: await new Search(source, { after, wanted: PAGE_SIZE }).step() });
     const isOtherPage = drawn && drawn.after !== after && JSON.stringify(drawn.source) === JSON.stringify(source);
-    return isOtherPage ? Object.assign(listing, { selected: drawn.selected, selecting: drawn.selecting }) : listing;
+    return isOtherPage ? Object.assign(listing, { selected: drawn.selected, selecting: drawn.selecting, awaiting: drawn.awaiting }) : listing;
   }
 
   // Reads the page again, unless that is costly or the user is working with its rows.
@@ -88,9 +89,15 @@ export class Listing {
     return Boolean(this.after || this.page.next);
   }
 
+  note(row) {
+    if (row.awaits) this.awaiting.add(row.id);
+    return row;
+  }
+
   // The view calls this whenever it draws the list.
   proceed() {
     drawn = this;
+    for (const row of this.page.rows) this.note(row);
     const search = this.search;
     if (!search.isRunning || search.isWaiting) return;
     search.step().then(() => {
@@ -101,6 +108,7 @@ export class Listing {
 }
 
 export const selection = () => new Map(drawn.selected);
+export const isAwaiting = (id) => drawn.awaiting.has(id);
 
 // Ends the selection after an action on `ids`, or on all jobs. If that has emptied the page, the list returns to its first.
 export function afterAction(ids) {
@@ -126,6 +134,7 @@ export const LISTING_HANDLERS = {
   }),
   selectAll: changing(() => {
     drawn.selected = new Map();
-    drawn.selecting = new Search(drawn.source, { wanted: Infinity, keep: idsOf });
+    const listing = drawn;
+    drawn.selecting = new Search(drawn.source, { wanted: Infinity, keep: (row) => idsOf(listing.note(row)) });
   }),
 };

@@ -32,7 +32,7 @@ export const FLOW_STATUSES = {
   unknown: ["Unknown", ""],
 };
 
-// A flow succeeds with its final job, so failed steps need a badge of their own. Cancelled steps count as failed too.
+// A final job may run despite failed steps, so those need a badge of their own. Cancelled steps count as failed too.
 export function flowBadges({ flowStatus, cancellation, failed, dead }) {
   const [status, failedCount] = [flowStatus === "running" && cancellation ? ["Cancelling", "warn"] : FLOW_STATUSES[flowStatus], cancellation ? dead : failed];
   return [badge(...status), failedCount > 0 && badge(count(failedCount, "failed step"), "bad")];

@@ -4,12 +4,12 @@ import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { retryFlowButton } from "./flows.js";
-import { duration, exact } from "./format.js";
-import { actionsFor, shownStatus, statusBadge, statusName } from "./job_status.js";
+import { ago, duration, exact, fromNow } from "./format.js";
+import { actionsFor, isDeleted, shownStatus, statusBadge, statusName } from "./job_status.js";
 import { PROGRESS, TRIES, failure, keyText } from "./jobs.js";
 import { stageRow } from "./progress.js";
 import { hrefWith, jobHref } from "./route.js";
-import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, userText } from "./widgets.js";
+import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, time, userText } from "./widgets.js";
 
 const RAW = { raw: { 3: ["result", "progress"] } };
 const RESULT_CHARS = 200;
@@ -40,26 +40,41 @@ export async function readFlow({ topic, id }, { consumer, from, status }, previo
 // The topic is empty if the token has no role for it.
 export const stepLink = ({ topic, id }) => (topic ? link(jobHref({ topic }, id), `${id} in ${topic}`) : muted(`${id} in another topic`));
 
+const shortened = (result) => make("code", { class: "clamped text" }, result.slice(0, RESULT_CHARS), result.length > RESULT_CHARS && "…");
+
+const wholeResult = (result) => make("details", { class: "result" }, make("summary", {}, "Show the whole result"), make("pre", { tabindex: "0" }, result));
+
+function waitText({ question, publishedAt, nextTryAt }) {
+  if (question === null) return muted("Forwarded ", time(publishedAt, ago));
+  return [question && [userText(question), " "], muted("Asked ", time(publishedAt, ago), ", times out ", time(nextTryAt, fromNow))];
+}
+
 function outcome(step) {
+  if (step.awaits) return waitText(step);
   if (step.error || step.status === "dead") return make("span", { class: "error" }, failure(step));
-  return "result" in step ? make("code", { class: "clamped" }, step.result.slice(0, RESULT_CHARS)) : muted(step.resultError ?? "–");
+  return "result" in step ? shortened(step.result) : muted(step.resultError ?? "–");
 }
 
 function buttons(step) {
   const { topic, consumer, id, status } = step;
-  const actions = consumer ? actionsFor(step).filter((action) => action !== "giveUpJobs") : [];
+  const actions = actionsFor(step).filter((action) => (consumer ? action !== "giveUpJobs" : action === "answerQuestion"));
   return actions.map((action) => [actionButton(action, { topic, consumer, id, status, sole: true }), " "]);
 }
 
 export function flowCard({ progress, listed }, job) {
   if (progress.error) return null;
-  const [cause, mayCancel] = [listed.cause, !progress.ended && !progress.cancellation && !job.forwardedBy];
+  const isOpen = !progress.ended || progress.flowStatus === "failed"; // A failed flow is kept for a retry.
+  const [cause, mayCancel] = [listed.cause, isOpen && !progress.cancellation && !job.forwardedBy];
   const hasFailure = cause?.ended && cause.status !== "cancelled" && listed.next;
+  // The counts include dead steps that were deleted, which only a complete list of the steps can tell.
+  const isComplete = listed.steps && !listed.after && !listed.next;
+  const dead = progress.dead - (isComplete ? listed.steps.filter((step) => isDeleted(step, step.topic)).length : 0);
   return card(
     "Flow",
-    [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton(progress, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
+    [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton({ ...progress, dead }, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
     make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
-    "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), make("code", { class: "clamped text" }, progress.result.slice(0, RESULT_CHARS))),
+    "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), shortened(progress.result)),
+    progress.result?.length > RESULT_CHARS && wholeResult(progress.result),
     progress.resultError && make("p", { class: "bar" }, make("b", {}, "No result"), muted(userText(progress.resultError))),
     hasFailure && make("p", { class: "bar" }, statusBadge(cause), stepLink(cause), buttons(cause)),
   );
@@ -80,7 +95,7 @@ export function stepsCard({ progress, listed: { steps, after, next, error, isFor
     { title: "Step", class: "text step", cell: (step) => [stepLink(step), step.final && [" ", badge("Final job")]] },
     { title: "Forwarded by", class: "minor", cell: ({ parent }) => (parent === null ? muted("–") : steps[parent].id) },
     steps.some((step) => step.partitionKey) && { title: "Key", class: "minor", cell: keyText },
-    { title: "Status", cell: statusBadge },
+    { title: "Status", cell: (step) => [statusBadge(step), isDeleted(step, step.topic) && [" ", badge("Deleted")]] },
     PROGRESS,
     { ...TRIES, class: "n minor" },
     { title: "Duration", class: "n minor", cell: (step) => duration(step.runningMs ?? step.durationMs) },
