@@ -36,6 +36,15 @@ def status_text(status: str, *, abandoned: bool, cancel_requested: bool) -> str:
     return status + (" (abandoned)" if abandoned else " (cancel requested)" if cancel_requested else "")
 
 
+def awaited_text(awaits: str | None, question: str | None, reason: str | None) -> str | None:
+    """Returns what a final job or an open question waits for, or None for any other job."""
+    if awaits == "answer":
+        return f"an answer to {question!r}" if question else "an answer"
+    if awaits == "steps":
+        return "a retry of its failed steps" if reason else "its steps"
+    return None
+
+
 def json_text(raw: msgspec.Raw) -> str | None:
     """Returns stored JSON on one line, or None if it is absent."""
     return msgspec.json.format(bytes(raw), indent=-1).decode() if raw else None

@@ -1,0 +1,44 @@
+"""`falconq job answer` answers an open question of a flow."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+import typer
+
+from falconq_cluster.cli.connection import Connection, Topic, with_connection
+from falconq_cluster.cli.options import AsJson
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, show, stop
+
+
+@with_connection
+def answer_job(
+    topic: Topic,
+    job_id: Annotated[str, typer.Argument(metavar="ID", help="Id of the question's job, such as 36.0.")],
+    answer: Annotated[str, typer.Argument(metavar="ANSWER", help="Any JSON but null.")],
+    *,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Answer an open question of a flow, which makes its job due.
+
+    The first answer counts, and can't be changed. 'falconq job list --status delayed' shows a topic's open questions,
+    and 'falconq job show --steps' those of a flow.
+
+    Examples:
+        falconq job answer reviews 36.0 '{"approved": true}'
+    """
+    try:
+        value = msgspec.json.decode(answer, type=msgspec.Raw)
+    except ValueError as error:
+        raise stop("""ANSWER must be JSON, such as true, '"yes"' or '{"approved": true}'""", EXIT_USAGE) from error
+    with connection.client() as client:
+        job = client.job(topic, job_id)
+        if job.question is None:
+            text = f"job {job_id} of topic {topic} is no question, or has been answered or has timed out"
+            raise stop(f"{text}; its status is {job.status}", EXIT_REFUSED)
+        if (first := job.first_job) is None or not first.topic:
+            raise stop("the token needs a role for the topic of the flow's first job too", EXIT_REFUSED)
+        client.answer_flow(first.topic, first.id, question_topic=topic, name=job.question, answer=value)
+    show({"topic": topic, "id": job_id}, as_json=as_json, text=f"answered the question of job {job_id}")
