@@ -145,6 +145,51 @@ def test_a_worker_may_pass_on_the_headers_of_an_answered_step(client):
     assert [job.headers for job in client.pull(notices.name)] == [own]
 
 
+@pytest.mark.parametrize("way", ["retry_flow", "redrive"])
+def test_a_dead_step_keeps_its_answer_for_its_retry(client, way):
+    flow = Approval(client)
+    flow.drain()
+    flow.answer(YES)
+    client.pull(flow.reviews.name)[0].reject("the database is down")
+    assert flow.drain().flow_status == "failed"
+    if way == "redrive":
+        client.redrive(flow.reviews.name)
+    else:
+        client.retry_flow(flow.uploads.name, flow.first)
+    assert flow.verdicts() == [YES]
+
+
+def test_a_drain_finds_a_question_behind_several_pages_of_steps(client):
+    flow = Approval(client)
+    parts, lasts = Queue(f"{flow.uploads.name}.parts", int), Queue(f"{flow.uploads.name}.lasts", str)
+    handlers = Handlers()
+
+    @handlers.on(flow.uploads)
+    def split(job):
+        parts.forward(job, range(1500))
+        lasts.set_final_job(job, job.message)
+
+    handlers.on(parts)(lambda _: None)
+    handlers.on(lasts)(lambda job: flow.reviews.ask(job, job.message))
+    handlers.on(flow.reviews)(flow.reviews.answer_of)
+    flow.handlers = handlers
+    assert flow.drain().succeeded == 1502
+    assert flow.drain({flow.reviews: NO}).result == {"is_approved": False, "comment": ""}
+
+
+def test_a_job_that_asks_and_forwards_to_the_same_topic_is_dead(client):
+    flow, handlers = Approval(client), Handlers()
+
+    @handlers.on(flow.uploads)
+    def mix(job):
+        job.forward(flow.reviews.name, ["plain"])
+        flow.reviews.ask(job, job.message)
+
+    handlers.drain(client)
+    job = client.job(flow.uploads.name, flow.first)
+    assert (job.status, "questions" in job.reason) == ("dead", True), job
+
+
 def test_a_made_job_has_an_answer_or_has_timed_out():
     reviews = Question("reviews", str, Verdict, timeout_ms="3d")
     assert [reviews.answer_of(make_job("doc", queue=reviews, answer=each)) for each in (YES, None)] == [YES, None]
