@@ -156,7 +156,7 @@ KINDS: dict[str, Kind] = {
     "sick_member": Kind(0.5, "after healing, clients beside a sick member may wait only briefly", Failover),
     "limits": Kind(1.0, "a pipeline is filled to its limits, and all its jobs must end under them", FullPipeline),
     "poison": Kind(0.15, "jobs kill their workers, and must become dead letters without their neighbours", Poison),
-    "flows": Kind(0.15, "final jobs wait for steps that die, expire and are retried, and flows are cancelled", Flows),
+    "flows": Kind(0.15, "final jobs wait for steps that fail, are retried or await answers, or are cancelled", Flows),
     "full_flows": Kind(0.15, "flows whose results exceed a limit must end behind the jobs that it refuses", FullFlows),
     "pauses": Kind(0.15, "keys are paused, and unique jobs replace older ones that fail, die and return", Pauses),
     "producers": Kind(0.2, "bursts of publishes are coalesced, retried and cancelled", Producers),

@@ -88,7 +88,7 @@ def test_drawn_seeds_pass_a_short_run() -> None:
         (["ordering", "streams"], {"ordering": 200, "streams": 50, "expired consumers": 1}),
         (["schedules", "shared_topics"], {"schedules": 5}),
         (["outcomes"], {"outcomes": 30}),
-        (["flows"], {"flows": 5}),
+        (["flows"], {"flows": 5, "answered questions": 2, "questions that timed out": 1}),
         (["full_flows"], {"full_flows": 10}),
         (["logs", "retention", "low_disks"], {"logs": 30, "low_disks": 1}),
         (["pauses"], {"pauses": 20}),

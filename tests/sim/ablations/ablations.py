@@ -16,6 +16,7 @@ from unittest.mock import patch
 from tests.sim.ablations import (
     disk,
     elections,
+    flows,
     keys,
     log,
     machine,
@@ -501,6 +502,30 @@ ABLATIONS: dict[str, Ablation] = {
     ),
     "P29-schedules": Ablation(
         "a schedule's run that finds no room is lost", room.loses_refused_runs, 15, kinds=("schedules",)
+    ),
+    "P33-failures": Ablation(
+        "a final job is released after a failed step", flows.ignores_failures, 15, kinds=("flows",)
+    ),
+    "P33-despite": Ablation(
+        "a failed step blocks a final job that allows failures", flows.blocks_despite_failures, 15, kinds=("flows",)
+    ),
+    "P33-kept": Ablation(
+        "an open flow is forgotten after its keep time", flows.forgets_open_flows, 15, kinds=("flows",)
+    ),
+    "P33-results": Ablation(
+        "an open flow loses its results after their keep time",
+        flows.forgets_results_of_open_flows,
+        15,
+        kinds=("flows",),
+    ),
+    "P33-questions": Ablation(
+        "a flow's questions stay when it is forgotten", flows.never_forgets_questions, 15, kinds=("flows",)
+    ),
+    "P33-early": Ablation(
+        "an answer that comes before its question is lost", flows.loses_early_answers, 15, kinds=("flows",)
+    ),
+    "P33-late": Ablation(
+        "an answer is accepted after its question's timeout", flows.accepts_late_answers, 15, kinds=("flows",)
     ),
 }
 

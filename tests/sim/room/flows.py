@@ -4,7 +4,7 @@ An album forwards parts and names a final job, and each part forwards photos. Th
 topic. Some jobs of the albums' topic belong to no flow, and reach the photos through a short queue of scans.
 
 Each topic has one worker, which runs one job at a time and keeps its lease while it repeats a refused forward. In
-the last phase an operator deletes the outcomes of finished flows. All jobs must then end, long before any deadline.
+the last phase an operator deletes the outcomes of finished flows. All jobs must then end.
 """
 
 from __future__ import annotations

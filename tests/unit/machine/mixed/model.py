@@ -18,6 +18,7 @@ fails as soon as one of these promises is broken:
 - No delivery rate is exceeded (`rates.py`), and each run of a schedule takes effect once.
 - A cancelled job keeps its lease, and is neither redelivered nor dead-lettered.
 - A lookup tells the outcome of every job for every consumer (`outcomes.py`).
+- Flows and their questions keep their rules (`flows.py`, `questions.py`).
 - A redrive, or a move task without a destination, takes only dead letters, whatever headers a publisher has set.
 """
 
@@ -81,7 +82,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
-from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow
+from falconq_cluster.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow
 from falconq_cluster.machine.commands.schedules import (
     UNFINISHED,
     PauseSchedule,
@@ -143,14 +144,13 @@ from falconq_cluster.machine.versions import (
     SUPERSEDING_VERSION,
     UNGROUPED_ORDER_VERSION,
 )
-from tests.unit.machine.mixed.flows import Flows, first_of
+from tests.unit.machine.mixed.flows import KEEP_FLOW_MS, NEVER_MS, Flows, first_of
 from tests.unit.machine.mixed.keeping import Keeping, Sizes, is_finished, sizes_of
 from tests.unit.machine.mixed.outcomes import Job, Outcomes
+from tests.unit.machine.mixed.questions import Questions
 from tests.unit.machine.mixed.rates import RateCheck
 from tests.unit.machine.mixed.superseding import Superseding
 from tests.unit.machine.mixed.turns import Turns
-
-NEVER_MS = 1 << 62
 
 
 @dataclass(eq=False)
@@ -280,6 +280,7 @@ class Topic:
     delayed: dict[tuple[int, int], Message] = field(default_factory=dict)
     """The accepted messages that have no offset yet, by id."""
     consumers: dict[str, Consumer] = field(default_factory=dict)
+    is_deleted: bool = False
     is_queue: bool = False
     of_deleted_queues: set[Message] = field(default_factory=set)
     """The messages that the topic had when its last SQS queue was deleted."""
@@ -316,8 +317,8 @@ class Model:
 
     def __init__(self):
         self.topics = {}
-        self.outcomes = Outcomes(self.topics)
         self.flows, self.superseding = Flows(self.topics), Superseding(self)
+        self.outcomes, self.questions = Outcomes(self.topics, self.flows), Questions(self.topics, self.flows)
         self.keeping = Keeping()
         self.deliveries = []
         """(topic, ranges) of every pull since the caller last cleared the list."""
@@ -345,6 +346,7 @@ class Model:
             self._follow_result(operation, result)
             self.superseding.follow_pull(tx, operation, self._delivered(operation, result))
         self._follow_rows(operation)
+        self.questions.check_due()
         self._follow_tokens(operation)
         for topic in self.topics.values():
             self._follow_pause(topic)
@@ -366,6 +368,13 @@ class Model:
         self.outcomes.follow_moves(tx, lambda topic: _is_to_failed(topic, operation))
         assert not any(self._moving.values()), f"a move lost or invented messages: {self._moving}"
         self._moving.clear()
+
+    def follow_entry(self):
+        if self._tx is not None:
+            self.flows.follow_entry(self._tx)
+
+    def check_no_flow_hangs(self):
+        self.flows.check_none_hangs(self._tx)
 
     def _follow_tokens(self, operation):
         before, self._tokens = self._tokens, self._tx.state.tokens
@@ -420,7 +429,7 @@ class Model:
             if tx.state.topics.get(name) is not topic.state:
                 is_asked = isinstance(operation, DeleteTopic | DeleteQueue) and operation.topic == name
                 assert is_asked or isinstance(operation, DirectoryOperation), f"topic {name} has vanished"
-                del self.topics[name]
+                self.topics.pop(name).is_deleted = True
         for name in tx.state.topics.sorted_names:
             topic = self.topics.get(name) or self.topics.setdefault(name, Topic(tx.state.topics[name], self._version))
             self._follow_consumers(topic, operation)
@@ -513,6 +522,8 @@ class Model:
                 job = self.topics[operation.topic].jobs[operation.log_index, operation.number]
                 assert first_of(job) in (job, job.first), f"{job.message} is a step, and was cancelled as a flow"
                 first_of(job).is_flow_cancelled = True
+            case AnswerFlow():
+                self.questions.answered(self._tx, operation)
             case AdvanceFlows():
                 self.flows.finished(self._tx, operation)
             case RunSchedule():
@@ -564,6 +575,10 @@ class Model:
         topic, tx = self.topics[operation.topic], self._tx
         held = {place: topic.messages[lease[:2]] for place, lease in enumerate(operation.leases)}
         jobs = {place: topic.jobs[each.id] for place, each in held.items() if not each.is_gone}
+        names = getattr(operation, "questions", ())
+        has_final = getattr(operation, "final", None) or getattr(operation, "is_only_final", False)
+        if tx.keeps_flows and (names or has_final) and not jobs[0].keep_ms:
+            jobs[0].keep_ms, jobs[0].is_kept_late = KEEP_FLOW_MS, True
         kept = {place: job for place, job in jobs.items() if job.keep_ms and tx.keeps_facts}
         self._accept(operation.append, result, self._inherited_ms(kept.values(), operation.append, result))
         for final in self.flows.finals:
@@ -581,7 +596,9 @@ class Model:
         self._settle(Settle(0, operation.topic, operation.consumer, items), {}, getattr(operation, "workers", {}))
         for job in kept.values():
             job.ends[operation.consumer].steps = result.topic, tx.id_index, result.first_id, result.count
-        self.flows.forwarded(tx, operation, kept, new)
+        steps = self.flows.forwarded(tx, operation, kept, new)
+        if names:
+            self.questions.asked(first_of(kept[0]), names, steps)
 
     def _purge_delayed(self, topic):
         for message in topic.delayed.values():
@@ -594,7 +611,7 @@ class Model:
         now_ms, self.outcomes.is_clock_set_back = self._tx.log_time_ms, True
         for topic in self.topics.values():
             topic.runs.clear()  # Whoever rewinds a schedule decides which of its times come again.
-            for message in topic.delayed.values():
+            for message in (each for each in topic.delayed.values() if each.due_ms != NEVER_MS):
                 is_exact = message.until_ms is not None and not topic.state.name.endswith(".fifo")
                 right_ms = min(message.until_ms + self._tx.ahead_ms, message.due_ms) if is_exact else 0
                 message.due_ms = max(message.due_ms - step_ms, right_ms)
@@ -625,6 +642,8 @@ class Model:
     def _follow_refusal(self, operation, refusal):
         if PAUSED_KEY in refusal.details:
             self._follow_paused_key(operation, refusal)
+        elif isinstance(operation, AnswerFlow):
+            self.questions.refused(self._tx, operation, refusal)
         elif isinstance(operation, RedriveFromQueue):
             if refusal.code == "already_delivered":
                 topic = self.topics[operation.topic]
@@ -786,6 +805,10 @@ class Model:
     def _check_skipping(self, topic, schedule, *, is_skipped):
         position, has_id = topic.last_scheduled.get(schedule, (None, False))
         last, is_followed = topic.messages.get(position), self._version >= SCHEDULE_HISTORY_VERSION
+        if last is not None and self._tx.keeps_flows and self.flows.may_be_flow(job := topic.jobs[last.id]):
+            if is_skipped:
+                return  # The leader closes a flow a little after its end.
+            assert not has_id or not self.flows.is_running(self._tx, job), f"{schedule} came beside the flow of {last}"
         if last is not None and (last.has_ttl or (is_followed and last.is_cancelled and not has_id)):
             return
         if last is not None and is_followed:
@@ -935,10 +958,15 @@ class Model:
     def _change(self, topic, operation, result):
         message = topic.with_id((operation.log_index, operation.number))
         assert result.level == (message.level if operation.level < 0 else operation.level)
+        is_timed = max(operation.delay_ms, operation.due_ms) >= 0
+        is_final = self._tx.keeps_flows and topic.jobs[message.id] in self.flows.waiting
+        assert not (is_timed and is_final), f"{operation} has given a due time to a final job"
         if result.offset < 0 or result.offset != message.offset:
             self._take_out(topic, operation)
             changed = {"level": result.level, "offset": result.offset, "due_ms": result.due_ms, "is_cancelled": False}
-            if result.due_ms != message.due_ms or message.offset >= 0:
+            if message.due_ms == NEVER_MS:
+                changed["due_ms"] = NEVER_MS
+            elif result.due_ms != message.due_ms or message.offset >= 0:
                 is_now = result.due_ms <= self._tx.log_time_ms
                 changed["until_ms"] = None if is_now else self._until_ms(operation.delay_ms)
             topic.delayed[message.id] = replace(message, **changed)
@@ -1007,7 +1035,9 @@ class Model:
                 topic.fifo_sends.remove(accepted)
             for name in ("body", "key", "partition", "level", "has_ttl"):
                 assert getattr(message, name) == getattr(accepted, name), f"{accepted} is stored as {message}"
-            is_released = isinstance(operation, ReleaseDelayed) and accepted.due_ms <= self._tx.log_time_ms
+            job = topic.jobs[message.id]
+            is_released = self.flows.is_released_by(self._tx, job, operation) or self.questions.is_due(job)
+            is_released |= isinstance(operation, ReleaseDelayed) and accepted.due_ms <= self._tx.log_time_ms
             assert is_released or accepted.offset == message.offset, f"{accepted} is stored as {message}"
         topic.messages[message.position] = message
         topic.retained[message] = None
@@ -1204,6 +1234,7 @@ class Model:
             topic.received.add(message)
             self.superseding.delivered(topic, consumer, message)
             self.flows.delivered(self._tx, topic.jobs[message.id])
+            self.questions.delivered(topic.jobs[message.id])
             for key in {None, message.key if can_pause_keys(self._tx.state, topic.state, consumer.state) else None}:
                 is_paused = consumer.paused_until.get(key, 0) > self._tx.elapsed_ms
                 assert not is_paused or (key and getattr(pull, "partition", -1) >= 0), (

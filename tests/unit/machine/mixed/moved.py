@@ -38,7 +38,7 @@ from falconq_cluster.machine.views import export
 from tests.unit.machine.helpers import Node, problems_of
 from tests.unit.machine.mixed.keeping import has_old_default
 from tests.unit.machine.mixed.replicas import _without_estimate
-from tests.unit.machine.mixed.run import Run
+from tests.unit.machine.mixed.run import FlowRun, Run
 from tests.unit.machine.mixed.workload import TOPICS
 from tests.unit.machine.shard_pair import CLOCK_OFFSET_MS, ShardPair
 
@@ -240,6 +240,10 @@ class MovedRun(Run):
             for entry in node.entries:
                 replica.apply(entry)
             assert replica.machine.digest == node.machine.digest, "a replica that never restarted differs"
+
+
+class MovedFlowRun(MovedRun, FlowRun):
+    """A `FlowRun` whose families keep moving, with their open flows and questions."""
 
 
 def _raises(node):

@@ -63,6 +63,7 @@ from tests.unit.machine.scans import trim_now
 NODES = "n3", "n1", "n4", "n2"
 SCHEDULES = "nightly", "hourly"
 KEEPS_MS = 100, 2000, 3_600_000, 3_600_000
+QUESTIONS = "", "legal", "rëview", "second round"
 TOKENS = "shop", "admin", "reports"
 
 
@@ -358,7 +359,7 @@ def acknowledge_and_publish_with_outcomes(w, kind):
     return kind(**asdict(plain) | {"append": _with_outcomes(w, plain.append)}, **named)
 
 
-@generates(flows.ForwardSteps, weight=3)
+@generates(flows.ForwardSteps, flows.ForwardFlow, weight=3)
 def forward_steps(w, kind):
     consumer = w.consumer()
     leases = list(dict.fromkeys(w.take_leases(consumer)))[: w.pick(1, 1, 1, 3)]
@@ -380,7 +381,39 @@ def forward_of(w, consumer, leases, kind=flows.ForwardSteps):
     count = sum(part.count for part in steps.parts)
     sources = tuple(w.random.randrange(len(leases)) for _ in range(count * w.pick(0, 1)))
     order = tuple(w.some(range(count), count)) * w.pick(0, 1)
-    return kind(*fields, steps, {}, order, sources, final, steps_max=w.pick(20, 1000, 1000))
+    forward = kind(*fields, steps, {}, order, sources, final, steps_max=w.pick(20, 1000, 1000))
+    if kind is flows.ForwardSteps:
+        return forward
+    forward = replace(forward, despite_failures=w.pick(True, False, False))
+    return _with_questions(w, forward) if len(leases) == 1 and w.often("questions") and w.pick(True, False) else forward
+
+
+def _with_questions(w, forward):
+    parts = []
+    for part in forward.append.parts:
+        first = next(iter_records(part.records))
+        record, timeout_ms = pack_record(first.message, first.key, None), w.pick(w.duration_ms(), 20_000)
+        parts.append(append.Part(part.partition, part.level, 1, record, timeout_ms, part.ttl_ms))
+    steps = replace(forward.append, parts=parts, dedupe_id=append.DedupeId(f"key{w.serial()}", 0, digest_of((0, b""))))
+    names, order = w.some(QUESTIONS, len(parts)), w.some(range(len(parts)), len(parts))
+    return replace(forward, append=steps, order=tuple(order), sources=(), questions=tuple(names))
+
+
+@generates(flows.AnswerFlow, weight=1)
+def answer_flow(w, kind):
+    """Most answers are for a question that is known. The others may come first, or name any job."""
+    model = w.replicas.model
+    known = model.topics.get(w.topic)
+    if known is None or not known.jobs:
+        return None
+    if model.questions.all and w.pick(True, True, False):
+        job, step_topic, name = w.pick(*list(model.questions.all)[-5:])
+    else:
+        running = [known.jobs[each.id] for consumer in known.consumers.values() for each in consumer.in_flight]
+        job = w.pick(*w.pick(running, list(model.flows.firsts)[-3:], []) or known.jobs.values())
+        step_topic, name = w.pick(*w.topic_names), w.pick(*QUESTIONS)
+    first = job.topic.state.name, job.topic.state.receipt_number, *job.message.id
+    return kind(w.head()[0], *first, step_topic, name, w.pick("true", '"nö"'))
 
 
 @generates(flows.CancelFlow, weight=0.3)
@@ -393,7 +426,7 @@ def cancel_flow(w, kind):
     return kind(*w.head(), known.state.receipt_number, *job.message.id)
 
 
-@generates(flows.AdvanceFlows, weight=2, is_alone=True)
+@generates(flows.AdvanceFlows, flows.AdvanceFlowLives, weight=2, is_alone=True)
 def advance_flows(w, _kind):
     w.leader = w.leader or Leader(w.node)
     return w.leader.propose(is_new=w.seldom("changes of leader"))

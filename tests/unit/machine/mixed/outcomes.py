@@ -22,7 +22,13 @@ from falconq_cluster.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES
 from falconq_cluster.machine.format.records import JOB_ID, read_headers
 from falconq_cluster.machine.format.rows import decode_row
 from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID
-from falconq_cluster.machine.versions import JOB_FACTS_VERSION, JOBS_VERSION, OUTCOME_ROOM_VERSION, OWN_TIMES_VERSION
+from falconq_cluster.machine.versions import (
+    FLOW_LIVES_VERSION,
+    JOB_FACTS_VERSION,
+    JOBS_VERSION,
+    OUTCOME_ROOM_VERSION,
+    OWN_TIMES_VERSION,
+)
 from falconq_cluster.machine.views.jobs import ENDED
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.mixed.flows import first_of
@@ -100,6 +106,21 @@ class Job:
     is_flow_cancelled: bool = False
     final: Job | None = field(default=None, repr=False)
     """The final job that was forwarded together with it."""
+    is_kept_late: bool = False
+    """Whether its outcome is kept only since it has begun a flow."""
+    hold_ms: float = math.inf
+    """For a first job, how long its flow holds its jobs after its end."""
+    held_at_ms: float = -1
+    """The last time at which its flow was certainly open and held it. While that lasts, it is in the far future."""
+    held_until_ms: float = -1
+
+    def is_held(self, elapsed_ms):
+        """Whether its flow keeps it. A deletion of outcomes may still be under way when a flow ends."""
+        first = first_of(self)
+        if self.held_at_ms < 0 or first.topic.is_deleted:
+            return False
+        is_deleted = max(self.topic.deleted_ms, first.topic.deleted_ms) >= 0
+        return self.held_at_ms > elapsed_ms or (elapsed_ms < self.held_until_ms and not is_deleted)
 
 
 @dataclass
@@ -113,8 +134,8 @@ class Move:
 
 
 class Outcomes:
-    def __init__(self, topics):
-        self._topics = topics
+    def __init__(self, topics, flows):
+        self._topics, self.flows = topics, flows
         self.is_clock_set_back = False
         self.moves = []
         self.changed = {}
@@ -149,8 +170,6 @@ class Outcomes:
         tries.worker = worker or tries.worker
         if item.kind is SettleKind.NACK and item.reason:
             tries.error, tries.error_ends_ms = item.reason, math.inf
-        if item.kind is SettleKind.ACK:
-            tries.error_ends_ms = min(tries.error_ends_ms, tx.elapsed_ms + topic.jobs[message.id].keep_ms)
         if item.kind is SettleKind.RELEASE and not topic.consumers[name].in_flight[message].is_cancelled:
             self.given_back(topic, name, message)
 
@@ -170,6 +189,7 @@ class Outcomes:
             is_limited = topic.state.quotas.stored_bytes > 0 or topic.state.config.retention.bytes > 0
             job.ends[name] = End("acked", topic.consumers[name], tx.elapsed_ms, result, is_limited, progress=progress)
             job.ends[name].keep_ms = job.keep_ms
+            job.tries[name].error_ends_ms = min(job.tries[name].error_ends_ms, tx.elapsed_ms + job.keep_ms)
             job.acked_by.add(name)
             job.first_ended_ms = min(job.first_ended_ms, tx.log_time_ms)
             self._ended(job, is_announced=job.keep_ms > 0)
@@ -261,19 +281,23 @@ class Outcomes:
                 assert status in allowed or is_left_out, f"{what}, and not {sorted(allowed)}: {last.message}, {end}"
                 if status == "acked" and last.keep_ms and not last.has_moved_on:
                     result, why = views.result(states[name])
-                    is_kept = elapsed_ms < end.at_ms + end.keep_ms
+                    is_held = last.flow is not None and last.is_held(elapsed_ms)
+                    is_kept = elapsed_ms < end.at_ms + end.keep_ms or is_held
+                    is_kept = is_kept or (self.flows.may_be_flow(first_of(last)) and result is not None)
                     is_refused = result is None and end.may_lack_room and "storedBytes" in why
                     is_refused = is_refused and not last.final
                     is_spared = last.final and self._is_there(last.final) and not last.final.ends
                     is_spared = is_spared and first_of(last).flow_final is last.final
+                    is_spared = is_spared if node.machine.cluster.version < FLOW_LIVES_VERSION else is_held
                     is_refused = is_refused or (result is None and end.at_ms <= job.topic.deleted_ms and not is_spared)
                     expected = end.result if end.result and is_kept else None
                     assert result == expected or is_refused, f"{what} with the result {result}, and not {expected}"
-                if name in states and job.published_ms and status != "unknown":
+                is_blocked = status == "skipped" and last in self.flows.waiting
+                if name in states and job.published_ms and status != "unknown" and not is_blocked:
                     self._check_facts(last, name, end, states[name], what, node.machine, elapsed_ms)
             for name in states.keys() - job.topic.consumers.keys() if job.topic.consumers else ():
                 assert states[name].status != "waiting", f"job {job.message.id} waits for the deleted consumer {name}"
-            if view is not None and view.keep_ms and job.published_ms:
+            if view is not None and view.keep_ms and job.published_ms and not job.is_kept_late:
                 assert (view.facts.key, view.facts.published_ms) == (job.message.key, job.published_ms), job.message
             if view is not None and any(state.is_abandoned for state in view.consumers):
                 assert view.together.status != "acked", f"{job.message} was abandoned, and counts as a success"
@@ -282,6 +306,8 @@ class Outcomes:
         consumer, tries = job.topic.consumers.get(name), job.tries[name]
         if state.id != "{}.{}".format(*job.message.id) or job.has_moved_on:
             return
+        if job.is_kept_late:
+            return  # Nothing was stored of its tries.
         if consumer is not None and job.message in consumer.in_flight and not job.removal:
             assert state.progress == consumer.in_flight[job.message].progress, f"{what} with {state.progress}"
         if state.status == "skipped" and state.redrive_count and consumer is None:
@@ -350,7 +376,7 @@ class Outcomes:
         message, consumer, end = job.message, job.topic.consumers.get(name), job.ends.get(name)
         has_expired = 0 < message.expires_ms <= now_ms
         if message.id in job.topic.delayed:
-            return job, None, {"delayed"}
+            return job, None, {"delayed", "skipped"} if self.flows.may_be_blocked(job) else {"delayed"}
         if consumer is not None and not job.removal:
             if (held := consumer.in_flight.get(message)) is not None:
                 is_running = held.nonce and held.until_ms > elapsed_ms
@@ -374,8 +400,12 @@ class Outcomes:
         had_expired = job.removal == "expired" and message.expires_ms <= job.topic.deleted_at_ms
         if job.removal and not is_letter_there and (job.removed_ms <= job.topic.deleted_ms or had_expired):
             allowed |= {"unknown"} if job.topic.deleted_ms >= 0 else set()
-        if not job.keep_ms:
+        if job.is_held(elapsed_ms) and last is job:
+            allowed -= {"unknown"}
+        if not job.keep_ms or job.is_kept_late:
             allowed |= self._without_outcome(job, name, now_ms, elapsed_ms)
+        if job.is_kept_late and "unknown" in allowed and end is not None and not end.keep_ms:
+            allowed |= {"skipped"}  # Nothing was stored of an end that a seek has hidden since.
         copies = [each.copy for each in job.deaths.values() if each.copy and not each.copy.message.only_for]
         gone = [each.copy for each in job.deaths.values() if each.copy and each.copy.removal]
         if gone and "skipped" in allowed and not job.keep_ms:

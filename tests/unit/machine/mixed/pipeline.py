@@ -38,6 +38,7 @@ from falconq_cluster.machine.room.rule import NO_ROOM, OVERRUN_FACTOR_MAX
 from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, REJECT, Quotas, Retention, TopicSettings
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.unit.machine.helpers import problems_of
+from tests.unit.machine.mixed.flows import Leader
 from tests.unit.machine.mixed.operations import write_directory
 from tests.unit.machine.scans import trim_now
 
@@ -103,7 +104,7 @@ class Stage:
 class Pipeline:
     def __init__(self, run, apply):
         self.run, self.node, self.state = run, run.node, run.node.machine.state
-        self._commit = apply
+        self._commit, self._leader = apply, Leader(run.node)
         self.random = random.Random(f"pipeline {run.seed}")
         self.counts = Counter()
         """How often a publish was refused, a forward waited, and an operator had to step in."""
@@ -127,6 +128,10 @@ class Pipeline:
         self.paused = pick(None, None, pick(*self.stages))
         """The stage in which the first of the keys is paused."""
         self.keys = [f"key{number}" for number in range(pick(2, 30))] if self.paused else [None]
+
+    @property
+    def _has_flows(self):
+        return any(stage.keep_ms and not stage.publishes for stage in self.stages)
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -287,6 +292,8 @@ class Pipeline:
                 operations.append(trim)
             if due := [(each.name, CONSUMER) for each in self.stages if self._needs_expire(each)]:
                 operations.append(Expire(due, []))
+            if advance := self._leader.propose(is_new=False):
+                operations.append(advance)
             for operation in operations:
                 self._commit(operation)
             for stage in (each for each in self.stages if each.held and is_thorough):
@@ -344,18 +351,21 @@ class Pipeline:
         stage.letter_count = 0
 
     def _check_end(self):
-        for _ in range(2):  # An outcome's time begins when its message has been removed.
-            self._upkeep(KEEP_MS, is_thorough=True)
+        # An outcome's time begins when its message has been removed and its flow is over. The timers of a flow that has
+        # lasted for a week are set for days.
+        for passed_ms in (KEEP_MS, KEEP_MS, KEEP_MS, WEEK_MS if self._has_flows else 0):
+            self._upkeep(passed_ms, is_thorough=True)
+        has_failed_flows = self._has_flows and any(stage.failed_count for stage in self.stages)
         for stage in self.stages:
             topic = self.state.topics[stage.name]
             failed_count = topic.consumers[CONSUMER].failed_count if topic.consumers else 0
             assert failed_count == stage.failed_count, f"sound jobs of {stage} have failed"
             own_bytes = stage.failed_count * (OUTCOME_BYTES + HISTORY_BYTES_MAX)
-            assert topic.stored_bytes <= own_bytes, f"finished jobs of {stage} still take room"
+            assert topic.stored_bytes <= own_bytes or has_failed_flows, f"finished jobs of {stage} still take room"
         if dead := [stage for stage in self.stages if stage.failed_count]:
             for stage in dead:
                 self._delete_letters(stage)
-            for _ in range(2):
+            for _ in range(6 if has_failed_flows else 2):
                 self._upkeep(86_400_000, is_thorough=True)
         assert not any(topic.stored_bytes for topic in self.state.topics.values()), "not all room has returned"
         assert (problems := problems_of(self.node)) == [], problems

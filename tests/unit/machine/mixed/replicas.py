@@ -52,11 +52,13 @@ class Replicas:
             patch.object(machine, "_apply_operation", self._followed(machine._apply_operation)),
             patch.object(moves, "lease_pull", self._followed_move(moves.lease_pull)),
             patch.multiple(flows, **self._followed_parts(flows, "act_on_jobs", "cancel_message", "change_message")),
+            patch.object(flows, "wake", self._followed_release(flows.wake)),
             patch.multiple(ack_and_append, **self._followed_parts(ack_and_append, "act_on_jobs", "settle")),
             patch.object(kept_forward, "store_many", self._followed_final(kept_forward.store_many)),
             patch.multiple(Mover, **self._followed_mover(Mover.read, Mover.add)),
         ):
             applied = self.node.command(*operations, **header)
+        self.model.follow_entry()
         with bounded(self.twin.store, entry_cost_max(operations), operations):  # The model reads the other store too.
             restarted = self.twin.apply(self.node.entries[-1])
         _compare(applied, restarted)
@@ -97,6 +99,14 @@ class Replicas:
             return result
 
         return {name: partial(followed, getattr(module, name)) for name in names}
+
+    def _followed_release(self, wake):
+        def followed(tx, *arguments):
+            wake(tx, *arguments)
+            self.effects["released final jobs"] += 1
+            self.model.follow(tx, AdvanceFlows([], [], []), None)
+
+        return followed
 
     def _followed_final(self, store_many):
         def followed(tx, final):

@@ -58,7 +58,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
-from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardSteps
+from falconq_cluster.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow, ForwardFlow, ForwardSteps
 from falconq_cluster.machine.commands.schedules import PauseSchedule, RunDueSchedules, SetOwnedSchedule, SetSchedule
 from falconq_cluster.machine.commands.sqs import SetQueue
 from falconq_cluster.machine.commands.topics import (
@@ -89,6 +89,7 @@ from falconq_cluster.machine.state import leases_in_flight, levels, timeline
 from falconq_cluster.machine.state.invariants import broken
 from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, Retry, TopicSettings
 from falconq_cluster.machine.versions import (
+    FLOW_LIVES_VERSION,
     JOINED_GAPS_VERSION,
     KEPT_MESSAGES_VERSION,
     LATEST_VERSION,
@@ -98,6 +99,7 @@ from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.edits import position_of
 from tests.unit.machine.helpers import problems_of, stray_gaps
 from tests.unit.machine.mixed import keeping
+from tests.unit.machine.mixed.flows import NEVER_MS, Leader
 from tests.unit.machine.mixed.operations import GENERATORS, NODES, forward_of, free_early, settle_item, write_directory
 from tests.unit.machine.mixed.pipeline import RESERVE_PERCENT, Pipeline
 from tests.unit.machine.mixed.replicas import Replicas
@@ -106,6 +108,8 @@ from tests.unit.machine.scans import trim_now
 
 OPERATIONS = get_args(AnyOperation)
 ENTRY_COUNT = 80
+WALK_ROUNDS = 10
+"""The leader walks through the largest flow of a run within this many iterations."""
 ESSENTIAL = AppendMany, LeasePull, Settle
 """No seed leaves out these operations."""
 
@@ -359,6 +363,22 @@ class Run:
                 return
         raise AssertionError("the upkeep never ends")
 
+    def _advance_flows(self):
+        """Lets a new leader work on the flows until it finds nothing more. Returns whether it has proposed anything."""
+        if self.node.machine.cluster.version < FLOW_LIVES_VERSION:
+            return False  # The deadlines release the final jobs.
+        leader, has_proposed, idle_count = Leader(self.node), False, 0
+        for _ in range(2000):
+            task_count = sum(1 for _ in self.node.views.flow_tasks(keys.FLOW_TASK))
+            if not task_count or idle_count > WALK_ROUNDS + task_count // 4:
+                return has_proposed
+            if (operation := leader.propose(is_new=False)) is None:
+                idle_count += 1
+            else:
+                self._apply(operation)
+                has_proposed, idle_count = True, 0
+        raise AssertionError("the leader's work on flows never ends")
+
     def _pause(self):
         """In some seeds nobody uses the cluster for a week, or for longer than the default retention."""
         is_safe = self.node.machine.cluster.version >= KEPT_MESSAGES_VERSION
@@ -461,7 +481,7 @@ class Run:
         self._apply(*(PauseConsumer(0, topic, name, is_paused=False) for topic, name, _ in self._consumers()))
         self.node.now_ms += state.clock.offset_ms  # A late operation can name a due time from before a step back.
         idle_count, acks = 0, []
-        while self._owed():
+        while self._owed() or (self._advance_flows() and self._owed()):
             if not acks:
                 self.node.now_ms += 40_000
                 self._catch_up()
@@ -472,6 +492,8 @@ class Run:
             idle_count = 0 if acks or state.held_count.value != held_count else idle_count + 1
             assert idle_count < 100, f"these messages are never delivered: {self._owed()}"
         self._catch_up()
+        if state.cluster.version >= FLOW_LIVES_VERSION:
+            self.model.check_no_flow_hangs()
         assert (problems := problems_of(self.node)) == [], problems
         for topic, name, consumer in self._consumers():
             self._check_counts(self.model.topics[topic], name, consumer)
@@ -496,7 +518,8 @@ class Run:
         owed = {}
         for topic, name, consumer in self._consumers():
             messages = [each for each in consumer.waiting if not each.is_expired(self.node.now_ms)]
-            if messages := [*consumer.in_flight, *messages, *self.model.topics[topic].delayed.values()]:
+            delayed = [each for each in self.model.topics[topic].delayed.values() if each.due_ms != NEVER_MS]
+            if messages := [*consumer.in_flight, *messages, *delayed]:
                 owed[topic, name] = messages
         return owed
 
@@ -646,6 +669,7 @@ class OutcomeRun(Run):
             self._catch_up()
             for name in list(self.model.topics):
                 self._apply(PurgeWithDelayed(0, name))
+            self._advance_flows()
             for _ in range(1000):
                 due = trim_now(machine, state.topics.sorted_names, self.node.now_ms)
                 if not (state.deletions or due.topics or due.scans):
@@ -655,12 +679,17 @@ class OutcomeRun(Run):
             if not (left := [name_of(key) for key, _ in self.node.everything() if key[:1] in keys.OF_OUTCOMES]):
                 break
         assert left == [], f"these outcomes are never forgotten: {left}"
+        if state.cluster.version >= FLOW_LIVES_VERSION:
+            assert not list(self.node.views.flow_tasks(keys.FLOW_TASK)), "the leader still has tasks of flows"
+            self.model.outcomes.check_sizes(self.node)
+            counted = {name: topic.outcomes.size_bytes for name, topic in state.topics.items()}
+            assert not any(counted.values()), f"forgotten outcomes still count: {counted}"
         assert (problems := problems_of(self.node)) == [], problems
         super()._delete_everything()
 
 
 class FlowRun(OutcomeRun):
-    """A run whose jobs forward steps with final jobs, and whose flows are cancelled."""
+    """A run whose jobs forward steps with final jobs and ask questions, and whose flows are cancelled."""
 
     def _set_up(self):
         super()._set_up()
@@ -668,6 +697,9 @@ class FlowRun(OutcomeRun):
         self.weights |= {AppendManyKept: 1, AppendMany: 0, ForwardSteps: 8, AdvanceFlows: 6, ReleaseDelayed: 2}
         self.weights |= {CancelFlow: self.workload.pick(0, 1, 4), CancelJobs: 0.3}
         self.weights |= {kind: self.workload.pick(0, 1) for kind in (Seek, DeleteOutcomes)}
+        if ForwardFlow in GENERATORS:
+            self.weights |= {ForwardSteps: 1, ForwardFlow: 8, AnswerFlow: 6}
+            self.workload.set_rate("questions", self.workload.pick(0, 0.5, 1))
 
     def _step(self):
         """Workers keep up beside the random operations, because a flow ends only when each of its steps has."""
@@ -679,11 +711,30 @@ class FlowRun(OutcomeRun):
                 w.topic, acks = leased.topic, _acknowledgement(leased)
                 if w.pick(True, False, False):
                     item = acks.items.pop()
-                    forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)])
+                    kind = ForwardFlow if self._is_supported(ForwardFlow) else ForwardSteps
+                    forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)], kind)
                     self._apply(UseReserve(RESERVE_PERCENT, leased.topic, is_awaited=w.pick(True, False)), forward)
                 self._apply(SettleJobs(0, acks.topic, acks.consumer, acks.items, [b"1"] * len(acks.items), {}))
         if advance := self._generate(AdvanceFlows):
             self._apply(advance)
+
+
+class UpgradedFlowRun(FlowRun):
+    """A `FlowRun` that begins at cluster version 13, and leaves it while flows are open."""
+
+    def _form(self):
+        self._apply(self._generate(Form), *map(RaiseVersion, range(2, FLOW_LIVES_VERSION)))
+        self._steps_left = self.workload.pick(10, 25, 40)
+
+    def _set_up(self):
+        super()._set_up()
+        self.weights[RaiseVersion] = 0
+
+    def _step(self):
+        super()._step()
+        self._steps_left -= 1
+        if not self._steps_left:
+            self._apply(*map(RaiseVersion, range(FLOW_LIVES_VERSION, LATEST_VERSION + 1)))
 
 
 class UniqueRun(OutcomeRun):

@@ -71,7 +71,8 @@ class Superseding:
                 assert not any(job in self._older(each) for each in beside), f"{message} starts beside its replacement"
         for message in [*consumer.waiting, *consumer.in_flight]:
             job = topic.jobs[message.id].first or topic.jobs[message.id]
-            if job not in self._key_of and not first_of(job).is_flow_cancelled:
+            is_flow_cancelled = first_of(topic.jobs[message.id]).is_flow_cancelled
+            if job not in self._key_of and not is_flow_cancelled:
                 continue
             found = unsettled(tx.key_store.rows, topic.state, consumer.state, *message.position)
             key = keys.job_key(keys.DEAD_JOB, topic.state.number, *message.id, consumer.state.name)
@@ -89,7 +90,7 @@ class Superseding:
                 self._ended.add((job, consumer.state.name))
                 assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
                 self.count += 1
-            elif not first_of(job).is_flow_cancelled:
+            elif not is_flow_cancelled:
                 continue
             self.has_used_a_turn |= message in consumer.waiting or not consumer.in_flight[message].is_cancelled
             if consumer.waiting.pop(message, False) is None:

@@ -8,16 +8,16 @@ from unittest import mock
 import pytest
 
 from falconq_cluster.machine import machine
-from falconq_cluster.machine.commands.topics import NeedRoom
 from falconq_cluster.machine.delivery import consumers, outcomes
 from falconq_cluster.machine.operations import consumers as managing
+from falconq_cluster.machine.operations import flows
 from falconq_cluster.machine.operations.dead_letters import redrive
 from falconq_cluster.machine.operations.leases import job_actions
 from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
-from tests.unit.machine.mixed.moved import OF_MOVES, MovedRun
+from tests.unit.machine.mixed.moved import OF_MOVES, MovedFlowRun, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
 from tests.unit.machine.mixed.run import (
@@ -30,6 +30,7 @@ from tests.unit.machine.mixed.run import (
     ScheduleRun,
     StragglerRun,
     UniqueRun,
+    UpgradedFlowRun,
 )
 
 SEARCHED_SEEDS = range(1, 201)
@@ -51,7 +52,9 @@ def generators_in_order():
 @pytest.fixture
 def version_13(monkeypatch):
     """Lets a seed draw what it drew while cluster version 13 was the latest."""
-    monkeypatch.delitem(GENERATORS, NeedRoom)
+    for kind in OPERATIONS:
+        if kind.since > 13:
+            monkeypatch.delitem(GENERATORS, kind, raising=False)
     for module in ("run", "operations"):
         monkeypatch.setattr(f"tests.unit.machine.mixed.{module}.LATEST_VERSION", 13)
     monkeypatch.setattr(LargeRun.__init__, "__defaults__", (13,))
@@ -286,6 +289,43 @@ def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
 
 @pytest.mark.slow
 @pytest.mark.rule("P33")
+@pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 44), (UpgradedFlowRun, 174), (MovedFlowRun, 34)])
+def test_flows_with_questions_end_and_are_forgotten_also_after_an_upgrade_or_a_move(kind, seed):
+    run = kind(seed)
+    run.run()
+    assert run.replicas.effects["released final jobs"]
+    assert run.replicas.effects["AnswerFlow"]
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P33")
+@pytest.mark.parametrize(
+    ("guard", "finding"),
+    [
+        ("P33-failures", "starts after the failure"),
+        ("P33-despite", "waits for ever|is skipped for"),
+        ("P33-kept", "is unknown for|with the result None"),
+        ("P33-results", "with the result None"),
+        ("P33-questions", "the first job of its flow is forgotten"),
+        ("P33-early", "has replaced the answer|still wait, although"),
+        ("P33-late", "after its step had stopped waiting"),
+    ],
+)
+def test_the_model_notices_a_missing_part_of_the_rules_of_flows(guard, finding):
+    with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
+        list(map(FlowRun.run, map(FlowRun, range(4, 400, 10))))
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P33")
+def test_the_model_notices_a_deadline_that_outlasts_the_upgrade(monkeypatch):
+    monkeypatch.setattr(flows, "NEVER_MS", 1000)
+    with pytest.raises(AssertionError, match="is stored as"):
+        list(map(UpgradedFlowRun.run, map(UpgradedFlowRun, range(14, 400, 10))))
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P33")
 @pytest.mark.parametrize(
     ("guard", "verdict", "seed", "finding"),
     [
@@ -294,8 +334,12 @@ def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
         ("delivery.outcomes.is_awaited", False, 44, "with the result None"),
     ],
 )
-def test_the_model_notices_a_flow_that_loses_a_result_or_its_cancellation(monkeypatch, guard, verdict, seed, finding):
+def test_the_model_notices_a_flow_that_loses_a_result_or_its_cancellation(
+    request, monkeypatch, guard, verdict, seed, finding
+):
     """`seed` finds it at once today. After a change of the generators, a later one does."""
+    if guard.endswith("in_open_flows"):  # Later versions read the flow's phase.
+        request.getfixturevalue("version_13")
     monkeypatch.setattr(f"falconq_cluster.machine.{guard}", lambda *_, **__: verdict)
     with pytest.raises(AssertionError, match=finding):
         list(map(FlowRun.run, map(FlowRun, range(seed, 900, 10))))
