@@ -446,7 +446,9 @@ def _of_kept_job(drawn: tuple[Request, tuple[str, str] | None]) -> Request:
     if known is not None:
         key, job_id = known
         case.path_parameters |= {"topic": KEEPING}
-        case.query = {name: value for name, value in (case.query or {}).items() if name != "consumer"}
+        case.query = {
+            name: value for name, value in (case.query or {}).items() if name not in ("consumer", "uniqueKey")
+        }
         if "id" in case.path_parameters:
             case.path_parameters["id"] = job_id
         else:

@@ -17,7 +17,7 @@ QUEUE = "queued"
 """The topic that is an SQS queue."""
 KEEPING = "kept"
 """The topic of unique jobs with kept outcomes."""
-OF_KEPT_JOBS = ("/unique", "/steps", "/steps/progress", "/steps/cancel", "/steps/retry")
+OF_KEPT_JOBS = ("/unique", "/steps", "/steps/progress", "/steps/cancel", "/steps/retry", "/steps/answer")
 """Only the paths that end like this have that topic in their pool, so no request consumes or deletes it."""
 CONSUMERS = ("billing", "audit")
 LEARNED_MAX = 12

@@ -27,6 +27,7 @@ SCRIPT_ROUTES = {
     "GET /v1/topics/{topic}/messages/{id}/steps/progress",
     "POST /v1/topics/{topic}/messages/{id}/steps/cancel",
     "POST /v1/topics/{topic}/messages/{id}/steps/retry",
+    "POST /v1/topics/{topic}/messages/{id}/steps/answer",
     "POST /v1/topics/{topic}/messages:batch",
     "PUT /v1/topics/{topic}/consumers/{consumer}",
     "PATCH /v1/topics/{topic}/consumers/{consumer}",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 CONSUMER = "/consumers/worker"
 HOUR_MS = 3_600_000
-MISSING, LEASE_LOST = 404, 409
+MISSING, LEASE_LOST, PRECONDITION_FAILED = 404, 409, 412
 WORK_SECONDS = 90.0
 
 
@@ -97,6 +97,31 @@ async def stepping(client: Client) -> None:
     client.equal("a deleted result is gone", last.get("result"), None)
 
 
+async def asking(client: Client) -> None:
+    """A job asks two questions. One has its answer before that, and the other one gets it while it waits."""
+    await client.make(leaseMs=2000, maxDeliveries=0, retry={"minMs": 0, "maxMs": 0})
+    first = (await client.one({"message": "draft", "uniqueKey": "a", "keepOutcomeMs": HOUR_MS})).body["id"]
+    route, names, seen = "/messages/-/steps/answer?uniqueKey=a", ["early", "late"], {}
+    await client.request("POST", route, json={"topic": client.topic, "name": "early", "answer": 1})
+    end = time.monotonic() + WORK_SECONDS
+    while not (await client.request("GET", f"/messages/{first}/steps")).body["ended"] and time.monotonic() < end:
+        pulled = await client.request("POST", f"{CONSUMER}/pull", json={"max": 4, "waitMs": 500})
+        for each in pulled.body["deliveries"] if pulled.body else ():
+            lease, name = each["lease"]["id"], each["message"]
+            if name == "draft":
+                steps = [{"message": own, "delayMs": HOUR_MS} for own in names]
+                forward = {"ack": [lease], "topic": client.topic, "messages": steps, "questions": names}
+                await client.request("POST", f"{CONSUMER}/forward", json=forward, allowed={LEASE_LOST})
+                continue
+            seen[name] = each["headers"].get("falconq-answer")
+            await client.request("POST", route, json={"topic": client.topic, "name": "late", "answer": 2})
+            await client.request("POST", f"{CONSUMER}/ack", json={"ack": [lease]}, allowed={LEASE_LOST})
+    client.equal("each question's step has its answer", seen, {"early": "1", "late": "2"})
+    rival = {"topic": client.topic, "name": "late", "answer": 3}
+    refused = await client.request("POST", route, json=rival, allowed={PRECONDITION_FAILED})
+    client.equal("a second answer is refused", refused.status, PRECONDITION_FAILED)
+
+
 async def _work(client: Client, ids: list[str], failing: set[int]) -> None:
     """Handles jobs until each of these has succeeded or failed. A job whose lease is lost comes again."""
     wanted = ["retrying" if number in failing else "acked" for number in range(len(ids))]
@@ -116,4 +141,9 @@ async def _look_up(client: Client, ids: list[str]) -> list[dict[str, Any]]:
     return [(await client.request("GET", f"/messages/{each}?consistency=linearizable")).body for each in ids]
 
 
-SCRIPTS: dict[str, Script] = {"follow jobs": following, "unique jobs": replacing, "steps of a job": stepping}
+SCRIPTS: dict[str, Script] = {
+    "follow jobs": following,
+    "unique jobs": replacing,
+    "steps of a job": stepping,
+    "questions": asking,
+}
