@@ -90,7 +90,8 @@ def delayed_report(engine: BrokerEngine, topic: str, view: MessageView) -> JobLo
     position = MessagePosition(view.message.partition, view.message.level, -1)
     shown = _explained(engine, topic, name, position, view.message, (job, DeliveryState("delayed", 0, view.due_ms)))
     keep_ms = views.messages.keep_ms(views.state.topics[topic], *map(int, name.split(".")))
-    return replace(shown, expires_ms=view.expires_ms or None, keep_outcome_ms=keep_ms)
+    published_ms = job.state.awaiting_since_ms or None
+    return replace(shown, expires_ms=view.expires_ms or None, keep_outcome_ms=keep_ms, published_ms=published_ms)
 
 
 def has_consumer(views: Views, request: LookupRequest, job: JobView) -> bool:

@@ -56,7 +56,7 @@ class ListedJob(msgspec.Struct, frozen=True, gc=False):
     message: DeliveredMessage
     state: JobState
     facts: JobFacts = JobFacts()
-    """The stored facts of a kept job. They are filled in only by the list of jobs that have succeeded."""
+    """The stored facts of a kept job. Only the list of jobs that have succeeded fills them all in."""
     has_message: bool = True
 
 
@@ -135,7 +135,8 @@ class JobListScan:
             self._cost += JOB_COST + BATCH_COST + _size_of(message) // BYTES_PER_COST
             if self._wanted.key in (None, message.key):
                 self._cost += BATCH_COST if self._topic.has_flow_jobs else 0
-                self._add(ListedJob(message, self._views.of_delayed(self._topic, self._consumer.name, view)))
+                state = self._views.of_delayed(self._topic, self._consumer.name, view)
+                self._add(ListedJob(message, state, JobFacts(state.awaiting_since_ms)))
             first, _, second = message.id.partition(".")
             yield int(first), int(second) + 1
 

@@ -18,6 +18,7 @@ BLOCKED = "a step before this final job has failed; the job runs once a retry of
 
 class Awaiting(NamedTuple):
     awaits: Awaits | None = None
+    since_ms: int = 0
     is_blocked: bool = False
     """Whether it is a final job that only a retry of a failed step can make due."""
     question: str | None = None
@@ -36,11 +37,13 @@ def awaiting(state: State, reader: Reader, topic: TopicState, log_index: int, nu
     if not topic.has_flow_jobs:
         return Awaiting()
     job = JobRef(topic.name, topic.receipt_number, log_index, number)
+    facts = facts_of(state, reader, job)
+    if (name := dict(facts.questions).get(number % PAGE_SIZE)) is not None:
+        return Awaiting("answer", facts.published_ms, question=name)
     value = reader.get(task_key(topic, job))
     if value is None or (task := decode_row(value, FlowTaskRow)).awaited is None:
-        name = dict(facts_of(state, reader, job).questions).get(number % PAGE_SIZE)
-        return Awaiting() if name is None else Awaiting("answer", question=name)
+        return Awaiting()
     if task.blocked_in is None:
-        return Awaiting("steps")
+        return Awaiting("steps", facts.published_ms)
     flow = facts_of(state, reader, task.first).state_of(task.first.number) or NO_STATE
-    return Awaiting("steps", is_blocked=flow.revision == task.blocked_in)
+    return Awaiting("steps", facts.published_ms, is_blocked=flow.revision == task.blocked_in)

@@ -59,6 +59,8 @@ def test_each_name_has_its_own_answer_and_an_open_question_says_what_it_awaits(a
     ]
     [listed] = album.get(f"{album.photos}/consumers/c/jobs?status=delayed")["jobs"]
     assert (listed["awaits"], listed["question"]) == ("answer", "legal")
+    [delayed] = album.get(f"{album.photos}/delayed-messages")["messages"]
+    assert listed["publishedAt"] == delayed["publishedAt"] == steps[1]["publishedAt"]
     [flow] = album.get(f"{album.albums}/consumers/c/jobs?status=acked&flows=true")["jobs"]
     assert (flow["id"], flow["uniqueKey"]) == (first, "doc-7")
 
