@@ -710,7 +710,7 @@ export interface components {
             succeeded: number;
             /**
              * Format: int64
-             * @description Number of those that have ended without success.
+             * @description Number of those that have ended without success, or are a blocked final job.
              */
             failed: number;
             /**
@@ -720,7 +720,7 @@ export interface components {
             unknown: number;
             /**
              * Format: int64
-             * @description Number of the failed steps that are `dead`, and so can be retried.
+             * @description Number of the failed steps that are `dead`. Those with a dead letter can be retried.
              */
             dead: number;
             /**
@@ -761,7 +761,7 @@ export interface components {
             succeeded: number;
             /**
              * Format: int64
-             * @description Number of those that have ended without success.
+             * @description Number of those that have ended without success, or are a blocked final job.
              */
             failed: number;
             /**
@@ -771,7 +771,7 @@ export interface components {
             unknown: number;
             /**
              * Format: int64
-             * @description Number of the failed steps that are `dead`, and so can be retried.
+             * @description Number of the failed steps that are `dead`. Those with a dead letter can be retried.
              */
             dead: number;
             /**
@@ -1576,7 +1576,7 @@ export interface components {
             succeeded: number;
             /**
              * Format: int64
-             * @description Number of those that have ended without success.
+             * @description Number of those that have ended without success, or are a blocked final job.
              */
             failed: number;
             /**
@@ -1586,7 +1586,7 @@ export interface components {
             unknown: number;
             /**
              * Format: int64
-             * @description Number of the failed steps that are `dead`, and so can be retried.
+             * @description Number of the failed steps that are `dead`. Those with a dead letter can be retried.
              */
             dead: number;
             /** @description Topic name; null if the token has no role for it. */

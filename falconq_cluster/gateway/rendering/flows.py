@@ -25,9 +25,11 @@ Ended = Annotated[bool, describe("Whether all steps have ended.")]
 class _Counts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     total: Annotated[int, describe("Number of steps that exist so far.")]
     succeeded: Annotated[int, describe("Number of those that are `acked`.")]
-    failed: Annotated[int, describe("Number of those that have ended without success.")]
+    failed: Annotated[int, describe("Number of those that have ended without success, or are a blocked final job.")]
     unknown: Annotated[int, describe("Number of those whose outcome is gone, or in another shard.")]
-    dead: Annotated[int, describe("Number of the failed steps that are `dead`, and so can be retried.")]
+    dead: Annotated[
+        int, describe("Number of the failed steps that are `dead`. Those with a dead letter can be retried.")
+    ]
 
 
 class StageAnswer(_Counts, frozen=True, kw_only=True):
