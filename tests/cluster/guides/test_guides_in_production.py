@@ -10,7 +10,9 @@ from tests.cluster.guides.reader import PAGES, Reader
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.pages import production_topic_defaults
 
-ABOUT_JOBS = "publishing workers results flows retries cancel topics tenants schedules unique-jobs exactly-once"
+ABOUT_JOBS = (
+    "publishing workers results flows approvals retries cancel topics tenants schedules unique-jobs exactly-once"
+)
 
 pytestmark = pytest.mark.needs("curl", "jq")
 

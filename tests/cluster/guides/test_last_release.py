@@ -27,6 +27,9 @@ Http.__init__ = partialmethod(Http.__init__, is_checked=False)  # Responses may 
 CHANGES = (
     # Consumers no longer expire after a week, so `falconq apply` has no such change to show.
     ("tests/cluster/guides/client_and_cli.py", r"    expireAfterMs: 604800000 -> 0\n", ""),
+    # A dead step now holds the final job back. A report needs `despite_failures`, which only new clients have.
+    ("docs/guides/flows.md", "checker, reporter).result)", "checker, reporter).flow_status)"),
+    ("docs/guides/flows.md", "['file 2: it is no photo']", "failed"),
     # Only a command of the new release can check a backup of the new cluster version.
     ("docs/clients/cli.md", "falconq backup check", f"PYTHONPATH={shlex.quote(str(ROOT))} falconq backup check"),
 )
