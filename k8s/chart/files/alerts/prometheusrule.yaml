@@ -571,7 +571,10 @@ spec:
               Read the log of the backup's job, or run journalctl -u falconq-backup. Fix the cause, and run the backup again.
         # Kubernetes lists no target for relays without pods, so their series `up` ends instead of becoming 0.
         - alert: FalconQOutboxStalled
-          expr: max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}) > 60 or (max by (namespace, job) (max_over_time(up{job="falconq-outbox"}[1d])) unless max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}))
+          expr: >-
+            max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}) > 60
+            or (max by (namespace, job) (max_over_time(up{job="falconq-outbox"}[1d]))
+            unless max by (namespace, job) (falconq_outbox_oldest_age_seconds{job="falconq-outbox"}))
           for: 2m
           labels:
             severity: critical
