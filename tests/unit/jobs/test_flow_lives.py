@@ -22,6 +22,16 @@ def outlast_the_keep_time(album):
         wait_for("the marker is forgotten", lambda: is_forgotten(album.client, topic, marker))  # noqa: B023
 
 
+def let_the_leader_check(album):
+    """It checks flows in the order of their changes, so it has seen all earlier ones when another has ended."""
+    other = f"{album.albums}.other"
+    album.client.put_consumer(other, "c")
+    album.client.publish(album.albums, "another")
+    album.client.forward(album.albums, "c", [album.take(album.albums)[0].lease.id], other, [0], final_job=(other, 1))
+    for _ in range(2):
+        album.complete(*album.take(other))
+
+
 def flow_status(album, first):
     return album.client.flow_progress(album.albums, first).flow_status
 
@@ -198,3 +208,20 @@ def test_a_final_job_follows_its_step_at_once_however_many_flows_wait(album, mon
     album.complete(photo)
     assert [job.message for job in album.take(album.zips)] == ["inner"]
     assert album.final_status(outer) == "delayed"
+
+
+def test_a_flow_waits_for_the_steps_of_a_consumer_that_came_after_the_leader_had_passed_the_job(album):
+    album.client.put_topic(album.photos, {"retention": {"acked": False}})
+    first, parts = album.begin(["photo"]), f"{album.albums}.parts"
+    album.client.put_consumer(parts, "c")
+    album.client.forward(album.photos, "c", [album.take(album.photos)[0].lease.id], parts, ["of c"])
+    let_the_leader_check(album)
+    album.client.put_consumer(album.photos, "late")
+    [again] = album.client.pull(album.photos, "late", count=1)
+    album.client.forward(album.photos, "late", [again.lease.id], parts, ["of late"])
+    of_c, of_late = album.take(parts, 2)
+    album.complete(of_c)
+    let_the_leader_check(album)
+    assert album.final_status(first) == "delayed"
+    album.complete(of_late)
+    assert [job.message for job in album.take(album.zips)] == ["zip"]
