@@ -59,6 +59,17 @@ class StepLookups:
         self._engine, self._waits, self._lookups, self._confirm_read = engine, waits, lookups, confirm_read
         self._tallies = Tallies(engine, waits, self._views)
 
+    def kept_id(self, topic: str, job_id: MessageId) -> MessageId:
+        """Returns the id under which the job's flow is kept.
+
+        That is the id of its redriven message, if the job had no kept outcome until that message began the flow.
+        """
+        found = self._engine.views().state.topics.get(topic)
+        if found is None or not found.history_count:
+            return job_id
+        job = self._lookups.views().follow(topic, job_id.log_index, job_id.number, None)
+        return job_id if job is None or job.keep_ms else MessageId.of(job.together.id)
+
     async def look_up(self, request: StepsRequest) -> JobSteps:
         """Returns steps once all have ended, or else when the wait is over."""
         start, first = await self._wait_for_end(request)

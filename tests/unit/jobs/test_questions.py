@@ -154,3 +154,15 @@ def test_answers_are_forgotten_with_their_flow(album):
     album.complete(*album.take(album.photos))
     wait_for("the flow is forgotten", lambda: is_forgotten(album.client, album.albums, first))
     assert album.get(album.albums)["stored"]["outcomeBytes"] < 1000
+
+
+def test_a_job_without_a_kept_outcome_that_asks_after_a_retry_is_answered_by_its_first_id(album):
+    album.token, first = ADMIN, album.client.publish(album.albums, "album").id
+    album.take(album.albums)[0].reject("it is broken")
+    album.client.retry_jobs(album.albums, "c", [first])
+    ask(album, "")
+    album.client.delete_outcomes(album.albums)
+    path = f"{album.albums}/messages/{first}/steps/answer"
+    assert album.post(path, {"topic": album.photos, "answer": 7}).status == 200
+    assert answers_seen(album) == [("", "7")]
+    assert album.client.flow_progress(album.albums, first).flow_status == "running"

@@ -34,7 +34,7 @@ async def first_job(service: Broker, request: Request, consumer: str | None = No
         raise bad_field("uniqueKey", f"parameter 'uniqueKey' must have 1 to {UNIQUE_KEY_CHARS_MAX} characters")
     return LookupRequest(
         topic=request.topic,
-        id=job_id,
+        id=service.steps.kept_id(request.topic, job_id),
         consumer=consumer,
         partition_key=request.parameters.text(PARTITION_KEY),
         deadline_ms=request.deadline_ms,
