@@ -11,6 +11,9 @@ import pytest
 ROOT = Path(__file__).parents[3]
 SOURCES = sorted((ROOT / "chaos").rglob("*.py"))
 LIBRARIES = {"aiohttp", "msgspec", "plyvel", "plyvel_next", "rich", "typer", "yaml"}
+LIBRARIES |= {"durationpy", "matplotlib", "psutil", "tabulate"}
+WITHOUT_LIBRARIES = {"chaos.kube.__main__", "chaos.kube.injection"}
+"""These run on a bare Python, so they borrow the product's parser of durations, which knows nothing of a cluster."""
 PROGRAMS = {
     "chaos.clients.python_client": {"falconq_cluster.client"},
     "chaos.comparison.publishers": {"falconq_cluster.client"},
@@ -39,6 +42,7 @@ def imports_of(path: Path) -> set[str]:
 def test_a_module_imports_nothing_of_the_product(path: Path) -> None:
     name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
     imported = imports_of(path) - PROGRAMS.get(name, set())
+    imported -= {"falconq_cluster.units"} if name in WITHOUT_LIBRARIES else set()
     tops = {module.split(".")[0] for module in imported} - {"chaos"}
     assert tops <= LIBRARIES | sys.stdlib_module_names
     if any(name == part or name.startswith(f"{part}.") for part in PURE):

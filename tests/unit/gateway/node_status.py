@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from falconq_cluster.broker.api.activity import Activity
 from falconq_cluster.errors import FalconQError
 from falconq_cluster.gateway.ports import ClusterEvent
+from falconq_cluster.machine.versions import LATEST_VERSION
 
 TIME_MS = 1_767_225_600_123
 
@@ -49,7 +50,7 @@ class SetStatus:
             "appliedIndex": self.applied_index,
             "nodes": [],
             "version": "0.1.0",
-            "clusterVersion": 1,
+            "clusterVersion": LATEST_VERSION,
             "awaitedUpgrades": [],
             "logTimeAheadMs": 0,
             "startedAt": "2026-01-31T12:00:00.000Z",
