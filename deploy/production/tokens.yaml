@@ -5,7 +5,7 @@ tokens:
     web: {roles: ["publish:apps", "track:apps"]}
     # It runs jobs. To forward steps, it also needs `publish` for the topic that receives them.
     builder: {roles: ["consume:apps"]}
-    # It publishes the rows of the outbox.
+    # It publishes the rows of the outbox. To carry out rows that cancel a job, it also needs `track`.
     relay: {roles: ["publish:apps"]}
     # It applies the topic file, and retries dead jobs. To declare schedules, it also needs `publish`.
     deploy: {roles: ["manage:apps", "consume:apps"]}

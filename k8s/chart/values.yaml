@@ -68,7 +68,7 @@ tokens:
   # A secret with the admin token in the key "token".
   existingSecret: ""
   # Tokens of your programs, such as {billing: {roles: ["consume:orders"]}}. Each is in the key "token" of the secret
-  # NAME-billing-token, or of its existingSecret, and may have quotas. A token that you remove here stays valid.
+  # NAME-billing-token, or of its existingSecret, and may have quotas. A token that you remove here ends.
   declared: {}
 
 # TLS for clients and between nodes. By default the chart creates a CA and a certificate.

@@ -89,9 +89,10 @@ def test_only_the_file_of_tokens_declares_tokens_so_that_removing_one_there_ends
 
 def test_the_script_for_systemd_ends_a_token_that_the_file_has_lost_and_brings_it_back(tmp_path):
     script, admin = shutil.copy(FILES / "tokens.sh", tmp_path), "the-admin-token-of-this-test"
+    quotas = {"publishesPerSecond": 500, "storedBytes": 1 << 30}
 
     def declare(*names):
-        declared = {name: VALUES["tokens"]["declared"][name] for name in names}
+        declared = {name: VALUES["tokens"]["declared"][name] | {"quotas": quotas} for name in names}
         (tmp_path / "tokens.yaml").write_text(yaml.safe_dump({"tokens": {"declared": declared}}))
         environment = {"FALCONQ_URL": node.url, "FALCONQ_TOKEN": admin, "PYTHONPATH": ROOT}
         environment["PATH"] = f"{Path(sys.executable).parent}:{os.defpath}"
@@ -101,6 +102,7 @@ def test_the_script_for_systemd_ends_a_token_that_the_file_has_lost_and_brings_i
     with single_node(tmp_path, token=admin, admin_token=admin) as node, Client(node.url, token=admin) as client:
         client.create_token("own", ["publish"])
         assert declare("web", "deploy") == {"own", "backup", "web", "deploy"}
+        assert next(token.quotas for token in client.tokens() if token.name == "web") == quotas
         secret = (tmp_path / "deploy.token").read_text().strip()
         assert declare("web") == {"own", "backup", "web"}
         assert declare("deploy") == {"own", "backup", "deploy"}

@@ -190,8 +190,9 @@ def for_tracker(job: JobReport) -> JobReport:
 
 
 def for_publisher(job: JobReport) -> JobReport:
-    """Also leaves out what workers have reported, which a token without the role `track` may not read."""
-    return replace(job, state=replace(job.state, progress=b"", forwarded=None), result=None, result_error="")
+    """Keeps only whether and until when the job waits, for a token without the role `track` that has changed it."""
+    state = job.state
+    return JobReport(JobState(consumer="", status=state.status, id=state.id, due_ms=state.due_ms), None, "")
 
 
 def shown_time(time_ms: int | None) -> str | None:

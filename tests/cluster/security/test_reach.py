@@ -276,6 +276,17 @@ def test_changing_a_job_shows_its_outcome_only_to_the_role_track(url, admin, fin
     assert (status, RESULT in json.dumps(job)) == (200, is_shown)
 
 
+@pytest.mark.parametrize(("further_roles", "expected"), [([], (409, False)), (["track:own.*"], (200, True))])
+def test_a_change_that_changes_nothing_does_not_tell_how_a_job_has_ended(url, admin, further_roles, expected):
+    admin.put_topic("own.reports", {"keepOutcomeMs": "1h"})
+    job = admin.publish("own.reports", 1).id
+    [delivery] = admin.pull("own.reports", "c")
+    admin.settle("own.reports", "c", complete=[Completion(delivery.lease.id, RESULT)])
+    token = token_with(admin, "publish:own.*", *further_roles)
+    status, shown = send(url, token, "PATCH", f"topics/own.reports/messages/{job}", {"delayMs": 0})
+    assert (status, "acked" in json.dumps(shown)) == expected
+
+
 def test_a_job_names_only_the_topics_of_its_flow_for_which_the_token_has_a_role(url, admin, flow):
     def names(*roles):
         job = send(url, token_with(admin, *roles), "GET", f"topics/own.uploads/messages/{flow[0]}")[1]

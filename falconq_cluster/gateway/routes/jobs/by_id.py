@@ -58,7 +58,7 @@ from falconq_cluster.gateway.routes.base import Backend, Routes, check_token, ne
 from falconq_cluster.machine.commands.append import UNIQUE_KEY_CHARS_MAX
 from falconq_cluster.machine.format.records import UNIQUE_KEY, read_headers
 from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
-from falconq_cluster.machine.views.jobs import ORDER
+from falconq_cluster.machine.views.jobs import ENDED, ORDER
 from falconq_cluster.machine.views.message_states import DeliveryState, MessageState
 
 CANCELLED = "message cancelled"
@@ -444,6 +444,11 @@ class SingleMessageRoutes(Routes):
         changed = await self._service.change_message(asked)
         if usage is not None:
             usage.take(0, len(changed.message))
+        if changed.job.state.status in ENDED and not any(
+            request.caller.may(role, topic) for role in (Role.TRACK, Role.CONSUME)
+        ):
+            # A change that changes nothing succeeds even now, and its response would tell how the job has ended.
+            raise FalconQError("already_delivered", f"the job {message} of topic {topic!r} no longer waits")
         return _response(request, changed)
 
     async def _cancel(self, request: Request, topic: str, message: MessageId) -> Response:
