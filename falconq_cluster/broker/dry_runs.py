@@ -1,16 +1,19 @@
 """Works out what a change would do, without making it.
 
 A change of settings is applied by the machine's own operation to a copy of the topic's row, so no rule is repeated
-here. The counts of messages come from counters and from one lookup in each level. They are upper bounds, because a
-counter can include messages that were removed out of order.
+here. The counts of messages come from counters and from one lookup in each level, and those for a limit of bytes from
+the sizes of record batches. They are upper bounds, because a counter can include messages that were removed out of
+order, and a batch counts whole.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from heapq import merge
+from itertools import chain, islice
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,7 +31,7 @@ from falconq_cluster.machine.operations.retention import left_for, settled_by_al
 from falconq_cluster.machine.operations.topics import set_topic
 from falconq_cluster.machine.state.levels import LevelState
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState, add_topic
-from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
+from falconq_cluster.machine.stored_settings import DEAD_SUFFIX, DROP_LOWEST
 from falconq_cluster.machine.transaction import Transaction
 from falconq_cluster.storage.store import Reader
 
@@ -40,9 +43,20 @@ _CONSUMERS_READ_MAX = 16
 """The positions of this many consumers are read. With more, any message of the topic may be unfinished."""
 _CROWDED = 0.75
 """A topic that drops nothing removes finished messages beyond this share of its limits of size."""
+_BATCHES_READ_MAX = 100_000
+"""If this many record batches don't cover the excess of bytes, any message of the topic may be removed."""
+_BATCHES_PER_STEP, _PAGE_SIZE = 500, 32
 
 _Positions = Sequence[Sequence[int]]
 """For each partition and level, how many messages were ever appended before some offset."""
+
+
+class _Batch(NamedTuple):
+    """The retained part of a record batch. A full topic drops the one with the lowest `rank` first."""
+
+    rank: tuple[int, int]
+    message_count: int
+    size_bytes: int
 
 
 class _NoRows:
@@ -89,10 +103,12 @@ async def removal_by(engine: BrokerEngine, waits: AsyncEngine, changed: TopicSet
     after = add_topic(scratch_transaction(state.cluster.version).state, topic.name, topic.row())
     after.config = changed.config
     if keeps_unfinished(state, after):
-        unwanted_count = stored_count if retention.acked else max(old_count, _excess(topic, after, _CROWDED))
+        if retention.acked:
+            return Removal(messages=finished_count)
+        unwanted_count = max(old_count, await _excess(engine, waits, topic, after, _CROWDED))
         return Removal(messages=min(finished_count, unwanted_count))
 
-    excess_count = _excess(topic, after, 1)
+    excess_count = await _excess(engine, waits, topic, after, 1)
     is_known = 0 < len(topic.consumers) <= _CONSUMERS_READ_MAX
     old_unfinished = sum(_unfinished_before(topic, each, positions) for each in consumers) if is_known else old_count
     unfinished_count = min(max(min(old_unfinished, old_count), excess_count), stored_count - settled_by_all(topic))
@@ -106,12 +122,39 @@ async def skipped_by(engine: BrokerEngine, waits: AsyncEngine, request: SeekRequ
     return _unfinished_before(*known_consumer(engine.views(), request.topic, request.consumer), positions)
 
 
-def _excess(topic: TopicState, after: TopicState, share: float) -> int:
-    """Returns how many messages of average size lie beyond this share of the new limits of size."""
+async def _excess(engine: BrokerEngine, waits: AsyncEngine, topic: TopicState, after: TopicState, share: float) -> int:
+    """Returns how many messages lie beyond this share of the new limits of size."""
     retention, count = after.config.retention, topic.retained_count
-    by_count = count - share * retention.messages if retention.messages else 0
+    by_count = ceil(count - share * retention.messages) if retention.messages else 0
     over_bytes = topic.retained_bytes + topic.outcomes.size_bytes - share * retention.bytes if retention.bytes else 0
-    return min(ceil(max(by_count, count * over_bytes / max(topic.retained_bytes, 1), 0)), count)
+    if over_bytes <= 0:
+        return max(by_count, 0)
+    levels: list[Iterator[_Batch]] = []
+    for partition in topic.partitions:
+        for number, level in enumerate(partition.levels):
+            batches = _batches(engine, level, number, drops_lowest=after.config.overflow == DROP_LOWEST)
+            levels.append(chain(list(islice(batches, 1)), batches))  # The first read takes a seek, so do it here.
+        await waits.rest(0)
+    by_size = 0
+    for read_count, batch in enumerate(islice(merge(*levels, key=attrgetter("rank")), _BATCHES_READ_MAX), 1):
+        by_size, over_bytes = by_size + batch.message_count, over_bytes - batch.size_bytes
+        if over_bytes <= 0:
+            return min(max(by_count, by_size), count)
+        if read_count % _BATCHES_PER_STEP == 0:
+            await waits.rest(0)
+    return count
+
+
+def _batches(engine: BrokerEngine, level: LevelState, number: int, *, drops_lowest: bool) -> Iterator[_Batch]:
+    """Yields what the level retains, the oldest first. No scan of the store stays open between two batches."""
+    base = level.trimmed_base
+    while level.retained_count and (page := list(islice(level.batches(engine.machine.reader, base), _PAGE_SIZE))):
+        base = page[-1].end
+        for batch in page:
+            if not batch.is_gap and batch.end > level.trimmed_to:
+                rank = (number, batch.stamp_ms) if drops_lowest else (batch.stamp_ms, number)
+                message_count = batch.end - max(batch.base, level.trimmed_to)
+                yield _Batch(rank, message_count, batch.size - level.trimmed_size(batch))
 
 
 async def _positions(engine: BrokerEngine, waits: AsyncEngine, name: str, start: Start) -> _Positions:

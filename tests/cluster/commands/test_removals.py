@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from falconq_cluster.cli.dry_runs import dry_run
-from falconq_cluster.client import Client, ProblemError, Reject
+from falconq_cluster.client import Client, NewMessage, ProblemError, Reject
 from falconq_cluster.client.calls import consumers, topics
 from tests.cluster.support.processes import node_environment
 from tests.cluster.support.single import single_node
@@ -141,3 +141,17 @@ def test_the_dead_letter_topic_changes_only_while_it_has_no_dead_job_of_the_topi
     client.redrive("mails")
     wait_for("the job has returned", lambda: not client.topic("mails").dead_letter_count)
     assert client.put_topic("mails", {"deadLetterTopic": "other"}).settings["deadLetterTopic"] == "other"
+
+
+@pytest.mark.parametrize(("overflow", "removed"), [("drop-oldest", 301), ("drop-lowest", 1)])
+def test_a_dry_run_of_a_size_limit_counts_messages_by_their_own_sizes(client, overflow, removed):
+    client.put_topic(overflow, {"partitions": 1, "levels": ["low", "high"]})
+    for _ in range(100):
+        client.publish_batch(overflow, [NewMessage(1, priority="high")] * 3)
+    for _ in range(12):
+        client.publish(overflow, "x" * 100_000, priority="low")
+    settings = {"retention": {"bytes": 1_150_000}, "overflow": overflow}
+    planned = dry_run(client, topics.put_topic(overflow, settings))
+    assert planned["wouldRemove"] == {"messages": removed, "unfinished": removed}
+    client.put_topic(overflow, settings)
+    wait_for("they are removed", lambda: client.topic(overflow).stored_count == 312 - removed)
