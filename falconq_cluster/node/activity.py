@@ -547,7 +547,9 @@ class Sampler:
         if shown.room_wait is not None:
             consumer.longest.waited_ms = self._raft.elapsed_ms()
         has_reported, consumer.progress_count = state.progress_count != consumer.progress_count, state.progress_count
-        if settled > 0 or has_reported or shown.room_wait is not None or not shown.deliverable:
+        # A running job may be what holds the due ones back, so it must end or report even if none is deliverable.
+        has_work = shown.deliverable > 0 or (due_count > 0 and in_flight > 0)
+        if settled > 0 or has_reported or shown.room_wait is not None or not has_work:
             consumer.progress_ms = self._times[-1]
         elapsed_ms = self._raft.elapsed_ms()
         shown.has_pause = state.keys_paused_ms > elapsed_ms or state.pause_at(elapsed_ms) is not None

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
 from falconq_cluster.machine.commands.deliver import LeasePull, SettleKind
 from falconq_cluster.machine.commands.topics import ConfigureTopic
 from falconq_cluster.machine.later_settings import LaterTopicSettings
@@ -164,3 +165,13 @@ async def test_a_first_worker_inherits_the_history_of_its_backlog(queue):
     backlogs = [point["backlog"] for point in (await queue.get("activity?topic=t&consumer=c"))["history"]]
     assert backlogs[:8] == [0, 0, *[1000] * 6]
     assert (await queue.consumer("t"))["backlogRate"] == pytest.approx(-8, abs=0.5)
+
+
+@pytest.mark.parametrize(
+    ("job_s", "status"), [(lambda job: 999 if job == 10 else 1, STALLED), (always(80), CATCHING)], ids=["hung", "long"]
+)
+async def test_a_job_that_holds_back_the_others_stalls_the_queue_only_if_it_hangs(queue, job_s, status):
+    queue.put("t", 30)
+    queue.command(SetConsumer(0, "t", "c", ConsumerSettings(ordering=Ordering.PARTITION)))
+    samples = queue.play(History(200, always(0), since(0, 1), job_s, []))
+    assert {(each.status, each.is_behind) for each in samples[100:]} == {(status, status == STALLED)}
