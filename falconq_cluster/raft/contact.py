@@ -28,7 +28,7 @@ PROBE = PreVote(0, 0, 0, 0)
 CUT_OFF_PROBE = PreVote(0, 0, 1, 0)
 """The probe that a node sends once it has found that it is cut off."""
 ANSWERED, DECLINED = PreVoteReply(0, 0, granted=False), PreVoteReply(0, 0, granted=True)
-"""The replies to a probe. Earlier releases refuse it as a pre-vote, so a refusal is the ordinary answer."""
+"""The replies to a probe. The ordinary answer has the form of a refused pre-vote."""
 ANSWERS = frozenset((AppendReply, KeepaliveReply, Vote))
 
 

@@ -10,7 +10,7 @@ _END = "~([0-9]{1,18})"
 
 
 def token_pattern(position: str) -> str:
-    """Returns the pattern of a token for the OpenAPI document. Earlier releases have issued tokens without an end."""
+    """Returns the pattern of a token for the OpenAPI document. Its end is optional."""
     return f"^{position}$|^{position}{_END}$"
 
 
