@@ -386,6 +386,12 @@ OF_THE_NODE = (
     _steps("counted", [10, PULLED], "getFlowProgress"),
     _steps("retried", [10, PULLED], "retryFlow"),
     _steps("cancelled", [10, PULLED], "cancelFlow"),
+    Call(
+        "answerFlow",
+        body={"topic": "reviews", "answer": "x" * 16_000},
+        variables=lambda c: {"id": c.item},
+        prepare=_published(keepOutcomeMs=HOUR_MS),
+    ),
     Call("deleteTopic", "new", variables=_own("topic")),
     Call(f"{SQS}CreateQueue", body=lambda c: {"QueueName": f"queue-{c.number}"}),
     Call(f"{SQS}ListQueues", body={}),

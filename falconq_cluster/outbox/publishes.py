@@ -25,6 +25,7 @@ BAD_MESSAGE = (
     errors.BodyTooLarge,
     errors.KeyReused,
     errors.OffsetConflict,
+    errors.PreconditionFailed,
     errors.SequenceGap,
     errors.UnknownField,
     errors.UnknownPartition,

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Annotated, Any
 
 import msgspec
-from msgspec.structs import replace
 
 from falconq_cluster.auth.caller import Caller
 from falconq_cluster.broker.api.message import JobReport

@@ -95,6 +95,7 @@ PROBLEMS_OF_PUBLISHES = (
     "offset_conflict",
     "partitions_changed",
     "key_reused",
+    "precondition_failed",
     "dedupe_full",
     "delayed_full",
     "topic_full",

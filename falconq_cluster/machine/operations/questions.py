@@ -95,6 +95,22 @@ def _accept_early(tx: Transaction, first: JobRef, keep_ms: int) -> Refused | Non
     return None
 
 
+def awaits_answer(tx: Transaction, first: JobRef) -> bool:
+    """Whether one of the flow's first `QUESTIONS_MAX` questions is open."""
+    own, rows = tx.state.topics[first.topic], tx.key_store.rows
+    if life_of(tx, first) is None or state_of(tx, first).is_cancelled:
+        return False
+    start, stop = keys.job_range(keys.QUESTION, own.number, first.log_index, first.number)
+    for _ in range(QUESTIONS_MAX):
+        if (key := rows.first_key(start, stop)) is None or (value := rows.get(key)) is None:
+            break
+        row, start = decode_row(value, QuestionRow), key + b"\0"
+        topic = None if row.answer or row.step is None else topic_of(tx.state, row.step)
+        if topic and row.step and find_waiting(tx.last_key, topic, row.step.log_index, row.step.number):
+            return True
+    return False
+
+
 def refusal_of_question(tx: Transaction, first: JobRef, topic: str, name: str) -> Refused | None:
     """Returns why the flow can't ask this question, or None."""
     if (refusal := not_beside(tx.state, topic, first.topic)) is not None:

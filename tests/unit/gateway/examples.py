@@ -67,8 +67,8 @@ async def _prepare(rig: Rig, target: str, headers: dict[str, str]) -> None:
     if "/steps" in target:
         kept = await send("POST", f"{ORDERS}/messages", {"message": 1, "keepOutcomeMs": 60_000})
         job, steps = MessageId.of(kept["id"]), broker.steps
-        steps.look_up, steps.progress, steps.cancel, steps.dead = (
-            lambda request, ask=ask: ask(replace(request, job=replace(request.job, id=job)))
-            for ask in (steps.look_up, steps.progress, steps.cancel, steps.dead)
+        steps.look_up, steps.progress, steps.cancel, steps.dead, steps.answer = (
+            lambda request, *more, ask=ask: ask(replace(request, job=replace(request.job, id=job)), *more)
+            for ask in (steps.look_up, steps.progress, steps.cancel, steps.dead, steps.answer)
         )
     broker.end_waits()  # An event stream then ends after its first messages.

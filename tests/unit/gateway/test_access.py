@@ -30,7 +30,7 @@ async def test_without_a_valid_token_nothing_but_probes_and_the_contract_is_answ
 
 
 LET_IN = {"cancelFlow": ("manage",), "getTopic": ("metrics",)} | dict.fromkeys(
-    ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress"), ("track",)
+    ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress", "answerFlow"), ("track",)
 )
 """These roles are enough too, at least for some jobs."""
 

@@ -72,7 +72,7 @@ KEYED = {
 """What test_retries.py, test_forward.py and tests/cluster/guides/recipes.py repeat, and by what."""
 OF_SHARDS = ("/v1/shards", "/v1/families")
 """These routes need several shards; tests/cluster/shards/test_adding.py repeats them."""
-WITH_TIMERS = {("POST", f"/v1/topics/{{topic}}/messages/{{id}}/steps/{each}") for each in ("cancel", "retry")}
+WITH_TIMERS = {("POST", f"/v1/topics/{{topic}}/messages/{{id}}/steps/{each}") for each in ("cancel", "retry", "answer")}
 """These wait for the leader's upkeep, so tests/cluster/jobs/test_flows.py and tests/unit/jobs repeat them."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
 """What is leased is delivered again when its lease ends, not to a repeat."""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from falconq_cluster.client.errors import PreconditionFailed
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN, is_forgotten
 
@@ -45,6 +46,33 @@ def test_the_first_answer_counts_whether_or_not_the_question_was_asked(album, is
         ask(album, "")
     assert answers_seen(album) == [("", '{"by":"Zoë"}')]
     assert answer(album, {"by": "Zoë"}) == "ok"
+
+
+def publish_again(album, **options):
+    return album.client.publish(album.albums, "edited", unique_key="doc-7", keep_outcome_ms="1h", **options).id
+
+
+def test_a_key_keeps_naming_its_flow_until_the_open_question_is_answered(album, first):
+    ask(album, "")
+    assert (publish_again(album), album.client.pull(album.albums, "c")) == (first, [])
+    assert answer(album, True) == "ok"
+    assert publish_again(album) != first
+    assert answers_seen(album) == [("", "true")]
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+def test_a_job_with_a_question_or_an_answer_is_replaced_only_after_its_flow_was_cancelled(album, first, is_asked):
+    if is_asked:
+        ask(album, "")
+    else:
+        assert answer(album, True) == "ok"
+    with pytest.raises(PreconditionFailed, match="cancel that flow first"):
+        publish_again(album, if_waiting="replace")
+    album.cancel(first)
+    assert publish_again(album, if_waiting="replace") != first
+    ask(album, "")
+    assert answer(album, False) == "ok"
+    assert answers_seen(album) == [("", "false")]
 
 
 def test_each_name_has_its_own_answer_and_an_open_question_says_what_it_awaits(album, first):
@@ -127,6 +155,7 @@ def test_no_publisher_can_forge_an_answer(album):
         (["track:albums", "publish:albums.photos"], "ok"),
         (["track:albums*", "consume:albums*"], "forbidden"),
         (["publish:albums.photos"], "forbidden"),
+        (["publish:albums*"], "forbidden"),
     ],
 )
 def test_an_answer_needs_a_role_for_both_topics(album, roles, expected):

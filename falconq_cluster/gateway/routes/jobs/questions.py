@@ -42,8 +42,8 @@ ANSWER = HttpOperation(
     id="answerFlow",
     summary="Answer a question of a flow",
     tag="Messages",
-    role=Role.TRACK,
-    limited_roles=(Role.PUBLISH, Role.CONSUME),
+    role=Role.CONSUME,
+    limited_roles=(Role.TRACK,),
     text="The path names the flow's first job. The answer makes the question's step due, and is in its header "
     "`falconq-answer`. It may come before the question. The first answer counts, and repeating it succeeds. Any other "
     "gets `precondition_failed`, whose `details.reason` is `answered`, `timed_out`, `cancelled` or `ended`. A token "
