@@ -75,7 +75,8 @@ def frees_early_past_one_consumer() -> Patches:
 def frees_without_need() -> Patches:
     def has_size_limit(state: Any, topic: TopicState) -> bool:
         limits = topic.config.retention
-        return keeping.makes_room(state, topic) and bool(limits.messages or limits.bytes)
+        has_limit = keeping.makes_room(state, topic) and bool(limits.messages or limits.bytes)
+        return has_limit or keeping.is_crowded(state, topic)
 
     return [(owner, "is_crowded", has_size_limit) for owner in (retention, retention_scan)]
 

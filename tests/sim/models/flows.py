@@ -52,6 +52,7 @@ class Document:
     needs_success: bool = False
     deadline_ms: int | None = None
     """The due time of a final job of cluster version 13, for as long as it has one."""
+    is_waiting: bool = False
     is_released: bool = False
     is_finished: bool = False
     """Whether its final job has succeeded."""
@@ -87,7 +88,7 @@ class FlowsModel:
             if getattr(operation, "topic", "") in TOPICS and not isinstance(result, Refused):
                 self._follow_operation(operation, result, index, views)
         for document in self.documents.values():
-            if document.final_id and not document.is_released:
+            if document.is_waiting:
                 self._follow_final(document, operations, views)
             if document.cancelled and not document.is_stopped:
                 task = views.flow_task(task_key(views.state.topics[DOCUMENTS], document.cancelled))
@@ -138,6 +139,7 @@ class FlowsModel:
         if document.final_id:
             raise Violation(f"document {document.name} has a second final job")
         document.final_id, document.is_released = ids[len(steps)], operation.is_only_final
+        document.is_waiting = not operation.is_only_final
         document.needs_success = isinstance(operation, ForwardFlow) and not operation.despite_failures
         if views.version < FLOW_LIVES_VERSION:
             document.deadline_ms = _look_up(views, FINALS, document.final_id).together.due_ms
@@ -151,8 +153,12 @@ class FlowsModel:
                 due_ms = _look_up(views, FINALS, document.final_id).together.due_ms
                 document.deadline_ms = due_ms if task is None or task.needs_success is None else None
             return
-        document.is_released = True
+        job = _look_up(views, FINALS, document.final_id)
+        document.is_waiting, document.is_released = False, job is not None and job.together.status != "cancelled"
         if document.cancelled:
+            return
+        if not document.is_released:  # The leader cancels a blocked final job once its flow is forgotten.
+            self.check_blocked(name)
             return
         if not any(isinstance(each, AdvanceFlows) for each in operations):
             if document.deadline_ms is None or document.deadline_ms > views.jobs(0).machine.log_time_ms:
@@ -198,7 +204,7 @@ class FlowsModel:
             self._letters.add(letter.id)
 
     def check_blocked(self, name: str) -> None:
-        """Requires a reason why the document's final job was blocked when nothing else was left to run."""
+        """Requires a reason why the document's final job has been blocked for good."""
         document = self.documents[name]
         may_have_failed = document.is_purged or document.is_sought or document.may_expire
         if not document.needs_success or (self.has_succeeded(name) and not may_have_failed):

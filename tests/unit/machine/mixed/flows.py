@@ -110,6 +110,7 @@ class Flows:
                 step.flow = first
             self._step_counts[first] += len(own)
             if tx.keeps_flows:
+                end.has_opened_flow = all(step.flow is first for step in end.later)
                 self._hold(tx, operation, job, [step for step in end.later if step.flow is first])
             if has_final:
                 first.flow_keep_ms = first.flow_keep_ms or min(first.keep_ms, job.keep_ms)
@@ -314,6 +315,11 @@ class Flows:
             yield step.message
         for name, consumer in step.topic.consumers.items():
             if index_of(consumer.state.number) >= step.message.id[0]:
+                # The leader may miss that this consumer runs the job, but not that it has forwarded.
+                end = step.ends.get(name)
+                is_seen = end is not None and end.status == "acked" and end.has_opened_flow and not is_cancelled
+                for later in end.later if is_seen and self.is_known(tx, first) else ():
+                    yield from self._pending(tx, later, first, is_replaced=is_replaced)
                 continue
             job = step
             while (end := job.ends.get(name)) and end.copy is not None and self.is_known(tx, first):

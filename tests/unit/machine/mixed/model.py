@@ -577,6 +577,7 @@ class Model:
         jobs = {place: topic.jobs[each.id] for place, each in held.items() if not each.is_gone}
         names = getattr(operation, "questions", ())
         has_final = getattr(operation, "final", None) or getattr(operation, "is_only_final", False)
+        assert 0 in jobs or not (names or has_final), f"{held[0]} is gone, and has begun a flow"
         if tx.keeps_flows and (names or has_final) and not jobs[0].keep_ms:
             jobs[0].keep_ms, jobs[0].is_kept_late = KEEP_FLOW_MS, True
         kept = {place: job for place, job in jobs.items() if job.keep_ms and tx.keeps_facts}

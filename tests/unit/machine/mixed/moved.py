@@ -26,6 +26,7 @@ from falconq_cluster.machine.commands.topics import (
     NeedRoom,
     RemoveSettled,
 )
+from falconq_cluster.machine.delivery import flow_lives
 from falconq_cluster.machine.format import keys, sqs_messages
 from falconq_cluster.machine.format.pairs import name_of
 from falconq_cluster.machine.limits import MachineLimits
@@ -56,6 +57,7 @@ _UPKEEP = (
     RewindSchedules,
     AdvanceFlows,
 )
+ERASURES_MAX = 50
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 _OF_SHARDS = {
     *(keys.META, keys.CLUSTER, keys.ORIGIN, keys.TOKEN, keys.DIRECTORY, keys.DIRECTORY_COPY),
@@ -136,6 +138,8 @@ class MovedRun(Run):
             patch.object(imports, "PRELOADED_ROWS_MAX", (8, 2_000)[self.seed % 2]),
             patch.object(imports, "DISCARDED_MAX", self.workload.pick(1, 200)),
             patch.object(sqs_messages, "message_id", in_any_shard),
+            # The shards' clocks differ, so rounding would let the twins forget a flow at different moments.
+            patch.object(flow_lives, "_next_multiple", lambda time_ms, period_ms: time_ms + max(period_ms, 1)),
         ):
             super().run()
         self.replicas.effects += self.pair.effects
@@ -244,6 +248,14 @@ class MovedRun(Run):
 
 class MovedFlowRun(MovedRun, FlowRun):
     """A `FlowRun` whose families keep moving, with their open flows and questions."""
+
+    def _apply(self, *operations, **header):
+        """Finishes each erasure, which ends purged jobs. A shard's copies that were moved away take turns with it."""
+        results = super()._apply(*operations, **header)
+        for _ in range(ERASURES_MAX if operations == (EraseDeleted(),) else 0):
+            if self.node.machine.state.deletions or self.pair.home.machine.state.deletions:
+                super()._apply(EraseDeleted())
+        return results
 
 
 def _raises(node):

@@ -55,6 +55,8 @@ class End:
     """Its own steps in the order of the forward, and then its final job."""
     keep_ms: int = 0
     """For how long its result, or its redriven copy, is kept. Another consumer's final job does not prolong that."""
+    has_opened_flow: bool = False
+    """Whether its later steps have joined its flow, from cluster version 14 on."""
     is_replayed: bool = False
     """Whether the consumer has received the message again since, or is owed an edit of it."""
 

@@ -49,6 +49,8 @@ KEEP_MS, WINDOW_MS, WEEK_MS = 2000, 1000, 7 * 86_400_000
 FAN_OUT_MAX = 3
 PAUSED_ROUNDS = 8
 """Publishers go on for this long beside a paused key, so that the other keys can go far beyond the limits."""
+HELD_BYTES_MAX = 4 * OUTCOME_BYTES
+"""A failed flow holds this much of each job: its outcome, and its result or the ids of its steps."""
 HISTORY_BYTES_MAX = HISTORY_BYTES + 50
 
 
@@ -108,6 +110,8 @@ class Pipeline:
         self.random = random.Random(f"pipeline {run.seed}")
         self.counts = Counter()
         """How often a publish was refused, a forward waited, and an operator had to step in."""
+        self._firsts, self._flows, self._failed_firsts = {}, {}, set()
+        """The first job of each step, the stage of each job by its first one, and the first jobs of failed flows."""
         pick = self.pick
         self.stages = [
             Stage(
@@ -128,10 +132,6 @@ class Pipeline:
         self.paused = pick(None, None, pick(*self.stages))
         """The stage in which the first of the keys is paused."""
         self.keys = [f"key{number}" for number in range(pick(2, 30))] if self.paused else [None]
-
-    @property
-    def _has_flows(self):
-        return any(stage.keep_ms and not stage.publishes for stage in self.stages)
 
     def pick(self, *choices):
         return self.random.choice(choices)
@@ -239,6 +239,7 @@ class Pipeline:
             if self.random.random() < stage.failure_rate:
                 items.append(SettleItem(SettleKind.REJECT, *lease, reason="bad"))
                 stage.failed_count, stage.letter_count = stage.failed_count + 1, stage.letter_count + 1
+                self._failed_firsts.add(self._firsts.get(record, record))
             elif hops:
                 target = self.pick(*stage.targets)
                 stage.held.append(Held(lease, record, self._batch(target, self.pick(1, stage.fan_out), 0), hops - 1))
@@ -276,6 +277,10 @@ class Pipeline:
         if stage.publishes:
             ack = SettleJobs(0, stage.name, CONSUMER, [SettleItem(SettleKind.ACK, *held.lease)], [b""], {})
             assert not self._commit(ack)[0].failed
+        elif stage.keep_ms or held.record in self._firsts:
+            first, records = self._firsts.get(held.record, held.record), held.forward.parts[0].records
+            self._firsts |= {records[start : start + JOB_BYTES]: first for start in range(0, len(records), JOB_BYTES)}
+            self._flows.setdefault(first, [stage.name]).extend([held.forward.topic] * held.count)
         stage.held.remove(held)
         del stage.unfinished[held.record]
         self._accepted(self._stage(held.forward.topic), held.forward, held.hops)
@@ -353,19 +358,20 @@ class Pipeline:
     def _check_end(self):
         # An outcome's time begins when its message has been removed and its flow is over. The timers of a flow that has
         # lasted for a week are set for days.
-        for passed_ms in (KEEP_MS, KEEP_MS, KEEP_MS, WEEK_MS if self._has_flows else 0):
+        for passed_ms in (KEEP_MS, KEEP_MS, KEEP_MS, WEEK_MS if self._flows else 0):
             self._upkeep(passed_ms, is_thorough=True)
-        has_failed_flows = self._has_flows and any(stage.failed_count for stage in self.stages)
+        held = Counter(name for first in self._failed_firsts for name in self._flows.get(first, ()))
         for stage in self.stages:
             topic = self.state.topics[stage.name]
             failed_count = topic.consumers[CONSUMER].failed_count if topic.consumers else 0
             assert failed_count == stage.failed_count, f"sound jobs of {stage} have failed"
             own_bytes = stage.failed_count * (OUTCOME_BYTES + HISTORY_BYTES_MAX)
-            assert topic.stored_bytes <= own_bytes or has_failed_flows, f"finished jobs of {stage} still take room"
+            own_bytes += held[stage.name] * HELD_BYTES_MAX
+            assert topic.stored_bytes <= own_bytes, f"finished jobs of {stage} still take room"
         if dead := [stage for stage in self.stages if stage.failed_count]:
             for stage in dead:
                 self._delete_letters(stage)
-            for _ in range(6 if has_failed_flows else 2):
+            for _ in range(6 if held else 2):
                 self._upkeep(86_400_000, is_thorough=True)
         assert not any(topic.stored_bytes for topic in self.state.topics.values()), "not all room has returned"
         assert (problems := problems_of(self.node)) == [], problems
