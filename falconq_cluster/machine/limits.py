@@ -50,7 +50,7 @@ class MachineLimits:
     Each costs as much as ten keys.
     """
     blocked_max: int = 100
-    """Messages that one entry blocks for ordering, before cluster version 8: a key each (P12)."""
+    """Keys that one entry writes for the consumers that block or hold a message (P12)."""
     index_reads_max: int = 5_000
     """Messages whose keys one entry reads to fill key queues, beside those that it appends.
 

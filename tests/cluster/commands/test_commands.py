@@ -389,7 +389,7 @@ def test_a_consumer_that_nacks_everything_is_shown_with_its_status_rate_and_erro
     assert rows("consumer list payments")[1].startswith("charge 0 0 8 failing ")
     frame = rows("top --once")
     worst = frame[frame.index("consumer status backlog in flight oldest failed/s last error") + 1]
-    assert re.fullmatch(r"payments/charge failing \d+ 0 \d+ m?s [\d.]+ card\\ndeclined", worst)
+    assert re.fullmatch(r"payments/charge failing \d+ 0 [\d.]+m?s [\d.]+ card\\ndeclined", worst)
     monkeypatch.setattr(dead_letters, "terminal_width", lambda: 80)
     assert rows("dlq list payments")[2::2] == [f"failed 2 times: {error}", r"rejected: card\ndeclined"]
 

@@ -172,9 +172,9 @@ async def test_one_wrong_record_refuses_the_batch(name: str) -> None:
 
 
 async def test_too_many_headers_are_refused_before_they_are_decoded() -> None:
-    unreadable = b"{" + b'"a":"b",' * 65 + b"}"
+    unreadable = b"{" + b'"a":"b",' * 100 + b"}"
     error = await Http().refusal(Sent("POST", BATCH, pack_record(b"1", None, unreadable), SENDS))
-    assert "65 names" in error.message
+    assert "100 names" in error.message
 
 
 async def test_what_does_not_go_with_the_form_is_refused() -> None:

@@ -15,7 +15,7 @@ from tests.unit.gateway.rig import Rig, ask
 ONE = "/v1/topics/orders/messages/9.0"
 NOTHING = ("endedAt", "nextTryAt", "error", "traceback", "reason", "startedAt", "runningMs", "worker", "deadLetter")
 WAITING = dict.fromkeys((*NOTHING, "resultError", "durationMs", "earlierError", "forwarded", "finalJob"))
-WAITING |= dict.fromkeys(("pause", "postponedFor", "replacedBy"))
+WAITING |= dict.fromkeys(("pause", "postponedFor", "replacedBy", "awaits", "question"))
 WAITING |= {"abandoned": False, "cancelRequested": False}
 WAITING |= {"status": "waiting", "ended": False, "tries": 0, "leaseExpired": False, "redrives": 0, "currentId": ANY}
 RUNNING = WAITING | {"status": "running", "tries": 2, "startedAt": TIME, "runningMs": 0}

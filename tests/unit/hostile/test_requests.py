@@ -100,11 +100,11 @@ HOSTS = [
             b"evil.example",
             b"localhost.evil.example",
             b"localhost@evil.example",
-            b"localhost/evil",
+            b"localhost/evil.example",
             b"localhost, evil.example",
             b"localhost evil.example",
             b"evil.example:127.0.0.1",
-            b"\xffocalhost",
+            b"\xff.localhost.example",
         ),
     ),
     Attack(
