@@ -406,8 +406,9 @@ class Outcomes:
             allowed -= {"unknown"}
         if not job.keep_ms or job.is_kept_late:
             allowed |= self._without_outcome(job, name, now_ms, elapsed_ms)
-        if job.is_kept_late and "unknown" in allowed and end is not None and not end.keep_ms:
-            allowed |= {"skipped"}  # Nothing was stored of an end that a seek has hidden since.
+        if job.is_kept_late and "unknown" in allowed and (own := job.ends.get(name)) and not own.keep_ms:
+            # Nothing was stored of an earlier end that a seek has hidden, or of what has followed a redrive.
+            allowed |= {"skipped", own.status}
         copies = [each.copy for each in job.deaths.values() if each.copy and not each.copy.message.only_for]
         gone = [each.copy for each in job.deaths.values() if each.copy and each.copy.removal]
         if gone and "skipped" in allowed and not job.keep_ms:
