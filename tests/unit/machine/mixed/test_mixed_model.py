@@ -321,7 +321,7 @@ def test_the_model_notices_a_missing_part_of_the_rules_of_flows(guard, finding):
 def test_the_model_notices_a_deadline_that_outlasts_the_upgrade(monkeypatch):
     monkeypatch.setattr(flows, "NEVER_MS", 1000)
     with pytest.raises(AssertionError, match="is stored as"):
-        list(map(UpgradedFlowRun.run, map(UpgradedFlowRun, range(14, 400, 10))))
+        list(map(UpgradedFlowRun.run, map(UpgradedFlowRun, range(124, 600, 10))))
 
 
 @pytest.mark.slow
@@ -330,8 +330,8 @@ def test_the_model_notices_a_deadline_that_outlasts_the_upgrade(monkeypatch):
     ("guard", "verdict", "seed", "finding"),
     [
         ("operations.leases.outdated._in_cancelled_flows", (), 24, "after the cancellation of its flow"),
-        ("operations.forgetting.in_open_flows", (0, 0), 124, "with the result None"),
-        ("delivery.outcomes.is_awaited", False, 44, "with the result None"),
+        ("operations.forgetting.in_open_flows", (0, 0), 304, "with the result None"),
+        ("delivery.outcomes.is_awaited", False, 74, "with the result None"),
     ],
 )
 def test_the_model_notices_a_flow_that_loses_a_result_or_its_cancellation(
