@@ -29,7 +29,7 @@ class NewFirstJob(NamedTuple):
     @classmethod
     def at(cls, tx: Transaction, topic: TopicState, partition: int, offset: int) -> NewFirstJob | None:
         """Returns None if the message has left its topic, as after a purge."""
-        if (found := stored_at(tx, topic.partitions[partition], offset)) is None:
+        if (found := stored_at(tx, topic.partitions[partition], offset)) is None or found.batch.is_cancelled:
             return None
         message = Mover(tx).read(found.partition.levels[found.level], found.batch.base, offset)
         position = partition, found.level, offset, found.batch.only_for

@@ -80,6 +80,11 @@ def test_the_removal_of_settled_messages_ends_in_a_batch_that_is_partly_trimmed(
 
 
 @pytest.mark.slow
+def test_a_leased_dead_letter_that_was_deleted_begins_no_flow():
+    FlowRun(664).run()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 1828323774), (UniqueRun, 1828323898), (UniqueRun, 1828323978)])
 @pytest.mark.usefixtures("version_13")
 def test_a_unique_job_is_followed_beyond_a_deleted_consumer_or_topic_and_through_a_move_task(kind, seed):
