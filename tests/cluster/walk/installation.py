@@ -175,9 +175,9 @@ class Installation:
         self.declare_tokens(source)
 
     def declare_tokens(self, source=ROOT):
-        """Runs the page's commands for tokens and topics, with the script of the release in `source`."""
+        """Runs the page's commands for tokens and topics, with the script and `falconq` of the release in `source`."""
         shutil.copy(source / "deploy/production/tokens.sh", self.files)
-        self.run(block(page("production.md"), "./tokens.sh"))
+        self.run(f"export PYTHONPATH={source}\n" + block(page("production.md"), "./tokens.sh"))
 
     def get(self, machine, path):
         """Requests the path with the token `metrics`, if it exists yet, until the node responds with success."""
