@@ -86,6 +86,12 @@ _LATER = (
         "With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.",
     ),
     _Later(
+        "batch_size",
+        int,
+        "Above 1, a pull takes up to this many messages of one key, which count once toward `rate`, `ratePerKey` and "
+        "`maxInFlightPerKey`; 1 by default.",
+    ),
+    _Later(
         "rate", RateBody | None, "Limit of all its deliveries; null, the default, means none.", _read_rate, _show_rate
     ),
     _Later(

@@ -82,6 +82,7 @@ from falconq_cluster.machine.commands.flows import (
     ForwardSteps,
 )
 from falconq_cluster.machine.commands.imports import ImportOperation
+from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.commands.schedules import RewindSchedules, RunDueSchedules, ScheduleOperation, ScheduleSet
 from falconq_cluster.machine.commands.sqs import SqsOperation
 from falconq_cluster.machine.commands.topics import (
@@ -137,6 +138,7 @@ ClientOperation = (
     | ForwardSteps
     | ForwardFlow
     | CancelFlow
+    | LimitKey
     | AnswerFlow
     | RetryJobs
     | GiveUpJobs

@@ -8,6 +8,8 @@ So a turn reads and writes one row, however many keys and messages wait.
 Rules (P16):
 - A queue is *parked*, outside the ring, while its key may not have another message in flight. A message of that key
   that leaves flight puts it back at the ring's end.
+- A limit counts an unordered key's messages in memory, which are running or were just released. One that waits for its
+  retry has no place, and needs a free one when it is due. With `batchSize`, the messages of one pull share a place.
 - A queue of an ordered key is also parked while the key has a more urgent one.
 - All queues of a key that has used up its delivery rate are parked until its timer (machine/delivery/rates.py).
 - Due retries wait in a second queue of their key, and share the turns of the first (machine/delivery/retry_index.py).
@@ -22,10 +24,12 @@ from hashlib import blake2b
 from operator import attrgetter
 
 from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.delivery.key_limits import key_limit
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.machine.format.rows import RUN, DueRetry, KeyIndex, KeyQueue, RetryTallyRow, Ring, decode_row
 from falconq_cluster.machine.state.key_store import RETRY_LEVELS, KeyEntry, KeyStore
+from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.machine.state.state import ConsumerState, TopicState
 
 NO_KEY = b"\xff" * KEY_HASH_BYTES
@@ -50,11 +54,12 @@ def partition_hash(partition: int) -> bytes:
 class KeyQueues:
     """Reads and changes the key queues of one consumer. The caller marks the consumer's row as changed."""
 
-    __slots__ = ("_consumer", "_owner", "_store", "_topic", "index")
+    __slots__ = ("_consumer", "_limits", "_owner", "_store", "_topic", "index")
 
     def __init__(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, index: KeyIndex) -> None:
         self._store, self._consumer, self.index = store, consumer, index
-        self._topic = topic.number
+        self._topic = topic
+        self._limits: dict[bytes, int] = {}
         self._owner = keys.owner(topic.number, index.number)
 
     def entry(self, key: bytes) -> KeyEntry:
@@ -65,15 +70,59 @@ class KeyQueues:
 
     def turn_count(self, key: bytes) -> int:
         """Returns the most messages that the key delivers in one turn."""
-        return self._consumer.messages_per_key if self.is_ordered(key) else 1
+        return self._consumer.messages_per_key if self.is_ordered(key) else self._consumer.batch_size
 
     def unsettled_count(self, key: bytes) -> int:
         """Returns the number of delivered and unsettled messages of a key that is ordered or has a limit."""
         consumer = self._consumer
         count = len(consumer.in_flight.holders.of(key))
-        name = keys.retry_tally_key(self._topic, consumer.number, key) if consumer.retries else None
+        name = keys.retry_tally_key(self._topic.number, consumer.number, key) if consumer.retries else None
         tally = None if name is None else self._store.rows.get(name)
         return count if tally is None else count + decode_row(tally, RetryTallyRow).count
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether any key may have a limit. All keys' running messages are then counted, since any can get one."""
+        return self.index.in_flight_max > 0 or self._topic.key_limit_count > 0
+
+    def limit_of(self, key: bytes) -> int:
+        """Returns the most messages or batches that the key may have in flight, or 0 if it has no limit."""
+        if not self._topic.key_limit_count:
+            return self.index.in_flight_max
+        if key not in self._limits:
+            self._limits[key] = key_limit(self._store.rows, self._topic, key).in_flight_max or self.index.in_flight_max
+        return self._limits[key]
+
+    def used_count(self, key: bytes) -> int:
+        """Returns how much of its limit the key uses."""
+        consumer = self._consumer
+        if not consumer.counts_running or self.is_ordered(key):
+            return self.unsettled_count(key)
+        if consumer.batch_size == 1:
+            return len(consumer.in_flight.holders.of(key))
+        return len({None if held is None else held.row.nonce for held in self._holders(key)})
+
+    def _holders(self, key: bytes) -> Iterator[InFlightMessage | None]:
+        """Yields the key's messages in memory, and None for each that the present pull has taken."""
+        in_flight = self._consumer.in_flight
+        return (in_flight.get(partition, offset) for _, partition, offset in in_flight.holders.of(key))
+
+    def may_retry(self, key: bytes) -> bool:
+        """Whether the key's limit leaves a place for a due retry. That of an ordered key has kept its place."""
+        limit = self.limit_of(key) if self._consumer.counts_running and not self.is_ordered(key) else 0
+        return not limit or self.used_count(key) < limit
+
+    def may_return(self, key: bytes) -> bool:
+        """Whether a message in memory, such as a released one, may run again.
+
+        It may not if the key's limit was lowered since, or if the rest of its batch is running again without it.
+        """
+        consumer = self._consumer
+        limit = self.limit_of(key) if consumer.counts_running and not self.is_ordered(key) else 0
+        if not limit or len(consumer.in_flight.holders.of(key)) < limit:
+            return True
+        running = [held for held in self._holders(key) if held is None or held.phase is Phase.LEASED]
+        return len(running if consumer.batch_size == 1 else {held and held.row.nonce for held in running}) < limit
 
     def may_deliver(self, entry: KeyEntry, queue: KeyQueue) -> bool:
         """Whether the key should take turns in this queue's level.
@@ -81,16 +130,17 @@ class KeyQueues:
         It should if it is not throttled, and has a due retry or a new message that it may put in flight.
         """
         if entry.retries and entry.retry_queue(queue.level) is not None:
-            return not entry.is_throttled
+            return not entry.is_throttled and self.may_retry(entry.key)
         return queue.count > 0 and self.room(entry, queue) > 0
 
     def room(self, entry: KeyEntry, queue: KeyQueue) -> int:
         """Returns how many new messages the queue may put in flight now."""
-        limit, in_flight = self.index.in_flight_max, self._consumer.in_flight
         if entry.is_throttled:
             return 0
+        limit = self.limit_of(entry.key) if self._topic.key_limit_count else self.index.in_flight_max
+        in_flight = self._consumer.in_flight
         if not self.is_ordered(entry.key):
-            return max(limit - self.unsettled_count(entry.key), 0) if limit else UNLIMITED
+            return max(limit - self.used_count(entry.key), 0) * self._consumer.batch_size if limit else UNLIMITED
         if queue is not entry.queues[-1] or not queue.count or self.unsettled_count(entry.key):
             return 0
         if entry.key in in_flight.order_keys_before_v8:
@@ -119,7 +169,7 @@ class KeyQueues:
         if retries is None:
             insort(entry.retries, retries := KeyQueue(level + RETRY_LEVELS, 0, b""), key=_LEVEL)
         self._add_runs(entry, retries, RUN.pack(due[1], due[2], 0, 1, 0, 0, due[0], 0), 1)
-        if not (queue := self._queue(entry, level)).next_key and not entry.is_throttled:
+        if not (queue := self._queue(entry, level)).next_key and self.may_deliver(entry, queue):
             self._link(entry, queue)
 
     def remove_retry(self, entry: KeyEntry, retries: KeyQueue) -> None:

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from falconq_cluster.machine.format import flow_rows, job_rows, rows
+from falconq_cluster.machine.format.key_limit_rows import KeyLimitRow
 from falconq_cluster.machine.format.rows import DueRetry, ExpiringRetry, Timer
 from falconq_cluster.machine.format.tables import Owner, Room, Size, Table, new_table, whole_pair
 
@@ -230,6 +231,7 @@ QUESTION = _table(
 """The key has the id of the flow's first job, and then the step's topic and the question's name."""
 SCHEDULE = _table(0x50, "schedule", Owner.TOPIC, "name", rows.ScheduleRow, since=9, room=Room.OVERHEAD)
 SCHEDULE_MESSAGE = _table(0x51, "message of a schedule", Owner.TOPIC, "name", since=9, room=Room.OVERHEAD)
+KEY_LIMIT = _table(0x52, "limits of a key", Owner.TOPIC, "key_hash", KeyLimitRow, since=14, room=Room.OVERHEAD)
 DEDUPE = _table(
     0x60,
     "deduplicated append",
@@ -254,6 +256,7 @@ KEY_HASH_BYTES = 8
 TAKEN_PAGE_BITS = 2048
 
 _TOPIC_PART = TABLES[PARTITION].layout
+_TOPIC_KEY = struct.Struct(">cQ")
 _TOPIC_AND_NUMBER = struct.Struct(">QQ")
 _DEDUPED = struct.Struct(">cQQ?")
 _CURSOR = TABLES[CURSOR].layout
@@ -398,6 +401,10 @@ def counted_bytes(key: bytes, value: bytes | None) -> int:
 def prefix_end(prefix: bytes) -> bytes:
     """The first key after all keys with this prefix. The prefix's last byte must be below ff."""
     return prefix[:-1] + bytes((prefix[-1] + 1,))
+
+
+def key_limit_key(topic: int, key: bytes) -> bytes:
+    return _TOPIC_KEY.pack(KEY_LIMIT, topic) + key
 
 
 def origin_key(node: str) -> bytes:

@@ -432,6 +432,10 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """
     drops_by_choice: bool = False
     """Whether its overflow drops messages and was set in cluster version 14 or later, so that it is no old default."""
+    key_limit_count: int = 0
+    """The number of its `KeyLimitRow`s."""
+    key_rate_count: int = 0
+    """The number of those that have a rate."""
 
     def is_awaited(self, elapsed_ms: int) -> bool:
         """Whether an open flow may need one of its jobs in order to end."""
@@ -784,6 +788,15 @@ class ConsumerRow(Row, frozen=False):  # type: ignore[misc]
     """Whether the queues of its partition keys may still list messages that were cancelled for this consumer."""
     expires_by_choice: bool = False
     """Whether it was given an expiry in cluster version 14 or later, so that a week is not the old default."""
+    counts_running: bool = False
+    """Whether the limit of an unordered key leaves out its retries, as it does from cluster version 14 on.
+
+    It is set once a key has a limit.
+    """
+
+    @property
+    def batch_size(self) -> int:
+        return self.later.batch_size or 1
 
     @property
     def later_settings(self) -> LaterConsumerSettings:

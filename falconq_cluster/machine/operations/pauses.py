@@ -18,7 +18,7 @@ from falconq_cluster.machine.delivery.key_queues import key_hash
 from falconq_cluster.machine.delivery.rates import KeyRates, key_usage, set_pause
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import batch_records
-from falconq_cluster.machine.format.rows import DeliveryLimits, Pause
+from falconq_cluster.machine.format.rows import Pause
 from falconq_cluster.machine.operations.delayed.waiting import return_ms_max
 from falconq_cluster.machine.operations.homes import misplaced
 from falconq_cluster.machine.room.paused_backlog import PAUSED_KEY
@@ -122,5 +122,4 @@ def _pause(
     if key is None:
         set_pause(tx, topic, consumer, pause)
     else:
-        consumer.rates = consumer.rates or DeliveryLimits()
         KeyRates(tx, topic, consumer).set_pause(name, pause)

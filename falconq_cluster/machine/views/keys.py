@@ -15,10 +15,12 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
+from falconq_cluster.machine.delivery.key_limits import key_limit
 from falconq_cluster.machine.delivery.key_queues import NO_KEY, KeyQueues, key_hash, partition_hash
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.key_limit_rows import NO_KEY_LIMIT, KeyLimitRow
 from falconq_cluster.machine.format.records import batch_records
-from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue
+from falconq_cluster.machine.format.rows import RUN, KeyIndex, KeyQueue, decode_row
 from falconq_cluster.machine.state.key_store import KeyEntry, KeyStore
 from falconq_cluster.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.machine.views.pauses import PauseView, PauseViews
@@ -47,9 +49,9 @@ class KeyView(msgspec.Struct, frozen=True, gc=False):
     """The partition of its newest message."""
     waiting_count: int
     in_flight_count: int | None
-    """The key's unsettled messages.
+    """What counts toward the key's limit: its running messages or batches, or all unsettled ones if it is ordered.
 
-    They are counted only if the key is ordered or has a limit; otherwise this is None.
+    It is None unless the key is ordered, or some key has a limit.
     """
     waits_for: KeyWaitsFor
     oldest_ms: int
@@ -57,6 +59,7 @@ class KeyView(msgspec.Struct, frozen=True, gc=False):
     retrying_count: int = 0
     postponed_count: int = 0
     pause: PauseView | None = None
+    own_limit: KeyLimitRow = NO_KEY_LIMIT
 
     @property
     def backlog(self) -> int:
@@ -86,7 +89,8 @@ def deliverable_count(
     """
     key_count = sum(ring.count for ring in index.rings[level_min:])
     if index.ordering is Ordering.NONE:
-        count = key_count * (index.in_flight_max or index.count)
+        limit = 0 if topic.key_limit_count else index.in_flight_max * consumer.batch_size
+        count = key_count * (limit or index.count)
     else:
         count = key_count * consumer.messages_per_key
     if index.ordering is Ordering.KEY and key_count:
@@ -166,6 +170,22 @@ def with_returned(
     return replace(view, keys=nlargest(limit, by_name.values(), key=lambda key: key.backlog))
 
 
+def with_own_limits(view: KeysView, reader: Reader, topic: TopicState) -> KeysView:
+    rows = KeyStore(reader).rows
+    shown = [
+        each if each.key is None else replace(each, own_limit=key_limit(rows, topic, key_hash(each.key.encode())))
+        for each in view.keys
+    ]
+    return replace(view, keys=shown)
+
+
+def key_limits(reader: Reader, topic: TopicState, after: bytes, count: int) -> list[tuple[bytes, KeyLimitRow]]:
+    """Returns the limits of up to `count` keys, each with its hash, in the order of the hashes after this one."""
+    start, stop = keys.topic_range(keys.KEY_LIMIT, topic.number)
+    pairs = islice(reader.scan(start + after + b"\0" if after else start, stop), count)
+    return [(key[len(start) :], decode_row(value, KeyLimitRow)) for key, value in pairs]
+
+
 def with_pauses(view: KeysView, pauses: PauseViews, topic: TopicState, consumer: ConsumerState, limit: int) -> KeysView:
     paused, is_whole = pauses.of_keys(topic, consumer)
     found = ((each, pauses.of_key(topic, consumer, each.key)) for each in view.keys)
@@ -178,8 +198,8 @@ def _key_view(reader: Reader, topic: TopicState, queues: KeyQueues, entry: KeyEn
 
     The queues hold only the key's hash, so its name must be read from a message.
     """
-    is_counted = queues.is_ordered(entry.key) or queues.index.in_flight_max > 0
-    in_flight_count = queues.unsettled_count(entry.key) if is_counted else None
+    is_counted = queues.is_ordered(entry.key) or queues.has_limits
+    in_flight_count = queues.used_count(entry.key) if is_counted else None
     oldest_ms = min(RUN.unpack_from(queue.head)[-2] for queue in entry.queues if queue.count)
     for queue in entry.queues:
         for partition, first, _, count, *_ in reversed(list(RUN.iter_unpack(queue.head + queue.tail))):

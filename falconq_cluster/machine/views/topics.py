@@ -259,12 +259,13 @@ class Views(StoredMessages):
         due_count = 0 if return_ms is None or return_ms > elapsed_ms else 1
         ready_count = _ready_count(topic, state, level_min)
         room = in_flight_max_of(topic, state) - in_flight.leased_count
-        if (rates := state.rates) is None:
+        if state.rates is None and not state.counts_running:
             return min(fresh_count + ready_count + due_count, max(room, due_count))
-        if rates.next_unthrottle is not None and rates.next_unthrottle[0] <= elapsed_ms:
+        unthrottle = None if state.rates is None else state.rates.next_unthrottle
+        if unthrottle is not None and unthrottle[0] <= elapsed_ms:
             fresh_count = max(fresh_count, sum(self.pending(name, consumer)), 1)
-        elif rates.next_unthrottle is not None and index and not any(ring.count for ring in index.rings[level_min:]):
-            # No key has a turn, so the due retries in key queues are all throttled. Count only the others.
+        elif index and not any(ring.count for ring in index.rings[level_min:]):
+            # No key has a turn, so the due retries in key queues all wait for a rate or a place. Count only the others.
             ready_count = sum(map(in_flight.ready_count, range(level_min, len(topic.config.levels))))
             ready_count += has_unsorted(self.state, topic, state, elapsed_ms)
         return min(fresh_count + ready_count + due_count, max(room, due_count), total_allowed(state, elapsed_ms))
@@ -272,7 +273,7 @@ class Views(StoredMessages):
     def has_rates(self, name: str, consumer: str) -> bool:
         topic = self._topic(name)
         state = None if topic is None else topic.consumers.get(consumer)
-        return state is not None and state.rates is not None
+        return topic is not None and state is not None and (state.rates is not None or topic.key_rate_count > 0)
 
     def is_rate_limited(self, name: str, consumer: str, elapsed_ms: int) -> bool:
         """Whether a delivery rate keeps messages of the consumer back at this elapsed time."""

@@ -17,6 +17,7 @@ from falconq_cluster.machine.commands.append import AppendMany, AppendManyKept, 
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Ordering, SetRatedConsumer
 from falconq_cluster.machine.commands.deliver import LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EraseDeleted, Purge, RemoveSettled, SetFairTopic
+from falconq_cluster.machine.delivery.key_limits import has_key_rates
 from falconq_cluster.machine.delivery.skipping import Fronts
 from falconq_cluster.machine.format.records import pack_record
 from falconq_cluster.machine.operations.cleanup import is_due
@@ -144,7 +145,7 @@ class LargeRun:
         else:
             raise AssertionError("pulls are cut short for ever")
         leased = [(each.partition, each.offset + n) for each in ranges for n in range(each.count)]
-        is_held_back = self.is_ordered or self.topic.consumers[CONSUMER].has_key_rate
+        is_held_back = self.is_ordered or has_key_rates(self.topic, self.topic.consumers[CONSUMER])
         assert leased or is_held_back or not self.undelivered, "a pull is empty, although a new message waits"
         assert all(self._is_owed(each) for each in leased), "a message was delivered after its end"
         self.undelivered.difference_update(leased)

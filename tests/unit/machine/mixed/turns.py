@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.consumers import Ordering
+from falconq_cluster.machine.delivery.key_limits import delays_keys
 from falconq_cluster.machine.limits import MachineLimits
 from falconq_cluster.machine.stored_settings import BY_KEY
 
@@ -38,7 +39,7 @@ class Turns:
             is_indexed
             and topic.fairness.policy == BY_KEY
             and not topic.fairness.in_flight_per_key_max
-            and not consumer.limits_keys
+            and not delays_keys(topic, consumer)
             and consumer.config.ordering is Ordering.NONE
             # A receive spends a key's turn on each message that it moves to the dead-letter queue.
             and not (topic.is_queue(consumer.name) and topic.sqs.config.dead_letter_topic)
