@@ -129,6 +129,7 @@ from falconq_cluster.machine.commands.flows import (
     JobRef,
 )
 from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
+from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.commands.schedules import (
     UNFINISHED,
     DueRun,
@@ -544,6 +545,10 @@ def _version_14(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     options = {"quotas": NO_QUOTAS, "may_replace": True, "may_reinstate": False, "token_set": "release"}
     declared = [DeclareToken(0, name, name.encode() * 8, ("track",), 0, **options) for name in ("kept", "gone")]
     yield 0, [*declared, WithdrawToken(0, "gone")]
+    batches = ConfigureConsumer(0, "plans", "c", ConsumerSettings(), later=LaterConsumerSettings(batch_size=2))
+    jobs = AppendMany(0, "plans", [Part(0, 0, 3, records("1", "2", "3", key="acme"))], may_create=True)
+    yield 0, [jobs, batches, LimitKey(0, "plans", "acme", 1, Rate(1, 10**6)), lease("plans", "c", 3)]
+    assert len(machine.state.topics["plans"].consumers["c"].in_flight) == 2
     for operations in _flow_lives(machine):
         yield 0, operations
 

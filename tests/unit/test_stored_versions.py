@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.machine.format import flow_rows, job_rows, rows
+from falconq_cluster.machine.format import flow_rows, job_rows, key_limit_rows, rows
 from falconq_cluster.machine.machine import Machine
 from falconq_cluster.machine.state.leases_in_flight import Phase
 from falconq_cluster.machine.stored_settings import NO_QUOTAS
@@ -134,5 +134,6 @@ def test_every_kind_of_row_has_golden_bytes() -> None:
     in_test_lease_runs = {rows.LeaseRunRow}
     direct = rows.Row.__subclasses__()
     every = {*direct, *(child for kind in direct for child in kind.__subclasses__())}
-    kinds = {kind for kind in every if kind.__module__ in (rows.__name__, job_rows.__name__, flow_rows.__name__)}
+    modules = [each.__name__ for each in (rows, job_rows, flow_rows, key_limit_rows)]
+    kinds = {kind for kind in every if kind.__module__ in modules}
     assert {type(row) for row, _ in ROWS} | within_others | in_test_lease_runs == kinds

@@ -11,6 +11,7 @@ from falconq_cluster.machine.commands.flows import JobRef
 from falconq_cluster.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.machine.commands.sqs import QueueConfig
 from falconq_cluster.machine.format import flow_rows, job_rows, rows
+from falconq_cluster.machine.format.key_limit_rows import KeyLimitRow
 from falconq_cluster.machine.stored_settings import Rate, TopicConfig
 
 EVERYTHING = Command(
@@ -190,6 +191,7 @@ ROWS = [
         "019b0790909090909091920195060205c20491920394a174090702919201a175919202a171",
     ),
     (rows.TokenRow(b"d", ("admin",), 1, 2, token_set="s"), "0196c4016491a561646d696e010296000000000000a173"),
+    (KeyLimitRow("k", 3, Rate(1, 2, 3)), "0193a16b0393010203"),
     (rows.KeyUsageRow(1, 2), "01920102"),
     (rows.KeyUsageRow(1, 2, rows.Pause(3, "r", "k")), "019301029303a172a16b"),
     (job_rows.UniqueRow(1, 2, 3, -1, 5, 6, 7, 8, (9, 1, 2, 3, 4)), "0199010203ff05060708950901020304"),

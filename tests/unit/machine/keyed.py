@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Ordering, SetBatchingConsumer
+from falconq_cluster.machine.commands.consumers import (
+    ConfigureConsumer,
+    ConsumerSettings,
+    Expire,
+    Ordering,
+    SetBatchingConsumer,
+)
 from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
+from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.commands.topics import ANY_VERSION, EraseDeleted, SetFairTopic, TopicSet
 from falconq_cluster.machine.delivery.key_index import has_index_work
 from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.stored_settings import TopicSettings
+from falconq_cluster.machine.stored_settings import NO_RATE, TopicSettings
 from tests.unit.machine.helpers import AT_ONCE, node_of_version
 
 NONCE = bytes(16)
@@ -24,6 +32,14 @@ def set_topic(fairness=None, limit=None, **settings):
 
 def set_consumer(ordering=Ordering.NONE, per_key=1, name="c"):
     return SetBatchingConsumer(0, "t", name, ConsumerSettings(ordering=ordering), messages_per_key=per_key)
+
+
+def set_later(**settings):
+    return ConfigureConsumer(0, "t", "c", ConsumerSettings(), later=LaterConsumerSettings(**settings))
+
+
+def limit_key(key, in_flight_max=0, rate=NO_RATE):
+    return LimitKey(0, "t", key, in_flight_max, rate)
 
 
 def keyed_node(fairness="none", limit=0, ordering=Ordering.NONE, per_key=1, limits=DEFAULT_LIMITS, **settings):
@@ -43,8 +59,8 @@ def put(*names, partition=0, level=0):
     return Append(0, "t", partition, level, len(names), records_of(names), may_create=False)
 
 
-def lease(count=10, *, auto_commit=False, level_min=0, bytes_max=1 << 20, consumer="c"):
-    return LeasePull(0, "t", consumer, count, bytes_max, LEASE_MS, level_min, NONCE, 0, auto_commit)
+def lease(count=10, *, auto_commit=False, level_min=0, bytes_max=1 << 20, consumer="c", nonce=NONCE):
+    return LeasePull(0, "t", consumer, count, bytes_max, LEASE_MS, level_min, nonce, 0, auto_commit)
 
 
 class Worker:
@@ -52,18 +68,22 @@ class Worker:
 
     def __init__(self, node):
         self.node = node
-        self.positions = {}
+        self.positions, self.nonces = {}, {}
 
     def pull(self, count=10, **options):
-        leased = self.node.result(lease(count, **options))
+        """With `batchSize`, each pull has a nonce of its own, as it has on a real node."""
+        consumer = self.node.machine.state.topics["t"].consumers.get("c")
+        nonce = len(self.node.entries).to_bytes(16) if consumer and consumer.batch_size > 1 else NONCE
+        leased = self.node.result(lease(count, nonce=nonce, **options))
         assert isinstance(leased, Leased), leased
         messages = self.node.views.read_ranges("t", [each.messages for each in leased.ranges])
         names = [message.message.decode().strip('"') for message in messages]
         self.positions |= {name: (each.partition, each.offset) for name, each in zip(names, messages, strict=True)}
+        self.nonces |= dict.fromkeys(names, nonce)
         return names
 
     def settle(self, kind, *names, ms=0):
-        items = [SettleItem(kind, *self.positions[name], NONCE, ms) for name in names]
+        items = [SettleItem(kind, *self.positions[name], self.nonces.get(name, NONCE), ms) for name in names]
         assert not self.node.result(Settle(0, "t", "c", items)).failed
 
     def ack(self, *names):

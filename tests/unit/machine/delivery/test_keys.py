@@ -206,7 +206,6 @@ def test_a_key_at_its_limit_waits_until_one_of_its_messages_is_settled_or_the_li
     worker = Worker(node)
     assert worker.pull() == ["a1", "b1", "a2"]
     assert node.views.leasable_count("t", "c", 0, node.elapsed_ms) == 0
-    worker.settle(SettleKind.NACK, "a1", ms=500)
     assert worker.pull() == []
     worker.ack("a2")
     assert worker.pull() == ["a3"]

@@ -27,13 +27,14 @@ from falconq_cluster.machine.stored_settings import AGED, DROP_OLDEST, WEIGHTED,
 from tests.unit.machine.helpers import Node, problems_of, pull
 from tests.unit.machine.keyed import (
     LEASE_MS,
-    NONCE,
     catch_up,
     key_rows,
     keyed_node,
     lease,
+    limit_key,
     records_of,
     set_consumer,
+    set_later,
     set_topic,
 )
 from tests.unit.machine.scans import trim_now
@@ -76,6 +77,9 @@ class Model:
         self.passed = set()
         """Messages that were delivered or skipped, and so can't be edited."""
         self.lost_count = self.unsure_count = 0
+        self.own_limits, self.batch_size = {}, 1
+        self.nonces, self.failed = {}, set()
+        """The nonce of each message's last pull, and the messages whose last delivery was reported as failed."""
 
     @property
     def topic(self):
@@ -83,7 +87,30 @@ class Model:
 
     @property
     def is_keyed(self):
-        return self.fairness == "key" or self.limit > 0 or self.ordering is not Ordering.NONE
+        return self.fairness == "key" or self.has_limits or self.ordering is not Ordering.NONE or self.batch_size > 1
+
+    @property
+    def has_limits(self):
+        return self.limit > 0 or bool(self.own_limits)
+
+    def limit_of(self, message):
+        return self.own_limits.get(self.group(message), self.limit) or 1000
+
+    def places(self, messages):
+        return len({self.nonces[each] for each in messages}) if self.batch_size > 1 else len(messages)
+
+    def is_running(self, message):
+        until_ms, is_leased, _ = self.in_flight[message]
+        return is_leased and until_ms > self.node.now_ms
+
+    def has_room(self, message):
+        holders = self.holders(message)
+        if self.is_ordered(message):
+            return not holders
+        kept = [each for each in holders if each not in self.failed]
+        # A released message has left its batch, so each could take a place of its own.
+        running = [each for each in kept if self.is_running(each)]
+        return self.places(running) + len(kept) - len(running) < self.limit_of(message)
 
     def group(self, message):
         return message.partition if self.ordering is Ordering.PARTITION else message.key
@@ -102,12 +129,10 @@ class Model:
         return [other for other, (*_, counts) in self.in_flight.items() if counts and self.group(other) == group]
 
     def deliverable(self):
-        return [
-            message
-            for message in self.waiting
-            if not self.is_expired(message)
-            and len(self.holders(message)) < (1 if self.is_ordered(message) else self.limit or 1000)
-        ]
+        return [message for message in self.waiting if not self.is_expired(message) and self.has_room(message)]
+
+    def lease(self, count, **options):
+        return lease(count, nonce=self.random.randbytes(16), **options)
 
     # What happens.
 
@@ -145,27 +170,31 @@ class Model:
     def publish_and_pull(self):
         """One entry appends and pulls twice, so the store does not have what the pulls read."""
         operation, parts, ends = self.publishing()
-        results = self.node.command(operation, lease(3), lease(2)).results
+        results = self.node.command(operation, self.lease(3), self.lease(2)).results
         self.published(parts, ends)
         for result in results[1:]:
-            self.received([each.messages for each in result.ranges], is_leased=True)
+            self.received([each.messages for each in result.ranges], result.nonce, is_leased=True)
 
     def pull(self):
         count, auto_commit = self.random.choice((1, 2, 5, 30)), not self.ordering and self.random.random() < 0.2
         expected = self.node.views.leasable_count("t", "c", 0, self.node.elapsed_ms)
-        result = self.node.result(lease(count, auto_commit=auto_commit, bytes_max=self.random.choice((40, 1 << 20))))
+        bytes_max = self.random.choice((40, 1 << 20))
+        result = self.node.result(self.lease(count, auto_commit=auto_commit, bytes_max=bytes_max))
         assert expected or not result.ranges, "a long poll would have slept"
-        return self.received([each.messages for each in result.ranges], is_leased=not auto_commit)
+        return self.received([each.messages for each in result.ranges], result.nonce, is_leased=not auto_commit)
 
     def consume(self):
         result = self.node.result(pull(self.random.choice((1, 7))))
         if not isinstance(result, Refused):
-            self.received(result.ranges, is_leased=False, is_consume=True)
+            self.received(result.ranges, b"", is_leased=False, is_consume=True)
 
-    def received(self, ranges, *, is_leased, is_consume=False):
+    def received(self, ranges, nonce, *, is_leased, is_consume=False):
         by_position, now_ms = {message.position: message for message in self.stored}, self.node.now_ms
         messages = [by_position[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
         self.see_drops(keep=messages)
+        if self.batch_size > 1:
+            assert len(messages) <= self.batch_size
+            assert len({each.key for each in messages}) <= 1
         for number, message in enumerate(messages):
             assert not self.is_expired(message)
             assert not self.is_trimmed(message)
@@ -174,11 +203,17 @@ class Model:
                 until_ms, _, counts = self.in_flight[message]
                 assert until_ms <= now_ms
                 earlier = holders[: holders.index(message)] if counts else []
+                counts = counts or self.has_limits
             else:
                 self.check_first_delivery(message, is_consume)
-                counts, earlier = self.is_ordered(message) or self.limit > 0, holders
-                assert not self.limit or len(holders) < self.limit
-            if self.is_ordered(message):
+                counts, earlier = self.is_ordered(message) or self.has_limits, holders
+                assert not self.is_ordered(message) or len(holders) < self.limit_of(message)
+            self.failed.discard(message)
+            self.nonces[message] = nonce
+            if not self.is_ordered(message):
+                running = [each for each in holders if each != message and self.is_running(each)]
+                assert self.places([*running, message]) <= self.limit_of(message)
+            else:
                 assert all(other in before for other in earlier)
                 assert len(earlier) < self.per_key
             self.in_flight[message] = now_ms + LEASE_MS, True, counts
@@ -211,7 +246,7 @@ class Model:
         chosen = [(each, self.random.choice(kinds)) for each in leased[:400] if self.random.random() < share]
         self.random.shuffle(chosen)
         delays_ms = {each: self.random.choice((0, 5)) for each, _ in chosen}
-        items = [SettleItem(kind, *each.position, NONCE, delays_ms[each]) for each, kind in chosen]
+        items = [SettleItem(kind, *each.position, self.nonces[each], delays_ms[each]) for each, kind in chosen]
         self.node.result(Settle(0, "t", "c", items))
         for message, kind in chosen:
             if self.is_trimmed(message):
@@ -220,6 +255,7 @@ class Model:
                 del self.in_flight[message]
             else:
                 self.in_flight[message] = now_ms + delays_ms[message], False, self.in_flight[message][2]
+                self.failed |= {message} if kind is SettleKind.NACK else set()
         self.see_drops()
 
     def edit(self):
@@ -272,12 +308,22 @@ class Model:
             self.fairness = "none" if self.fairness == "key" else "key"
         elif choice == 1:
             self.limit = self.random.choice((0, 0, 1, 3))
-        elif choice == 2 and not self.in_flight:
+        elif choice == 2 and not self.in_flight and self.batch_size == 1:
             self.ordering = self.random.choice(list(Ordering))
             self.per_key = self.random.choice((1, 3)) if self.ordering else 1
             self.node.result(set_consumer(self.ordering, self.per_key))
         partitions = min(len(self.topic.partitions) + (choice == 3), 4)
         self.node.result(set_topic(self.fairness, self.limit, partitions=partitions))
+
+    def limit_a_key(self):
+        key, limit = self.random.choice("abc"), self.random.choice((0, 1, 2, 5))
+        assert self.node.result(limit_key(key, limit)) == Done()
+        self.own_limits = {name: own for name, own in (self.own_limits | {key: limit}).items() if own}
+
+    def set_batch_size(self):
+        if not self.ordering:
+            self.batch_size = self.random.choice((1, 4, 4))
+            assert not isinstance(self.node.result(set_later(batch_size=self.batch_size)), Refused)
 
     def upkeep(self):
         self.node.command(Expire([("t", "c")], []))
@@ -299,7 +345,7 @@ class Model:
 
     def check_turns(self):
         """No key gets a second turn while another one of its level waits for its first."""
-        if not self.is_keyed or self.ordering or self.limit or self.in_flight:
+        if not self.is_keyed or self.ordering or self.has_limits or self.batch_size > 1 or self.in_flight:
             return
         catch_up(self.node)
         turns = Counter()
@@ -324,6 +370,7 @@ class Model:
     def run(self, steps):
         usual = [self.publish, self.pull, self.settle] * 5 + [self.publish_and_pull, self.upkeep] * 2
         rare = [self.edit, self.trim, self.trim_acked, self.seek, self.configure, self.configure, self.consume]
+        rare += [self.limit_a_key, self.limit_a_key, self.set_batch_size]
         actions = [*usual, self.let_leases_end, self.check_progress, self.check_turns]
         actions += [action for action in rare if self.random.random() < 0.6]
         for _ in range(steps):

@@ -68,6 +68,7 @@ from falconq_cluster.machine.commands.flows import (
     ForwardSteps,
     JobRef,
 )
+from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.commands.topics import (
     ANY_VERSION,
     MISSING_VERSION,
@@ -85,7 +86,7 @@ from falconq_cluster.machine.commands.topics import (
 from falconq_cluster.machine.format import keys, rows
 from falconq_cluster.machine.format.records import BatchHeader, pack_batch, pack_record
 from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
-from falconq_cluster.machine.stored_settings import NO_QUOTAS, Retry, TopicConfig, TopicSettings
+from falconq_cluster.machine.stored_settings import NO_QUOTAS, Rate, Retry, TopicConfig, TopicSettings
 from tests.unit.machine.golden import EVERYTHING, ROWS
 
 COMMAND = (
@@ -340,6 +341,7 @@ JOB_OPERATIONS = [
         "9accc8cd03e8a16ec4016491a561646d696e0096000000000000c3c2a173",
     ),
     (WithdrawToken(1000, "n"), "93ccc9cd03e8a16e"),
+    (LimitKey(1000, "t", "k", 3, Rate(1, 2, 3)), "96cccdcd03e8a174a16b0393010203"),
     (CancelFlow(1000, "t", 9, 7, 2), "96ccc4cd03e8a174090702"),
     (
         AdvanceFlows(
