@@ -175,8 +175,8 @@ class Model:
         for result in results[1:]:
             self.received([each.messages for each in result.ranges], result.nonce, is_leased=True)
 
-    def pull(self):
-        count, auto_commit = self.random.choice((1, 2, 5, 30)), not self.ordering and self.random.random() < 0.2
+    def pull(self, counts=(1, 2, 5, 30)):
+        count, auto_commit = self.random.choice(counts), not self.ordering and self.random.random() < 0.2
         expected = self.node.views.leasable_count("t", "c", 0, self.node.elapsed_ms)
         bytes_max = self.random.choice((40, 1 << 20))
         result = self.node.result(self.lease(count, auto_commit=auto_commit, bytes_max=bytes_max))
@@ -351,7 +351,7 @@ class Model:
         turns = Counter()
         for _ in range(6):
             before = list(self.deliverable())
-            for message in self.pull():
+            for message in self.pull(counts=(1, 2, 5, 19)):  # In a larger pull, a turn has several messages.
                 others = {each.key for each in before if each.level == message.level}
                 if not self.unsure_count and not any(each.expires_ms for each in self.stored):
                     assert all(turns[message.level, message.key] <= turns[message.level, key] for key in others)
