@@ -12,8 +12,9 @@ from operator import attrgetter
 
 import msgspec
 
+from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.delivery.key_index import current_index, is_keyed
-from falconq_cluster.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.machine.delivery.key_queues import KeyQueues, key_hash
 from falconq_cluster.machine.delivery.rates import total_allowed
 from falconq_cluster.machine.delivery.retries import unsettled
 from falconq_cluster.machine.delivery.taken import TakenBits
@@ -88,7 +89,7 @@ class Waits:
             return Wait(None, "pause", pause)
         held = unsettled(self._store.rows, self._topic, consumer, self._position.partition, self._position.offset)
         if held is not None:
-            return Wait(self._ahead_of_held(consumer, held), "key_order" if held.is_held_back else None)
+            return Wait(self._ahead_of_held(consumer, held), self._held_for(consumer, held))
         waits_for, ahead = self._waiting(consumer)
         return Wait(ahead, waits_for)
 
@@ -110,6 +111,20 @@ class Waits:
         if self._topic.config.scheduler.policy != WEIGHTED:
             ahead += sum(level.retained_count for p in partitions for level in p.levels[position.level + 1 :])
         return Wait(ahead)
+
+    def _held_for(self, consumer: ConsumerState, held: InFlightMessage) -> WaitsFor | None:
+        """Returns what holds back this message, which was delivered before and is due again."""
+        if held.is_held_back:
+            return "key_order"
+        index = current_index(self._state, self._topic, consumer)
+        if index is None or index.ordering is Ordering.PARTITION:
+            return None
+        queues = KeyQueues(self._store, self._topic, consumer, index)
+        entry = queues.entry(key_hash(None if self._key is None else self._key.encode()))
+        if entry.is_throttled:
+            return "key_rate"
+        has_place = queues.may_retry(entry.key) if held.is_stored else queues.may_return(entry.key)
+        return None if has_place else "key_limit"
 
     def _ahead_of_held(self, consumer: ConsumerState, held: InFlightMessage) -> int | None:
         if held.is_stored or consumer.retries:

@@ -5,7 +5,7 @@ A view reads a bounded number of rows, however many keys wait.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import chain, islice
 from typing import Literal
@@ -127,6 +127,7 @@ def largest_keys(
         return KeysView([], True, unindexed_count)
     queues = KeyQueues(KeyStore(reader), topic, consumer, index)
     by_size = reader.scan_keys(*keys.consumer_range(keys.KEY_SIZE, topic.number, index.number))
+    returned = list(returned)
     names = [name[-keys.KEY_HASH_BYTES :] for name in islice(by_size, EXAMINED_MAX)]
     if len(names) < limit:
         # The index by size omits keys with few messages. Such a key either takes turns, or is held back by an unsettled
@@ -145,7 +146,22 @@ def largest_keys(
     entries = [entry for entry in map(queues.entry, dict.fromkeys(names)) if entry.count]
     largest = nlargest(limit, entries, key=lambda entry: entry.count)
     views = [view for entry in largest if (view := _key_view(reader, topic, queues, entry)) is not None]
+    if index.ordering is not Ordering.PARTITION:
+        views += _keys_with_only_retries(queues, returned)
     return KeysView(views, True, unindexed_count, is_exact=len(names) < EXAMINED_MAX)
+
+
+def _keys_with_only_retries(queues: KeyQueues, returned: Sequence[DeliveredMessage]) -> Iterator[KeyView]:
+    """Yields the keys of these messages that have no new ones, because a due retry waits for its key's limits too."""
+    for message in {each.key: each for each in returned}.values():
+        entry = queues.entry(key_hash(None if message.key is None else message.key.encode()))
+        if entry.count:
+            continue
+        waits_for: KeyWaitsFor = "retry"
+        if entry.retries and (entry.is_throttled or not queues.may_retry(entry.key)):
+            waits_for = "key_rate" if entry.is_throttled else "key_limit"
+        in_flight_count = queues.used_count(entry.key) if queues.is_ordered(entry.key) or queues.has_limits else None
+        yield KeyView(message.key, message.partition, 0, in_flight_count, waits_for, message.timestamp_ms)
 
 
 def with_returned(
