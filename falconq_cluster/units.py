@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from decimal import Decimal
 
 from falconq_cluster.errors import quoted
@@ -81,6 +82,15 @@ def parse_rate(text: str) -> dict[str, int] | None:
         raise ValueError(f"{quoted(text)} is not a rate; write 100/min, 5/10s, 100/min,burst=20 or none")
     rate = {"messages": int(found[1]), "perMs": parse_duration_ms((found[2] or "1") + found[3])}
     return rate | {"burst": int(found[4])} if found[4] else rate
+
+
+def format_rate(rate: Mapping[str, int]) -> str:
+    """Writes a rate so that `parse_rate` reads the same one."""
+    period_ms = rate["perMs"]
+    unit = next(unit for unit in ("d", "h", "min", "s", "ms") if period_ms % _MS_PER_UNIT[unit] == 0)
+    count = period_ms // _MS_PER_UNIT[unit]
+    text = f"{rate['messages']}/{count if count > 1 else ''}{unit}"
+    return f"{text},burst={rate['burst']}" if rate.get("burst") else text
 
 
 def parse_retention(text: str) -> dict[str, int]:

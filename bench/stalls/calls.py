@@ -457,6 +457,8 @@ OF_A_TENANT = (
 
 DESTROYING_QUEUES = (_sqs("PurgeQueue"),)
 DESTROYING = (
+    Call("limitKey", body=lambda c: {"partitionKey": f"own-{c.number}", "maxInFlight": 20, "rate": "20/s"}),
+    Call("listKeyLimits", query="max=1000"),
     Call("deleteOutcomes"),
     Call("getTopic", "after deleteOutcomes", prepare=_swept),
     Call("seekConsumer", body={"to": "earliest"}),

@@ -246,11 +246,11 @@ groups:
         annotations:
           summary: "{{ $labels.consumer }} falls behind on {{ $labels.topic }} at its delivery rate: {{ $value }} messages wait."
           description: >-
-            For ten minutes, messages have been published faster than the consumer's setting rate or ratePerKey lets it
-            take them, and its oldest waiting message has been more than five minutes old. More workers would not help.
+            For ten minutes, messages have been published faster than the consumer's rate or the rates of its keys
+            allow, and its oldest waiting message has been more than five minutes old. More workers would not help.
           runbook: >-
-            Raise the rate with falconq consumer set, or publish less. If the consumer has a ratePerKey, falconq
-            consumer keys shows which partition keys have a backlog.
+            Raise the rate with falconq consumer set, or publish less. If keys have rates, falconq consumer keys shows
+            which of them have a backlog, and falconq limit set changes the rate of one.
       - alert: FalconQScheduleRefused
         expr: sum by (namespace, job, shard) (increase(falconq_schedule_runs_total{outcome="refused"}[10m])) > 0
         labels:

@@ -56,6 +56,7 @@ from falconq_cluster.broker.jobs.search import Search
 from falconq_cluster.broker.jobs.selections import Selections
 from falconq_cluster.broker.jobs.steps import StepLookups
 from falconq_cluster.broker.jobs.waits import JobWaits
+from falconq_cluster.broker.key_limits import KeyLimits
 from falconq_cluster.broker.limits import keeps_too_long
 from falconq_cluster.broker.listings import present_end
 from falconq_cluster.broker.messages import Messages
@@ -134,6 +135,7 @@ class Broker:
         self.dead_letters = partial(dead_letter_page, engine, self._waits)
         self.selections = Selections(engine, self._waits, self.confirm_read)
         self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_topic)
+        self.key_limits = KeyLimits(engine, self._waits, self._create_topic)
         self._is_ending = False
 
     @property
@@ -493,6 +495,7 @@ class Broker:
         info = replace(
             info,
             consumer_count=len(topic.consumers),
+            key_limit_count=topic.key_limit_count,
             outcome_bytes=topic.outcomes.size_bytes,
             lost_dead_letter_count=lost_dead_letter_count(state, topic),
             fill=fill_of(state, topic),

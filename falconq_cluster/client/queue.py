@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, Ty
 
 from msgspec.structs import replace
 
-from falconq_cluster.client.answers import Published
+from falconq_cluster.client.answers import KeyLimit, Published
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls.building import body, listed, path
+from falconq_cluster.client.calls.key_limits import set_limits
 from falconq_cluster.client.calls.messages import NewMessage, encode_message
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.connections.exchange import Call
@@ -304,6 +305,35 @@ class Queue(Generic[Body, Result]):
             result_type=None if final_queue is None else final_queue.result_type,
             wait_ms=wait_ms,
         )
+
+    @overload
+    def limit_key(
+        self,
+        client: Client,
+        partition_key: Key,
+        *,
+        max_in_flight: int | None = None,
+        rate: str | Mapping[str, Any] | None = None,
+    ) -> KeyLimit: ...
+    @overload
+    def limit_key(
+        self,
+        client: AsyncClient,
+        partition_key: Key,
+        *,
+        max_in_flight: int | None = None,
+        rate: str | Mapping[str, Any] | None = None,
+    ) -> Coroutine[Any, Any, KeyLimit]: ...
+    def limit_key(
+        self,
+        client: Client | AsyncClient,
+        partition_key: Key,
+        *,
+        max_in_flight: int | None = None,
+        rate: str | Mapping[str, Any] | None = None,
+    ) -> KeyLimit | Coroutine[Any, Any, KeyLimit]:
+        """Works like `Client.limit_key`, also before the queue has had its first job."""
+        return send(client, lambda: set_limits(self.name, partition_key, max_in_flight, rate, work_queue=True))
 
     def outbox_insert(
         self, message: Body, *, schema: str | None = "falconq", **options: Unpack[MessageOptions]

@@ -1502,6 +1502,24 @@ def test_a_schedule_is_set_paused_run_once_and_deleted_though_responses_are_lost
     assert stored(client, topic) == [{"day": 1}]
 
 
+def test_a_queue_limits_a_key_before_its_first_job(script, client, topic):
+    script("""
+    import { Queue } from "falconq-cluster";
+    const queue = new Queue(`${topic}.plans`, { partitionKey: () => 7 });
+    const set = await queue.limitKey(client, 7, { maxInFlight: 2, rate: "20/s,burst=10" });
+    assert.deepEqual(set, { partitionKey: "7", maxInFlight: 2, rate: { messages: 20, perMs: 1000, burst: 10 } });
+    assert.deepEqual([await client.keyLimit(queue.name, 7), await all(client.keyLimits(queue.name))], [set, [set]]);
+    await queue.publishBatch(client, [1, 2, 3, 4, 5]);
+    assert.equal((await client.pull(queue.name, { max: 5 })).length, 2);
+    await assert.rejects(queue.limitKey(client, undefined, { maxInFlight: 2 }), TypeError);
+    await assert.rejects(queue.limitKey(client, 7, { maxInflight: 2 }), { code: "unknown_field" });
+    await client.limitKey(queue.name, 7);
+    assert.equal(await client.keyLimit(queue.name, 7), null);
+    assert.equal((await client.pull(queue.name, { max: 5 })).length, 3);
+    """)
+    assert client.topic(f"{topic}.plans").settings["workQueue"]
+
+
 # Three nodes.
 
 

@@ -16,7 +16,7 @@ TYPES = SOURCE / "src/api.ts"
 USED = ("PublishBody", "BatchResultsAnswer", "PullBody", "DeliveriesAnswer", "AckBody", "SettledAnswer")
 USED += ("ExplainedMessageAnswer", "ListedJobAnswer", "ConnectedWorkerAnswer", "ActionAnswer")
 USED += ("DeadLetterAnswer", "RedriveBody", "ScheduleBody", "ScheduleAnswer", "StepsAnswer")
-USED += ("TopicAnswer", "ConsumerBody", "ConsumerAnswer", "FlowProgressAnswer")
+USED += ("TopicAnswer", "ConsumerBody", "ConsumerAnswer", "FlowProgressAnswer", "KeyLimitAnswer")
 """The client needs these schemas and those that they refer to. All types of the document would take a megabyte."""
 REFERENCE = re.compile(r'"#/components/schemas/(\w+)"')
 

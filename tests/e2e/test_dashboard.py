@@ -409,6 +409,40 @@ async def test_retries_are_not_called_waiting_and_a_job_given_up_meanwhile_stays
     assert (await shop.call("GET", f"topics/{scratch}/messages/{pulled[0]['id']}"))["status"] == "dead"
 
 
+async def test_a_keys_own_limits_are_set_shown_and_removed(
+    page: Page, shop: Shop, scratch: str, tmp_path: Path
+) -> None:
+    key, path = "<b>a&c</b>", f"topics/{scratch}/consumers/worker"
+    await shop.publish(scratch, 5, partitionKey=key)
+    await shop.call("PUT", path, {})
+    await opened(page, shop.url, f"#/{path}")
+    await page.get_by_role("button", name="Limit a key").click()
+    await page.fill("dialog[open] [name=key]", key)
+    await page.fill("dialog[open] [name=maxInFlight]", "2")
+    await page.click("dialog[open] button.primary")
+    await expect(page.locator("#toast")).to_have_text("Saved the key's limits.")
+    assert len((await shop.call("POST", f"{path}/pull", {"max": 9}))["deliveries"]) == 2
+    backlog = page.get_by_role("region", name="Keys with the largest backlog")
+    cells = backlog.locator("[data-label=Running], [data-label='Own limit'], [data-label='Waits for']")
+    await expect(cells).to_have_text(["2", "2", "Its limit of running jobs"])
+
+    await backlog.get_by_role("button", name="Limit").click()
+    await expect(page.locator("dialog[open] [name=maxInFlight]")).to_have_value("2")
+    await page.fill("dialog[open] [name='rate.messages']", "20")
+    await page.screenshot(path=tmp_path / "limit-dialog.png")
+    await page.click("dialog[open] button.primary")
+    limited = page.get_by_role("region", name="Keys with limits of their own")
+    await expect(limited.locator("tbody tr")).to_have_text([re.compile(rf"{key}\s*2\s*20 in 1 s")])
+    await page.screenshot(path=tmp_path / "limits.png", full_page=True)
+
+    await limited.get_by_role("button", name="Limit").click()
+    for name in ("maxInFlight", "rate.messages"):
+        await page.fill(f"dialog[open] [name='{name}']", "")
+    await page.click("dialog[open] button.primary")
+    await expect(limited).to_have_count(0)
+    assert len((await shop.call("POST", f"{path}/pull", {"max": 9}))["deliveries"]) == 3
+
+
 async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_paused(
     page: Page, shop: Shop, scratch: str, tmp_path: Path
 ) -> None:

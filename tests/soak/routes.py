@@ -41,6 +41,8 @@ SCRIPT_ROUTES = {
     "POST /v1/topics/{topic}/consumers/{consumer}/jobs/cancel",
     "GET /v1/topics/{topic}/consumers/{consumer}/workers",
     "GET /v1/topics/{topic}/consumers/{consumer}/keys",
+    "GET /v1/topics/{topic}/key-limits",
+    "POST /v1/topics/{topic}/key-limits",
     "GET /v1/topics/{topic}/dead-letters",
     "POST /v1/topics/{topic}/dead-letters/{id}/redrive",
     "POST /v1/topics/{topic}/dead-letters/delete",

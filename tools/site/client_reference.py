@@ -97,6 +97,7 @@ SUBJECTS = {
         "Consumers",
         "guides/queues.md#consumers",
     ): "put_consumer consumer consumers keys seek pause resume delete_consumer",
+    ("Limits of keys", "guides/tenants.md"): "limit_key key_limit key_limits",
     ("Schedules", "guides/schedules.md"): (
         "put_schedule schedule schedules run_schedule pause_schedule resume_schedule delete_schedule"
     ),

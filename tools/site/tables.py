@@ -51,6 +51,7 @@ GUIDES = {
     "putTopic": "../guides/topics.md",
     "putSqsQueue": "../clients/sqs.md",
     "purgeTopic": "../guides/retention.md",
+    "limitKey": "../guides/tenants.md#plans",
     "putConsumer": "../guides/queues.md",
     "listJobs": "rules.md#lists-of-jobs",
     "retryJobs": "rules.md#acting-on-a-selection",

@@ -207,6 +207,11 @@ export interface components {
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
              */
             messagesPerKey: number;
+            /**
+             * Format: int64
+             * @description Above 1, a pull takes up to this many messages of one key, which count once toward `rate`, `ratePerKey` and `maxInFlightPerKey`; 1 by default.
+             */
+            batchSize: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
             rate: components["schemas"]["RateBody"] | null;
             /** @description Limit of each key's deliveries; null, the default, means none. */
@@ -235,6 +240,11 @@ export interface components {
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
              */
             messagesPerKey?: number;
+            /**
+             * Format: int64
+             * @description Above 1, a pull takes up to this many messages of one key, which count once toward `rate`, `ratePerKey` and `maxInFlightPerKey`; 1 by default.
+             */
+            batchSize?: number;
             /** @description Limit of all its deliveries; null, the default, means none. */
             rate?: {
                 /**
@@ -286,7 +296,7 @@ export interface components {
              * @description When the lease expires; null unless it or its redrive is `leased`.
              */
             leaseExpiresAt: string | null;
-            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, `rate` for the consumer's `rate`, and `pause` for a pause of its key or consumer. Otherwise it is null. */
+            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for the key's own limit or `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for the key's own rate or `ratePerKey`, `rate` for the consumer's `rate`, and `pause` for a pause of its key or consumer. Otherwise it is null. */
             waitsFor: string | null;
             /** @description The pause that a `ready` message waits for. */
             pause: components["schemas"]["PauseAnswer"] | null;
@@ -557,7 +567,7 @@ export interface components {
             state: "delayed" | "ready" | "leased" | "acked" | "dead" | "running" | "retrying" | "waiting" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "skipped";
             /** @description Number of messages before this one or its redrive; null unless `ready` and counted. */
             ahead: number | null;
-            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for `ratePerKey`, `rate` for the consumer's `rate`, and `pause` for a pause of its key or consumer. Otherwise it is null. */
+            /** @description Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for the key's own limit or `maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for the key's own rate or `ratePerKey`, `rate` for the consumer's `rate`, and `pause` for a pause of its key or consumer. Otherwise it is null. */
             waitsFor: string | null;
             /** @description The pause that a `ready` message waits for. */
             pause: components["schemas"]["PauseAnswer"] | null;
@@ -820,6 +830,18 @@ export interface components {
             topic: string;
             /** @description Id of the dead letter in that topic. */
             id: string;
+        };
+        /**
+         * KeyLimitAnswer
+         * @description The limits that one partition key has of its own.
+         */
+        KeyLimitAnswer: {
+            /** @description The key. */
+            partitionKey: string;
+            /** @description How many of its jobs may run at a time; null means the topic's `maxInFlightPerKey`. */
+            maxInFlight: number | null;
+            /** @description Limit of its deliveries; null means each consumer's `ratePerKey`. */
+            rate: components["schemas"]["RateBody"] | null;
         };
         /**
          * LastErrorAnswer
@@ -1763,6 +1785,11 @@ export interface components {
              * @description For autoscalers, the number of jobs of all priorities that are running or due. Only a GET of one topic has it. Among several consumers it is that of `default`, and absent without that one.
              */
             workload?: number;
+            /**
+             * Format: int64
+             * @description Number of keys that have limits of their own; absent if there are none.
+             */
+            keyLimits?: number;
         };
         /**
          * StoredDeadLetterAnswer
@@ -1809,7 +1836,7 @@ export interface components {
             fairness: "none" | "key";
             /**
              * Format: int64
-             * @description Maximum number of unsettled messages of one `partitionKey` per consumer; 0 means no limit.
+             * @description Maximum number of running messages per consumer of each `partitionKey` without its own limit; 0 means none.
              */
             maxInFlightPerKey: number;
             /**

@@ -7,7 +7,17 @@ import { NoResult } from "./jobs.js";
 import { type OutboxOptions, type OutboxRow, outboxRow } from "./outbox.js";
 import { roundTrip } from "./round-trip.js";
 import { atOnce, awaiting, type Checking, isSchema, Misfit, readStored, type StandardSchema } from "./schema.js";
-import type { BatchOptions, FlowName, FlowProgress, JobInfo, JobOptions, NewMessage, Published } from "./types.js";
+import type {
+  BatchOptions,
+  FlowName,
+  FlowProgress,
+  JobInfo,
+  JobOptions,
+  KeyLimit,
+  KeyLimitOptions,
+  NewMessage,
+  Published,
+} from "./types.js";
 import type { FinalJobOptions, ForwardOptions, Job } from "./worker/types.js";
 
 const DEFAULTS = ["priority", "headers", "delayMs", "ttlMs", "keepOutcomeMs", "ifWaiting", "replaceWithinMs"] as const;
@@ -152,6 +162,15 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     const progress = await client.flowProgress<FinalResult>(this.name, flow, options);
     if ("result" in progress) await parseResult(progress, finalQueue?.resultSchema, null);
     return progress;
+  }
+
+  /** Works like `Client.limitKey`, also before the queue has had its first job. */
+  async limitKey(
+    client: Client,
+    partitionKey: string | number | bigint,
+    options: WithUnits<Omit<KeyLimitOptions, "workQueue">> = {},
+  ): Promise<KeyLimit> {
+    return await checkedClient(client).limitKey(this.name, partitionKey, { ...options, workQueue: true });
   }
 
   /** Returns the outbox's row for this message, as the function `outboxRow` does. */

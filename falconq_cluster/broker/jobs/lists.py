@@ -15,7 +15,14 @@ from falconq_cluster.broker.listings import is_beyond
 from falconq_cluster.machine.commands.consumers import Ordering
 from falconq_cluster.machine.commands.deliver import TAG_BYTES
 from falconq_cluster.machine.views.job_lists import DELAYED_PARTS, JobFilter, JobListScan, ListedJob, ListPosition
-from falconq_cluster.machine.views.keys import EXAMINED_MAX, KEYS_SHOWN_MAX, KeysView, with_pauses, with_returned
+from falconq_cluster.machine.views.keys import (
+    EXAMINED_MAX,
+    KEYS_SHOWN_MAX,
+    KeysView,
+    with_own_limits,
+    with_pauses,
+    with_returned,
+)
 from falconq_cluster.machine.views.leases import LeaseGroup, running_leases
 from falconq_cluster.machine.views.succeeded_jobs import SucceededJobsStep
 
@@ -87,6 +94,7 @@ class JobLists:
         is_by_partition = found[1].config.ordering is Ordering.PARTITION
         view = with_returned(view, retrying, postponed, limit, is_by_partition=is_by_partition)
         view = with_pauses(view, views.jobs(elapsed_ms).pauses, *found, limit)
+        view = with_own_limits(view, self._engine.machine.reader, found[0])
         has_all = retries.following is None and (delayed.following is None or len(postponed) < len(delayed.jobs))
         return replace(view, is_exact=view.is_exact and has_all)
 

@@ -158,8 +158,12 @@ def _show_topics(found: list[TopicAnswer]) -> None:
 
 
 def _room_of(topic: TopicAnswer) -> dict[str, object]:
-    """Returns the topic's fill and its number of lost dead letters, leaving out either if it has none."""
-    facts = {"fill": fill_text(topic.fill), "lost dead letters": topic.lost_dead_letter_count}
+    """Returns the facts that only some topics have: their fill, lost dead letters, and keys with their own limits."""
+    facts = {
+        "fill": fill_text(topic.fill),
+        "lost dead letters": topic.lost_dead_letter_count,
+        "keys with own limits": topic.key_limit_count,
+    }
     return {name: value for name, value in facts.items() if value}
 
 
@@ -268,7 +272,8 @@ def delete_topic(topic: Topic, *, yes: Yes = False, as_json: AsJson = False, con
         if not yes:
             found = client.topic(topic)
             messages = counted(found.stored_count + found.delayed_count, "message")
-            confirm(f"Delete topic {topic} with its {messages} and all its consumers?", yes=False)
+            limits = f", the limits of {counted(found.key_limit_count, 'key')}" if found.key_limit_count else ""
+            confirm(f"Delete topic {topic} with its {messages}{limits} and all its consumers?", yes=False)
         client.delete_topic(topic)
     show({"deleted": topic}, as_json=as_json, text=f"deleted topic {topic}")
 

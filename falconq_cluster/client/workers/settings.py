@@ -136,6 +136,7 @@ def _ahead_count(topic: Topic, consumer: Consumer) -> int:
         or consumer.ordering != "none"
         or settings.get("maxDeliveries") == 1  # After a crash, jobs that never started would be dead letters.
         or settings.get("maxInFlightPerKey")
+        or topic.key_limit_count
         or (settings.get("quotas") or {}).get("inFlight")
         or in_flight_max < IN_FLIGHT_MIN
     )

@@ -60,11 +60,11 @@ def _unchanged(value: Any) -> Any:
     return value
 
 
-def _read_rate(body: RateBody | None) -> Rate:
+def read_rate(body: RateBody | None) -> Rate:
     return NO_RATE if body is None else Rate(body.messages, body.per_ms, body.burst or 0)
 
 
-def _show_rate(rate: Rate) -> RateBody | None:
+def shown_rate(rate: Rate) -> RateBody | None:
     return None if rate == NO_RATE else RateBody(rate.messages, rate.per_ms, rate.burst or None)
 
 
@@ -92,14 +92,14 @@ _LATER = (
         "`maxInFlightPerKey`; 1 by default.",
     ),
     _Later(
-        "rate", RateBody | None, "Limit of all its deliveries; null, the default, means none.", _read_rate, _show_rate
+        "rate", RateBody | None, "Limit of all its deliveries; null, the default, means none.", read_rate, shown_rate
     ),
     _Later(
         "key_rate",
         RateBody | None,
         "Limit of each key's deliveries; null, the default, means none.",
-        _read_rate,
-        _show_rate,
+        read_rate,
+        shown_rate,
     ),
 )
 """`_later_struct` generates the request's and the response's fields, with their schemas, from this table."""

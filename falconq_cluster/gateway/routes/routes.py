@@ -30,6 +30,7 @@ from falconq_cluster.gateway.routes.jobs.dead_letters import DeadLetterRoutes
 from falconq_cluster.gateway.routes.jobs.lists import JobRoutes
 from falconq_cluster.gateway.routes.jobs.questions import QuestionRoutes
 from falconq_cluster.gateway.routes.jobs.steps import StepRoutes
+from falconq_cluster.gateway.routes.key_limits import KeyLimitRoutes
 from falconq_cluster.gateway.routes.operating.activity import ActivityRoutes
 from falconq_cluster.gateway.routes.operating.cluster import BackupRoutes, ClusterRoutes
 from falconq_cluster.gateway.routes.operating.members import MembersRoutes
@@ -56,6 +57,7 @@ def all_routes(
         PublishRoutes(backend),
         BasicRoutes(backend),
         TopicRoutes(backend),
+        KeyLimitRoutes(backend),
         QueueRoutes(backend),
         SingleMessageRoutes(backend),
         UniqueKeysRoutes(backend),

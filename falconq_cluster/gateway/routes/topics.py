@@ -85,6 +85,9 @@ class StoredAnswer(msgspec.Struct, frozen=True, rename="camel"):
             "has it. Among several consumers it is that of `default`, and absent without that one."
         ),
     ] = msgspec.UNSET
+    key_limits: Annotated[
+        int | msgspec.UnsetType, describe("Number of keys that have limits of their own; absent if there are none.")
+    ] = msgspec.UNSET
 
 
 class RemovalAnswer(msgspec.Struct, frozen=True):
@@ -411,6 +414,7 @@ def shown_topic(topic: TopicInfo) -> TopicAnswer:
             topic.consumer_count,
             msgspec.UNSET if topic.fill is None else topic.fill,
             msgspec.UNSET if topic.workload is None else topic.workload,
+            topic.key_limit_count or msgspec.UNSET,
         ),
         dead_letter_count=topic.dead_letter_count,
         is_dead_letters=topic.is_dead_letters,

@@ -566,6 +566,7 @@ NOT_AHEAD = {
     "the consumer's limit in flight": {"consumer": {"maxInFlight": 500}},
     "the topic's limit in flight": {"topic": {"maxInFlight": 500}},
     "a limit for each key": {"topic": {"maxInFlightPerKey": 500}},
+    "one key's own limit": {"limited_key": "acme"},
     "a single delivery": {"topic": {"maxDeliveries": 1}},
 }
 
@@ -573,6 +574,8 @@ NOT_AHEAD = {
 @pytest.mark.parametrize("case", NOT_AHEAD.values(), ids=NOT_AHEAD)
 def test_nothing_is_leased_ahead_with(stage, case):
     stage.declare(case.get("topic"), case.get("consumer"))
+    if key := case.get("limited_key"):
+        stage.client.limit_key(stage.topic, key, max_in_flight=500)
     stage.publish(*case.get("steps", ()), count=case.get("count", 60))
     link = stage.link()
     stage.assert_each_ran_once(stage.start(concurrency=2, program={"url": link.url}, **case.get("options", {})))

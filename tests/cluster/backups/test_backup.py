@@ -127,6 +127,24 @@ def test_schedules_and_rates_go_on_from_a_restored_backup(tmp_path):
     assert times_ms == [times_ms[0] + 1000 * number for number in range(published_count)]
 
 
+@pytest.mark.needs("curl")
+def test_a_keys_limits_hold_after_a_restored_backup(tmp_path):
+    file = tmp_path / "falconq.backup"
+    with single_node(tmp_path) as node, Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
+        limit = client.limit_key("t", "acme", max_in_flight=2, rate="100/s,burst=10")
+        download(f"{node.url}/v1/cluster/backup", file)
+        client.limit_key("t", "acme")
+        node.kill()
+        node.wipe()
+        restored = Cluster.cli("node", "restore", str(file), "--data-dir", str(node.data))
+        assert restored.returncode == 0, restored
+        node.start()
+        assert client.key_limit("t", "acme") == limit
+        for number in range(5):
+            client.publish("t", number, partition_key="acme")
+        assert len(client.pull("t", count=5)) == 2
+
+
 def test_a_backup_shows_its_megabytes_on_a_terminal_and_nowhere_else(tmp_path: Path) -> None:
     with single_node(tmp_path) as node, Client(node.url, timeout_s=60) as client:
         for _ in range(5):

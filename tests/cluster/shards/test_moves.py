@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from falconq_cluster.client import AsyncClient
+from falconq_cluster.client import Queue as TypedQueue
 from tests.cluster.support import held_moves
 from tests.cluster.support.clients import Http
 from tests.cluster.support.held_moves import held_move, restart_with_held_moves
@@ -81,6 +82,35 @@ async def test_schedules_and_rates_survive_a_move_and_the_move_back(cluster, cli
     messages = await client.pull("timers", "all", count=400)
     times_ms = [ms_of(each.header("falconq-scheduled-at")) for each in messages]
     assert times_ms == [times_ms[0] + 1000 * number for number in range(paused.runs["published"])]
+
+
+async def test_a_keys_limits_are_set_through_any_shard_and_survive_a_move_and_the_move_back(cluster, client):
+    await cluster.place(plans="shard-1")
+    plans = TypedQueue("plans", int, partition_key=lambda number: ("acme", "birch")[number % 2])
+    async with AsyncClient(cluster.node("shard-0").url, timeout_s=DEADLINE_SECONDS, direct=False) as relayed:
+        limits = [
+            await plans.limit_key(relayed, "acme", max_in_flight=2),
+            await plans.limit_key(relayed, "birch", rate="1/d"),
+        ]
+        assert await relayed.key_limit("plans", "acme") == limits[0]
+        for number in range(4):  # Some of these families get their home in the other shard.
+            await TypedQueue(f"unplaced{number}", int).limit_key(relayed, "acme", max_in_flight=2)
+            assert (await client.topic(f"unplaced{number}")).settings["workQueue"]
+    assert (await client.topic("plans")).settings["workQueue"]
+    await plans.publish_batch(client, range(20))
+    running = await client.pull("plans", count=20, lease_ms=600_000)
+    assert sorted(each.partition_key for each in running) == ["acme", "acme", "birch"]
+    for target in ("shard-0", "shard-1"):
+        await cluster.run("shard", "move", "plans", target)
+        assert (
+            sorted((await client.key_limits("plans", fresh=True)).limits, key=lambda each: each.partition_key) == limits
+        )
+        assert not await client.pull("plans", count=20)
+        running.sort(key=lambda each: each.partition_key)
+        await running.pop(0).ack()
+        [following] = await client.pull("plans", count=20, lease_ms=600_000)
+        assert following.partition_key == "acme"
+        running.append(following)
 
 
 async def test_a_move_that_would_separate_linked_topics_or_names_no_family_is_refused(cluster, client):

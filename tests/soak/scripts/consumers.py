@@ -30,6 +30,13 @@ async def taking_turns(client: Client) -> None:
     listed = (await client.request("GET", "/consumers/worker/keys")).body["keys"]
     waiting = {each["partitionKey"]: (each["waiting"], each["waitsFor"]) for each in listed if each["waiting"]}
     client.equal("the list of keys shows who waits", waiting, {"a": (4, "key_limit"), "b": (1, "key_limit")})
+    own = {"partitionKey": "a", "maxInFlight": 5, "rate": None}
+    await client.request("POST", "/key-limits", json=own)
+    limits = (await client.request("GET", "/key-limits")).body["limits"]
+    client.equal("a key's own limit is listed", limits, [own])
+    pull = await client.request("POST", "/consumers/worker/pull", json={"max": 10, "leaseMs": LONG_LEASE_MS})
+    if not pull.follows_unknown:
+        client.equal("a raised limit acts on waiting messages", numbers(pull.body["deliveries"]), [*"aaa"])
 
 
 async def pulling_several(client: Client) -> None:

@@ -29,7 +29,7 @@ async def test_without_a_valid_token_nothing_but_probes_and_the_contract_is_answ
     assert await status(guarded, ("POST", PUBLISH, MESSAGE), {"authorization": f"bearer  {SECRET} "}) == 201
 
 
-LET_IN = {"cancelFlow": ("manage",), "getTopic": ("metrics",)} | dict.fromkeys(
+LET_IN = {"cancelFlow": ("manage",), "getTopic": ("metrics",), "listKeyLimits": ("manage",)} | dict.fromkeys(
     ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress", "answerFlow"), ("track",)
 )
 """These roles are enough too, at least for some jobs."""

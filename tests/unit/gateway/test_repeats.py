@@ -51,6 +51,7 @@ REPEATS = [
     (Sent("DELETE", f"{TOPIC}/unique?key=u"), "message_not_found"),
     (Sent("POST", f"{TOPIC}/unique/lookup", {"keys": ["u"]}), SAME),
     (Sent("DELETE", f"{TOPIC}/outcomes"), SAME),
+    (Sent("POST", f"{TOPIC}/key-limits", {"partitionKey": "acme", "maxInFlight": 20}), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/ack", {"ack": ["LEASE"]}), "lease_lost"),
     (Sent("POST", "/v1/cluster/leader", {"to": "n3"}), SAME),
     (Sent("POST", "/v1/cluster/clock:reset"), SAME),

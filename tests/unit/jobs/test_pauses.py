@@ -269,10 +269,14 @@ def test_retry_after_is_taken_as_it_comes(header, delay_s):
     assert 3500 < Postpone(formatdate(time.time() + 3600, usegmt=True)).delay_s <= 3600
 
 
-def test_a_key_that_its_postponed_jobs_hold_back_is_listed(client):
+@pytest.mark.parametrize(
+    ("consumer", "waits_for"), [({}, "turn"), ({"ordering": "key", "messagesPerKey": 3}, "key_order")]
+)
+def test_postponed_jobs_are_listed_with_their_key_and_hold_it_back_only_if_it_is_ordered(client, consumer, waits_for):
     client.put_topic("t", {"maxInFlightPerKey": 3})
+    client.put_consumer("t", "c", consumer)
     client.publish_batch("t", [NewMessage(number, partition_key="acme") for number in range(10)])
     for job in pull(client):
         job.postpone(HOUR)
     [key] = client.keys("t", "c").keys
-    assert (key.partition_key, key.waiting, key.postponed, key.waits_for) == ("acme", 7, 3, "key_limit")
+    assert (key.partition_key, key.waiting, key.postponed, key.waits_for) == ("acme", 7, 3, waits_for)

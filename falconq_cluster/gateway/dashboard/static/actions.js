@@ -19,13 +19,13 @@ const consumerPath = ({ topic, consumer }, ...more) => topicPath(topic, "consume
 
 const RATES = { rate: "All deliveries", ratePerKey: "Deliveries of each key" };
 
-const rateFields = (name, rate) =>
+const rateFields = (name, rate, legend = RATES[name], placeholder = "No limit") =>
   make(
     "fieldset",
     {},
-    make("legend", {}, RATES[name]),
+    make("legend", {}, legend),
     fieldRow(
-      input(`${name}.messages`, "Messages", { type: "number", min: 1, value: rate?.messages, placeholder: "No limit" }),
+      input(`${name}.messages`, "Messages", { type: "number", min: 1, value: rate?.messages, placeholder }),
       input(`${name}.per`, "In", { value: exactDuration(rate?.perMs ?? 1000) }),
       input(`${name}.burst`, "At once", { type: "number", min: 1, value: rate?.burst, placeholder: "Default" }),
     ),
@@ -34,6 +34,19 @@ const rateFields = (name, rate) =>
 function readRate(name, values) {
   const [messages, per, burst] = ["messages", "per", "burst"].map((part) => values[`${name}.${part}`]);
   return messages ? { messages: Number(messages), perMs: readDuration(per, "The period"), burst: Number(burst) || undefined } : null;
+}
+
+const limitsPath = ({ topic }) => topicPath(topic, "key-limits");
+
+const limitFields = ({ maxInFlight, rate } = {}) => [
+  input("maxInFlight", "Running jobs", { type: "number", min: 1, value: maxInFlight, placeholder: "As for all keys" }),
+  rateFields("rate", rate, "Deliveries", "As for all keys"),
+];
+
+async function saveLimits(target, values) {
+  const limits = { maxInFlight: Number(values.maxInFlight) || null, rate: readRate("rate", values) };
+  await post(limitsPath(target), { partitionKey: target.key ?? values.key, ...limits });
+  return limits.maxInFlight || limits.rate ? "Saved the key's limits." : "The key has no limits of its own now.";
 }
 
 const withWarnings = (done, warnings) => (warnings ? { title: `${done}, with a warning`, content: warnings.map((text) => make("p", {}, text)) } : `${done}.`);
@@ -188,6 +201,26 @@ const ACTIONS = {
     text: "Its workers receive no messages until you resume it, or until the time is over. They can still acknowledge what they hold.",
     fields: () => [input("forMs", "Length, if it should end by itself", { placeholder: "1h" })],
     run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs: readDuration(forMs, "The length") } : undefined).then(() => `Paused ${nameOf(target)}.`),
+  },
+  limitKey: {
+    label: "Limit",
+    confirmation: "Save",
+    role: "manage",
+    title: ({ key }) => ["Limits of the key ", userText(key)],
+    isEditor: true,
+    text: "They replace the limit and the rate for all keys. Empty a field to remove that limit of this key.",
+    prepare: async (target) => ({ known: (await request(`${limitsPath(target)}?${new URLSearchParams({ key: target.key })}`)).limits[0] }),
+    fields: ({ known }) => limitFields(known),
+    run: saveLimits,
+  },
+  limitAnyKey: {
+    label: "Limit a key",
+    confirmation: "Save",
+    role: "manage",
+    title: ({ topic }) => `Limit a key of ${topic}`,
+    text: "These limits replace all that the key has of its own. For an empty field, the limit for all keys applies.",
+    fields: () => [input("key", "Key", { required: true, maxlength: 256 }), limitFields()],
+    run: saveLimits,
   },
   pauseKey: {
     label: "Pause",

@@ -17,7 +17,7 @@ const LEASES_SHOWN = 25;
 const WORKERS_SHOWN = 25;
 const KEYS_SHOWN = 10;
 const PAUSES_SHOWN = 5;
-const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit in flight", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
+const WAITS_FOR = { turn: "Its turn", key_limit: "Its limit of running jobs", key_order: "An earlier message", key_rate: "Its rate", pause: "Its pause", retry: "Its retry" };
 const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
   no_workers: "No worker has asked for its jobs lately, on any node. Start one.",
@@ -39,7 +39,8 @@ export const consumerTab = {
   title: "Overview",
   load({ owner: { topic, consumer } }) {
     const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, part), parameters);
-    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer })]);
+    const limits = get(topicPath(topic, "key-limits"), { max: KEYS_SHOWN });
+    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), limits]);
   },
   view: overview,
 };
@@ -66,19 +67,21 @@ function pausesNotice(owner, pauses) {
   return pauses.length > 0 && make("div", { class: "notice", role: "note", "aria-label": "Pauses" }, pauses.slice(0, PAUSES_SHOWN).map(line), more);
 }
 
-function overview([leases, keys, workers, activity], { owner, info, state, row }) {
+function overview([leases, keys, workers, activity, ownLimits], { owner, info, state, row }) {
   const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
   const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
   const maxInFlight = state.maxInFlight ?? info.maxInFlight;
   const isWaitingOut = row?.status === "keeping_up" && row.backlog > row.deliverable;
   const pauses = [state.pause, ...(keys.pauses ?? [])].filter(Boolean);
   const waitsForPause = row?.backlog > 0 && !state.paused && (state.pause || (pauses.length > 0 && row.status === "rate_limited"));
+  const unlessOwn = info.stored.keyLimits ? ", unless it has its own" : "";
   const settings = [
     ["Lease", duration(state.leaseMs ?? info.leaseMs)],
     ["Maximum in flight", number(maxInFlight)],
     ["Ordering", state.messagesPerKey > 1 ? `${state.ordering}, ${number(state.messagesPerKey)} messages in a pull` : state.ordering],
     ["Rate", state.rate ? limit(state.rate) : "no limit"],
-    ["Rate of each key", state.ratePerKey ? limit(state.ratePerKey) : "no limit"],
+    ["Rate of each key", (state.ratePerKey ? limit(state.ratePerKey) : "no limit") + unlessOwn],
+    ["Running jobs of each key", (info.maxInFlightPerKey ? number(info.maxInFlightPerKey) : "no limit") + unlessOwn],
     ["Deleted when idle for", expiry(info, state)],
     ["Created", dateTime(state.createdAt)],
   ];
@@ -101,9 +104,10 @@ function overview([leases, keys, workers, activity], { owner, info, state, row }
     workersCard(owner, workers),
     columns(
       card("Undelivered by priority", muted("Most urgent first"), priorityTable(info.levels, "Messages", (level) => state.lag[level] ?? 0, "backlog", oldest, lost)),
-      card("Delivery", ["editRates", "seek", "deleteConsumer"].map((name) => actionButton(name, owner)), facts(settings)),
+      card("Delivery", ["editRates", "limitAnyKey", "seek", "deleteConsumer"].map((name) => actionButton(name, owner)), facts(settings)),
     ),
     keys.byKey ? keysCard(owner, keys, state.ordering) : null,
+    ownLimits.limits?.length ? limitsCard(owner, ownLimits, info.stored.keyLimits) : null,
     leasesCard(owner, leases),
   ];
 }
@@ -138,6 +142,21 @@ function workersCard(owner, { workers, total, error }) {
   return card("Workers", note, error ? empty(error) : table(shown, workers.slice(0, WORKERS_SHOWN), { key: (row) => row.id, none }));
 }
 
+const OWN_LIMITS = [
+  { title: "Own limit", class: "n", cell: (row) => (row.maxInFlight ? number(row.maxInFlight) : muted("–")) },
+  { title: "Own rate", class: "n", cell: (row) => (row.rate ? limit(row.rate) : muted("–")) },
+];
+
+function limitsCard(owner, { limits, next }, total) {
+  const shown = [
+    { title: "Key", class: "first", cell: ({ partitionKey: key }) => link(tabHref(owner, "waiting", { key }), userText(key), { class: "name", title: key }) },
+    ...OWN_LIMITS,
+    { title: "Actions", class: "n", cell: ({ partitionKey: key }) => actionButton("limitKey", { ...owner, key }) },
+  ];
+  const note = next && muted(`${number(limits.length)} of ${number(total ?? limits.length)}; falconq limit list shows all`);
+  return card("Keys with limits of their own", note, table(shown, limits, { key: (row) => row.partitionKey }));
+}
+
 function keysCard(owner, { keys: waiting, pauses = [], unsorted, exact: isExact }, ordering) {
   const idle = pauses.filter((pause) => !waiting.some((row) => row.partitionKey === pause.partitionKey));
   const keys = [...waiting, ...idle.map((pause) => ({ partitionKey: pause.partitionKey, waiting: 0, retrying: 0, inFlight: null, pause }))];
@@ -149,10 +168,11 @@ function keysCard(owner, { keys: waiting, pauses = [], unsorted, exact: isExact 
     { title: "Waiting", class: "n", cell: (row) => dimZero(row.waiting) },
     { title: "Retrying", class: "n", cell: (row) => dimZero(row.retrying) },
     ...(keys.some((row) => row.postponed) ? [{ title: "Postponed", class: "n", cell: (row) => dimZero(row.postponed ?? 0) }] : []),
-    ...(keys.some((row) => row.inFlight !== null) ? [{ title: "Running", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
+    ...(keys.some((row) => row.inFlight !== null) ? [{ title: ordering === "none" ? "Running" : "Unsettled", class: "n", cell: (row) => dimZero(row.inFlight ?? 0) }] : []),
+    ...(keys.some((row) => row.maxInFlight || row.rate) ? OWN_LIMITS : []),
     { title: "Oldest published", class: "n", cell: (row) => (row.oldestAt ? dateTime(row.oldestAt) : muted("–")) },
     { title: "Waits for", class: "text", cell: (row) => (row.pause ? pauseText(row.pause) : WAITS_FOR[row.waitsFor]) },
-    { title: "Actions", class: "n", cell: ({ partitionKey: key, pause }) => key !== null && actionButton(pause ? "resumeKey" : "pauseKey", { ...owner, key }) },
+    { title: "Actions", class: "n", cell: ({ partitionKey: key, pause }) => key !== null && ["limitKey", pause ? "resumeKey" : "pauseKey"].map((action) => [actionButton(action, { ...owner, key }), " "]) },
   ];
   const note = unsorted ? `${number(unsorted)} not sorted by key yet` : isExact ? "Largest first" : "A sample of many similar keys";
   const key = (row) => JSON.stringify([row.partitionKey, row.partitionID]);

@@ -7,7 +7,7 @@ import { badge } from "./widgets.js";
 const WAITS_FOR = {
   rate: "The delivery rate is used up for now.",
   key_rate: "Its key has used up its delivery rate for now.",
-  key_limit: "Its key has as many messages in flight as maxInFlightPerKey allows.",
+  key_limit: "Its key has as many running jobs as its limit allows.",
   key_order: "An earlier message of its key must be settled first.",
 };
 

@@ -18,6 +18,7 @@ from falconq_cluster.gateway.declarations import (
     page_size,
 )
 from falconq_cluster.gateway.http.routing import Request, Route
+from falconq_cluster.gateway.parsing.consumer_settings import RateBody, shown_rate
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.jobs import PauseAnswer, shown_pause
 from falconq_cluster.gateway.routes.base import READ, Routes
@@ -36,7 +37,11 @@ class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
     retrying: Annotated[int, describe("Number of messages that have failed, and wait for their next try.")]
     postponed: Annotated[int, describe("Number of messages that a worker has postponed.")]
     in_flight: Annotated[
-        int | None, describe("Number of unsettled messages; null unless they are counted for a limit or an order.")
+        int | None,
+        describe(
+            "Number of its running messages, or of its running batches with `batchSize`. For an ordered key, its "
+            "retries count too. It is null unless the key is ordered, or some key has a limit."
+        ),
     ]
     waits_for: Annotated[
         KeyWaitsFor,
@@ -44,6 +49,8 @@ class KeyAnswer(msgspec.Struct, frozen=True, rename="camel"):
     ]
     oldest_at: Annotated[str, describe("When its oldest waiting message was published.", format="date-time")]
     pause: Annotated[PauseAnswer | None, describe("The key's pause.")]
+    max_in_flight: Annotated[int | None, describe("The key's own limit; null means the topic's `maxInFlightPerKey`.")]
+    rate: Annotated[RateBody | None, describe("The key's own rate; null means the consumer's `ratePerKey`.")]
 
 
 class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -51,7 +58,7 @@ class KeysAnswer(msgspec.Struct, frozen=True, rename="camel"):
 
     keys: Annotated[list[KeyAnswer], describe("The keys, the largest first.")]
     by_key: Annotated[
-        bool, describe("Whether the consumer is ordered or its topic has `fairness` or `maxInFlightPerKey`.")
+        bool, describe("Whether keys take turns, as with an ordering, `fairness`, or a limit or rate of keys.")
     ]
     unsorted: Annotated[int, describe("Number of messages that are not sorted by key yet, and so are not counted.")]
     exact: Annotated[bool, describe("False if there are so many keys or retries that these are only a sample.")]
@@ -91,6 +98,8 @@ class KeyRoutes(Routes):
                 postponed=each.postponed_count,
                 pause=shown_pause(each.pause),
                 in_flight=each.in_flight_count,
+                max_in_flight=each.own_limit.in_flight_max or None,
+                rate=shown_rate(each.own_limit.rate),
                 waits_for=each.waits_for,
                 oldest_at=rfc3339(each.oldest_ms),
             )

@@ -88,8 +88,9 @@ class MessageChangeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True,
 WaitsFor = Annotated[
     str | None,
     describe(
-        "Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for `maxInFlightPerKey`, `key_order` "
-        "for an earlier message of an ordered key, `key_rate` for `ratePerKey`, `rate` for the consumer's `rate`, and "
+        "Why a `ready` message waits: `turn` for other keys' turns, `key_limit` for the key's own limit or "
+        "`maxInFlightPerKey`, `key_order` for an earlier message of an ordered key, `key_rate` for the key's own rate "
+        "or `ratePerKey`, `rate` for the consumer's `rate`, and "
         "`pause` for a pause of its key or consumer. Otherwise it is null."
     ),
 ]
