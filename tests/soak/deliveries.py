@@ -103,7 +103,10 @@ class Subscription:
         key_limit: int = 0,
         receives_max: int = 0,
     ) -> None:
-        """`key_limit` bounds a key's unsettled messages. After `receives_max` deliveries, a message is dead."""
+        """`key_limit` bounds a key's running messages, or all its unsettled ones if it is ordered.
+
+        After `receives_max` deliveries, a message is dead.
+        """
         self.catalog = catalog
         self.consumer = consumer
         self.is_ordered = is_ordered
@@ -147,11 +150,16 @@ class Subscription:
             if self.is_ordered:
                 self._check_order(message, earlier)
             if self._key_limit and not self._may_be_acked(value):
-                unsettled = self._unsettled[message.key]
-                unsettled.add(value)
-                if len(unsettled) > self._key_limit:
-                    self._fail("a key stays within its limit", f"{message.key} has {sorted(unsettled)} unsettled")
+                self._unsettled[message.key].add(value)
+                self._check_limit(message.key)
             earlier.add(value)
+
+    def _check_limit(self, key: str) -> None:
+        counted, now = self._unsettled[key], time.monotonic()
+        if not self.is_ordered:
+            counted = {each for each in counted if each not in self.shortened and self.leases.is_running(each, now)}
+        if len(counted) > self._key_limit:
+            self._fail("a key stays within its limit", f"{key} has {sorted(counted)} in flight")
 
     def _check_order(self, message: Message, same_pull: set[int]) -> None:
         if (stream := message.stream) is None:

@@ -35,6 +35,10 @@ class Leases:
                 self._world.fail("a message is leased to one worker at a time", f"{self._name}: {message}")
         self._latest[message] = pull.sent, pull.ended
 
+    def is_running(self, message: Hashable, at: float) -> bool:
+        """Whether the message's latest lease is untouched, and certainly lasts until this time."""
+        return message in self._latest and at < self._latest[message][0] + CERTAIN_SECONDS
+
     def changing(self, message: Hashable) -> None:
         """Records that a request is about to end or shorten the message's lease."""
         self._latest.pop(message, None)

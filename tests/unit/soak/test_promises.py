@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from typing import Any
 
 import aiohttp
@@ -262,7 +263,7 @@ async def test_a_subscription_that_receives_everything_in_order_passes(world: Wo
         ({"is_ordered": True}, [[1], [0, 2]], "a key's messages are delivered in order"),
         ({"is_ordered": True}, [[0, 2, 1]], "a key's messages are delivered in order"),
         ({"is_ordered": True, "receives_max": 3}, [[1], [0, 2]], "a key's messages are delivered in order"),
-        ({"key_limit": 2}, [[0, 1, 2]], "a key stays within its limit"),
+        ({"key_limit": 2, "is_ordered": True}, [[0, 1, 2]], "a key stays within its limit"),
     ],
 )
 async def test_a_subscription_names_the_failed_check(world: World, options, pulls, check: str):
@@ -271,6 +272,17 @@ async def test_a_subscription_names_the_failed_check(world: World, options, pull
         deliver(subscription, *values)
     subscription.check_end()
     assert list(world.failures) == [check]
+
+
+@pytest.mark.parametrize(("is_nacked", "failures"), [(False, ["a key stays within its limit"]), (True, [])])
+async def test_only_the_running_messages_of_an_unordered_key_count_toward_its_limit(world: World, is_nacked, failures):
+    subscription, now = subscribed(world, key_limit=2), time.monotonic()
+    pull = Outcome("ok", 200, None, {}, now, now)
+    subscription.delivered([Delivery(0, "a"), Delivery(1, "a")], pull)
+    if is_nacked:
+        subscription.leases.changing(0)
+    subscription.delivered([Delivery(2, "a")], pull)
+    assert list(world.failures) == failures
 
 
 async def test_a_dead_letter_may_be_overtaken(world: World):
