@@ -121,7 +121,7 @@ def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[AsyncCl
             given.consumer,
             given.options,
             timeout_s=self._timeout_s,
-            handling=Handling(given.message_type),
+            handling=Handling(given.message_type, takes_batches=given.options.batching is not None),
             cluster=self._transport.nodes.names,
             transport=self._transport,
         )

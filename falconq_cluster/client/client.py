@@ -116,7 +116,7 @@ def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client,
             self._transport.credentials,
             direct=self._transport.homes is not None,
             timeout_s=self._timeout_s,
-            handling=Handling(given.message_type),
+            handling=Handling(given.message_type, takes_batches=given.options.batching is not None),
         )
 
     return worker

@@ -38,6 +38,13 @@ class HandlerOptions(TypedDict, total=False):
     name: str | None
 
 
+class BatchHandlerOptions(HandlerOptions, total=False):
+    """The options of a batch handler, beside its size."""
+
+    fill_ms: Duration
+    mix_keys: bool
+
+
 class QueueDecorator(Protocol[Body, Result]):
     """The decorator that `Handlers.on` returns. It returns its function, so a test can call that."""
 
@@ -49,10 +56,21 @@ class QueueDecorator(Protocol[Body, Result]):
     def __call__(self, function: Callable[[Job[Body]], Result], /) -> Callable[[Job[Body]], Result]: ...
 
 
+class BatchDecorator(Protocol[Body, Result]):
+    """The decorator that `Handlers.on` returns with `batch`. Here `Result` is what the function returns for a list."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[list[Job[Body]]], Coroutine[Any, Any, Result]], /
+    ) -> Callable[[list[Job[Body]]], Coroutine[Any, Any, Result]]: ...
+    @overload
+    def __call__(self, function: Callable[[list[Job[Body]]], Result], /) -> Callable[[list[Job[Body]]], Result]: ...
+
+
 class _Entry(NamedTuple):
     queue: Queue[Any, Any]
-    handler: Callable[[Job[Any]], Any]
-    options: HandlerOptions
+    handler: Callable[[Any], Any]
+    options: dict[str, Any]
 
 
 class Handlers:
@@ -65,10 +83,33 @@ class Handlers:
         self._entries: dict[str, _Entry] = {}
         self._middleware: list[Any] = []
 
+    @overload
     def on(
         self, queue: Queue[Body, Result] | Question[Body, Any, Result], **options: Unpack[HandlerOptions]
-    ) -> QueueDecorator[Body, Result]:
+    ) -> QueueDecorator[Body, Result]: ...
+    @overload
+    def on(
+        self,
+        queue: Queue[Body, None] | Question[Body, Any, None],
+        *,
+        batch: int,
+        **options: Unpack[BatchHandlerOptions],
+    ) -> BatchDecorator[Body, Sequence[BaseException | None] | None]: ...
+    @overload
+    def on(
+        self,
+        queue: Queue[Body, Result] | Question[Body, Any, Result],
+        *,
+        batch: int,
+        **options: Unpack[BatchHandlerOptions],
+    ) -> BatchDecorator[Body, Sequence[Result | BaseException]]: ...
+    def on(
+        self, queue: Queue[Body, Any] | Question[Body, Any, Any], **options: Any
+    ) -> QueueDecorator[Body, Any] | BatchDecorator[Body, Any]:
         """Returns a decorator that registers the handler of a queue or question.
+
+        With `batch`, the handler takes a list of up to that many jobs of one partition key. It returns a list with each
+        job's result or error, or None if the queue has no results.
 
         Each option replaces that of `Handlers(...)`. Raises: ValueError if the queue has a handler here already.
         """
@@ -80,7 +121,7 @@ class Handlers:
         def register(function: Any, /) -> Any:
             if queue.name in self._entries:
                 raise ValueError(f"queue {queue.name} has a handler already, and a job has only one")
-            self._entries[queue.name] = _Entry(queue, function, self._options | options)
+            self._entries[queue.name] = _Entry(queue, function, {**self._options, **options})
             return function
 
         return register

@@ -6,9 +6,18 @@ import type { Question } from "./question.js";
 import type { Queue } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
 import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./schema.js";
+import { type Outcomes, outcomeOf, outcomesOf } from "./worker/batches.js";
 import { OF_QUEUE } from "./worker/naming.js";
 import { isDeliberate } from "./worker/outcomes.js";
-import type { Handler, Job, RunOptions, StoredResult, WorkerOptions } from "./worker/types.js";
+import type {
+  BatchHandler,
+  BatchHandlerOptions,
+  Handler,
+  Job,
+  RunOptions,
+  StoredResult,
+  WorkerOptions,
+} from "./worker/types.js";
 import type { Worker } from "./worker/worker.js";
 
 /** The options of the worker for one queue. */
@@ -33,23 +42,41 @@ export class Handlers {
     this.#options = options;
   }
 
-  /** Registers the handler of a queue or question, and returns it. Each option replaces that of `new Handlers(...)`. */
+  /**
+   * Registers the handler of a queue or question, and returns it. Each option replaces that of `new Handlers(...)`.
+   *
+   * With `batch`, the handler takes an array of up to that many jobs of one partition key. It returns an array with each
+   * job's result or error, or nothing if the queue has no results.
+   */
+  on<Message, Result, MessageInput, ResultInput, Answer, AnswerInput>(
+    queue:
+      | Queue<Message, Result, MessageInput, ResultInput>
+      | Question<Message, Answer, Result, MessageInput, AnswerInput, ResultInput>,
+    handler: BatchHandler<Message, ResultInput>,
+    options: WithUnits<HandlerOptions & BatchHandlerOptions>,
+  ): BatchHandler<Message, ResultInput>;
   on<Message, Result, MessageInput, ResultInput, Answer, AnswerInput>(
     queue:
       | Queue<Message, Result, MessageInput, ResultInput>
       | Question<Message, Answer, Result, MessageInput, AnswerInput, ResultInput>,
     handler: (job: Job<Message>) => ResultInput | Promise<ResultInput>,
-    options: WithUnits<HandlerOptions> = {},
-  ): (job: Job<Message>) => ResultInput | Promise<ResultInput> {
+    options?: WithUnits<HandlerOptions>,
+  ): (job: Job<Message>) => ResultInput | Promise<ResultInput>;
+  on(
+    queue: Pick<Queue<unknown, unknown>, "name" | "messageSchema" | "resultSchema">,
+    handler: Handler | BatchHandler,
+    given: WithUnits<HandlerOptions & Partial<BatchHandlerOptions>> = {},
+  ): Handler | BatchHandler {
     if (!("messageSchema" in Object(queue)) || typeof handler !== "function") {
       throw new TypeError("handlers.on takes a Queue and a function, as in handlers.on(emails, async (job) => {})");
     }
     if (this.#entries.has(queue.name)) {
       throw new Error(`queue ${queue.name} has a handler already, and a job has only one`);
     }
-    const checking = queue.messageSchema ? validating(queue.messageSchema, handler as Handler) : (handler as Handler);
+    const options = { ...this.#options, ...given };
+    const checking = validating(queue.messageSchema, handler, options.batch !== undefined) as Handler;
     const storedResult = async (value: unknown) => (await awaiting(roundTrip(value, queue.resultSchema))).stored;
-    this.#entries.set(queue.name, { handler: checking, storedResult, options: { ...this.#options, ...options } });
+    this.#entries.set(queue.name, { handler: checking, storedResult, options });
     return handler;
   }
 
@@ -89,17 +116,44 @@ export class Handlers {
   }
 }
 
-/** A message that does not fit fails only its try, because a newer worker may know its shape. */
-function validating(schema: StandardSchema, handler: Handler): Handler {
-  return async (job) => {
+/** Returns a handler that first decodes the messages. In a batch, one that does not fit fails alone. */
+function validating(
+  schema: StandardSchema | undefined,
+  handler: Handler | BatchHandler,
+  takesBatches: boolean,
+): Handler | BatchHandler {
+  if (!schema) return handler;
+  if (!takesBatches) {
+    return async (job: Job) => {
+      await decode(schema, job);
+      return await (handler as Handler)(job);
+    };
+  }
+  return async (jobs: Job[]) => {
+    const decoded = await Promise.allSettled(jobs.map((job) => decode(schema, job)));
+    const fitting = jobs.filter((_, index) => decoded[index]?.status === "fulfilled");
+    let outcomes: Outcomes<unknown> = new Map();
     try {
-      job.message = await awaiting(readStored(schema, job.message));
-    } catch (error) {
-      if (isDeliberate(error)) throw error;
-      const { message, summary } = asMisfit(error);
-      const what = "the message does not fit its schema";
-      throw new Misfit(`${what}: ${message}`, `Misfit: ${what}: ${summary}`);
+      if (fitting.length > 0) outcomes = await outcomesOf(handler as BatchHandler, fitting);
+    } catch (reason) {
+      for (const job of fitting) outcomes.set(job, { status: "rejected", reason });
     }
-    return await handler(job);
+    return jobs.map(async (job, index) => {
+      const own = decoded[index];
+      if (own?.status === "rejected") throw own.reason;
+      return outcomeOf(outcomes, job);
+    });
   };
+}
+
+/** A message that does not fit fails only its try, because a newer worker may know its shape. */
+async function decode(schema: StandardSchema, job: Job): Promise<void> {
+  try {
+    job.message = await awaiting(readStored(schema, job.message));
+  } catch (error) {
+    if (isDeliberate(error)) throw error;
+    const { message, summary } = asMisfit(error);
+    const what = "the message does not fit its schema";
+    throw new Misfit(`${what}: ${message}`, `Misfit: ${what}: ${summary}`);
+  }
 }

@@ -9,5 +9,15 @@ export { Queue, type QueueMessageOptions, type QueueOptions } from "./queue.js";
 export type { StandardSchema } from "./schema.js";
 export type * from "./types.js";
 export { Cancelled, type Delay, Postpone, type PostponeOptions, RejectMessage, RetryLater } from "./worker/outcomes.js";
-export type { FinalJobOptions, ForwardOptions, Handler, Job, RunOptions, WorkerOptions } from "./worker/types.js";
+export type {
+  BatchHandler,
+  BatchHandlerOptions,
+  BatchResults,
+  FinalJobOptions,
+  ForwardOptions,
+  Handler,
+  Job,
+  RunOptions,
+  WorkerOptions,
+} from "./worker/types.js";
 export type { Worker } from "./worker/worker.js";

@@ -26,6 +26,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
     """Whether the worker runs a job alone when that job is suspected of a crash."""
     acks_early: bool = False
     """Whether it may acknowledge a job before it runs it, so that the lease does not show the job's run time."""
+    takes_batches: bool = False
+    """Whether it handles the jobs of a pull in one call, so that they may count once toward a limit."""
 
     @classmethod
     def of(cls, worker_id: str, host: str | None = None, pid: int | None = None, name: str | None = None) -> WorkerInfo:

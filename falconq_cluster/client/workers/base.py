@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Body, Job
-from falconq_cluster.client.workers.middleware import Handle
 from falconq_cluster.client.workers.plan import Plan
 from falconq_cluster.client.workers.process import run_engines
 
 T = TypeVar("T")
 Member = TypeVar("Member")
 Handler = TypeVar("Handler", bound=Callable[[Message], Any])
-BatchHandler = TypeVar("BatchHandler", bound=Callable[[list[Job[Any]]], Any])
+Outcomes = TypeVar("Outcomes", bound=Sequence[Any] | Coroutine[Any, Any, Sequence[Any] | None] | None)
 Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
 
 
@@ -33,10 +32,13 @@ class BaseWorker(Generic[Body]):
     def handler(self, function: Handler) -> Handler: ...
     @overload
     def handler(self, function: Callable[[Job[Body]], T]) -> Callable[[Job[Body]], T]: ...
-    def handler(self, function: Handle) -> Handle:
+    @overload
+    def handler(self, function: Callable[[list[Job[Body]]], Outcomes]) -> Callable[[list[Job[Body]]], Outcomes]: ...
+    def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Registers the function that processes each message. A plain function runs in `concurrency` threads.
 
         What it returns is the result of a job that was published with `keep_outcome_ms`, and is otherwise ignored.
+        If the worker has `batch`, it takes a list of jobs, and returns None or a list with each job's result or error.
         """
         self._plan.handling.set_handler(function)
         return function
@@ -54,15 +56,6 @@ class BaseWorker(Generic[Body]):
             return function
 
         return register
-
-    def batch_handler(self, function: BatchHandler) -> BatchHandler:
-        """Registers a function that processes a list of jobs, in place of a handler for single ones.
-
-        If it returns, the jobs are acknowledged, unless it has called their `fail`. An exception fails them all.
-        What it returns is ignored; `set_result` gives each job its result.
-        """
-        self._plan.handling.set_handler(function, takes_batches=True)
-        return function
 
     def middleware(self, function: Middleware) -> Middleware:
         """Registers a function that is called with each message and with the next middleware or the handler."""

@@ -37,12 +37,26 @@ def job_decoder(kind: Any) -> DecodeJob:
     return decode_job
 
 
-def expected_model(handler: Callable[..., Any]) -> Any:
-    """Returns the `Email` of a handler that is annotated to take a `Job[Email]`, or a list of those, or else None."""
+def _argument_type(handler: Callable[..., Any]) -> Any:
     try:
-        kind = next(iter(inspect.signature(handler, eval_str=True).parameters.values())).annotation
+        return next(iter(inspect.signature(handler, eval_str=True).parameters.values())).annotation
     except Exception:  # noqa: BLE001 (an annotation is the application's code, and may name what was never imported)
         return None
+
+
+def check_argument(handler: Callable[..., Any], *, takes_batches: bool) -> None:
+    """Raises: TypeError if the handler is annotated to take a list and would get a job, or the other way round."""
+    kind, name = _argument_type(handler), getattr(handler, "__qualname__", handler)
+    kind = get_origin(kind) or kind
+    if takes_batches and kind is Job:
+        raise TypeError(f"the handler {name} takes one job, but with the option batch it gets a list of jobs")
+    if not takes_batches and kind in (list, Sequence):
+        raise TypeError(f"the handler {name} takes a list of jobs, so it needs the option batch, as in batch=64")
+
+
+def expected_model(handler: Callable[..., Any]) -> Any:
+    """Returns the `Email` of a handler that is annotated to take a `Job[Email]`, or a list of those, or else None."""
+    kind = _argument_type(handler)
     if get_origin(kind) in (list, Sequence):
         kind = get_args(kind)[0]
     return get_args(kind)[0] if get_origin(kind) is Job and any(map(is_record, members(get_args(kind)[0]))) else None

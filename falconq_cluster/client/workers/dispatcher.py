@@ -8,9 +8,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
@@ -22,6 +23,7 @@ from falconq_cluster.client.log import log
 from falconq_cluster.client.reserve import Loan
 from falconq_cluster.client.tracing import in_trace_of_message
 from falconq_cluster.client.workers.ahead import BACK_PRESSURE_S, OVERDUE_S, Ahead
+from falconq_cluster.client.workers.batches import batches_of
 from falconq_cluster.client.workers.draining import RefusedJobs
 from falconq_cluster.client.workers.failures import Sweeper, conclude
 from falconq_cluster.client.workers.forwards import Forwards
@@ -50,9 +52,9 @@ class Dispatcher:
     def __init__(self, state: RunState, settings: Settings, keeper: Keeper, ahead: Ahead) -> None:
         """Raises: TypeError if the handlers and the middleware don't fit together."""
         self._state, self._keeper, self._ahead = state, keeper, ahead
-        self._takes_batches = state.plan.handling.takes_batches
+        self._batching = state.options.batching
         handle, is_async = state.plan.handling.chained()
-        if not self._takes_batches:
+        if self._batching is None:
             handle = in_trace_of_message(handle, lambda: state.source, is_async=is_async)
         loan = Loan(state.reserve_headers, lambda: bool(self.runner.running))
         outcome_of = partial(conclude, state.source.topic, settings, loan)
@@ -64,6 +66,8 @@ class Dispatcher:
         self._sweeper, self._refused = Sweeper(), RefusedJobs()
         self._unfinished: dict[str, float] = {}
         """The jobs that wait for a handler, run or are being forwarded: their lease ids, and since when."""
+        self._batches: set[int] = set()
+        """The `id` of each batch that waits for the handler or runs."""
         self._overdue: asyncio.TimerHandle | None = None
         self._collecting: asyncio.TimerHandle | None = None
         self.stuck: HandlersStuck | None = None
@@ -102,6 +106,10 @@ class Dispatcher:
         """The number of unfinished jobs, without those whose forwards wait for room in this worker's own topics."""
         return len(self._unfinished) - self.forwards.aside_count
 
+    def call_count(self, batch_size: int) -> int:
+        """Returns how much of a batch handler's concurrency is in use. Jobs that are being forwarded count too."""
+        return max(len(self._batches), math.ceil(self.placed_count / batch_size))
+
     def receive(self, jobs: Sequence[Job]) -> None:
         """Begins the jobs of one pull, except for those that must wait for an earlier one of their ordered key."""
         ready, outdated = self.order.admit(jobs)
@@ -121,8 +129,13 @@ class Dispatcher:
             self.record([(job, Released()) for job in jobs[count:]])
             if not (jobs := jobs[:count]):
                 return
+        if self._batching is not None:
+            batches = batches_of(jobs, self._batching)
+            self._batches.update(map(id, batches))
+            self.runner.begin(batches)
+            return
         self._ahead.pace.begun(now)
-        self.runner.begin([list(jobs)] if self._takes_batches else jobs)
+        self.runner.begin(jobs)
         if self._overdue is None and self.placed_count > self._state.options.concurrency:
             self._overdue = asyncio.get_running_loop().call_later(OVERDUE_S, self._release_overdue)
 
@@ -167,9 +180,10 @@ class Dispatcher:
         if self.watch.given_up and (ended := self.watch.take_ended()):
             self.record(ended)
 
-    def record(self, ended: Iterable[Ended]) -> None:
+    def record(self, ended: Sequence[Ended]) -> None:
         """Records the outcomes of handlers, and begins the jobs that have waited for them."""
-        if self._takes_batches:
+        if self._batching is not None:
+            self._batches.difference_update(id(work) for work, _ in ended)
             ended = [(job, error) for work, error in ended for job in jobs_of(work)]
         topic, by_topic = self._state.source.topic, self._keeper.leases
         acks: defaultdict[str | None, list[str]] = defaultdict(list)
@@ -251,14 +265,14 @@ class Dispatcher:
         if result.cancelled:
             self._cancel(set(result.cancelled))
         self.forwards.give_up(lost)
-        if lost and not self._takes_batches:
+        if lost:
             self._give_up(set(lost))
 
     def _give_up(self, lease_ids: Collection[str]) -> None:
         """Cancels the handlers of lost leases, and starts none for those that still wait."""
         self._drop_waiting(lease_ids)
         for running in self.runner.running.copy().values():
-            if running[0].lease.id in lease_ids:
+            if all(job.lease.id in lease_ids for job in jobs_of(running[0])):
                 self.runner.cancel(running)
 
     def _cancel(self, lease_ids: Collection[str]) -> None:
@@ -268,8 +282,7 @@ class Dispatcher:
         """
         self._keeper.release_now(self.order.take(lease_ids))
         self.forwards.give_up(lease_ids)
-        if not self._takes_batches:
-            self._drop_waiting(lease_ids)
+        self._drop_waiting(lease_ids)
         for running in self.runner.running.copy().values():
             jobs = jobs_of(running[0])
             told = [job for job in jobs if job.lease.id in lease_ids and not job.is_cancelled]
@@ -282,8 +295,15 @@ class Dispatcher:
 
     def _drop_waiting(self, lease_ids: Collection[str]) -> None:
         waiting = self.runner.take_waiting()
-        self.runner.begin([job for job in waiting if job.lease.id not in lease_ids])
-        self.record([(job, Released()) for job in waiting if job.lease.id in lease_ids])
+        dropped = [job for work in waiting for job in jobs_of(work) if job.lease.id in lease_ids]
+        if self._batching is None:
+            self.runner.begin([job for job in waiting if job.lease.id not in lease_ids])
+        else:
+            for batch in waiting:
+                batch[:] = [job for job in batch if job.lease.id not in lease_ids]
+            self._batches.difference_update(id(batch) for batch in waiting if not batch)
+            self.runner.begin(filter(None, waiting))
+        self.record([(job, Released()) for job in dropped])
 
     def read_steps(self, job: Job, result_type: Any, consumer: str | None, after: str | None) -> Future[JobSteps]:
         """Begins to read one page of the steps before a final job, in its handler's thread."""

@@ -244,7 +244,7 @@ class Job(Message, Generic[Body], frozen=True):
         self.__dict__["failure"] = error
 
     def set_result(self, result: Any) -> None:
-        """Sets this job's result, as returning it would. A batch handler must use this. A failed job stores none."""
+        """Sets this job's result, as returning it would. A failed job stores none."""
         _refuse_copy(self, "set_result")
         self.__dict__["result"] = result
         if self.keeps_outcome:  # It is encoded now, so that later changes of the value have no effect.

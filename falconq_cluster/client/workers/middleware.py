@@ -6,7 +6,7 @@ chain awaits the coroutines that its layers return. Whatever nobody has started 
 an ack would lose the message.
 
 A job's result is the outermost value other than None, so middleware need not pass on what the handler returns. An
-exception that a layer returns counts as raised.
+exception that a layer returns counts as raised. Both rules apply to each item of the list that a batch handler returns.
 """
 
 from __future__ import annotations
@@ -15,15 +15,23 @@ import asyncio
 import contextvars
 import inspect
 from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
 from falconq_cluster.client.log import log
+from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
-from falconq_cluster.client.workers.decoding import decoding, decoding_batches, expected_model, job_decoder
+from falconq_cluster.client.workers.decoding import (
+    check_argument,
+    decoding,
+    decoding_batches,
+    expected_model,
+    job_decoder,
+)
 from falconq_cluster.client.workers.job import Job, Work
 
 Handle = Callable[[Job], Any]
@@ -36,7 +44,7 @@ _PLAIN = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict)
 class Handling:
     """What a worker does with each job: it decodes the message, and calls the middleware and the handler."""
 
-    def __init__(self, message_type: Any = None) -> None:
+    def __init__(self, message_type: Any = None, *, takes_batches: bool = False) -> None:
         """Raises: TypeError if messages can't be decoded into this type."""
         self._message_type = message_type
         self._decode = None if message_type is None else job_decoder(message_type)
@@ -45,7 +53,7 @@ class Handling:
         self.is_typed = message_type is not None
         self.results: RoundTrip | None = None
         """The round trip of a queue's result type, or None if results have no type."""
-        self.takes_batches = False
+        self.takes_batches = takes_batches
         self.middleware: list[Around] = []
 
     def check_member(self, member: object) -> None:
@@ -60,9 +68,8 @@ class Handling:
                 'such as `kind: Literal["export"] = "export"`, or `tag=True` if they are structs'
             )
 
-    def set_handler(
-        self, handler: Callable[[Any], Any], *, member: type | None = None, takes_batches: bool = False
-    ) -> None:
+    def set_handler(self, handler: Callable[[Any], Any], *, member: type | None = None) -> None:
+        check_argument(handler, takes_batches=self.takes_batches)
         if (before := self._handlers.get(member, handler)) != handler:
             names = (getattr(each, "__qualname__", each) for each in (handler, before))
             log.warning("The handler %s replaces %s, which will not be called: a message has one handler.", *names)
@@ -70,8 +77,6 @@ class Handling:
             text = "The handler %s expects a Job[%s], but gets plain JSON. Give its worker message_type=%s."
             log.warning(text, getattr(handler, "__qualname__", handler), name_of(expected), name_of(expected))
         self._handlers[member] = handler
-        if member is None:
-            self.takes_batches = takes_batches
 
     def chained(self) -> tuple[Callable[[Any], Any], bool]:
         """Returns the handler wrapped in the middleware, the first one outermost, and whether they are `async`."""
@@ -81,14 +86,14 @@ class Handling:
         is_async = _is_async(first)
         if self.takes_batches and self.middleware:
             raise TypeError("middleware takes single jobs, so a batch handler can't have any; use a decorator")
-        if self.takes_batches and others:
-            raise TypeError("a batch handler gets all messages, so the worker can't also have a handler_for")
+        if self.takes_batches and list(self._handlers) != [None]:
+            raise TypeError("a batch handler gets all messages, so the worker can't have a handler_for")
         for what, functions in (("middleware", self.middleware), ("handler", others)):
             for each in functions:
                 if _is_async(each) != is_async:
                     raise TypeError(f"the {what} {each} and the handler {first} must both be async, or both be plain")
         handler = first if list(self._handlers) == [None] else self._by_member()
-        chain = _Chain(handler, tuple(self.middleware), takes_results=not self.takes_batches)
+        chain = _Chain(handler, tuple(self.middleware), takes_batches=self.takes_batches)
         handle: Handle = chain.handle_async if is_async else chain.handle
         if self.takes_batches:
             return decoding_batches(handle, self._decode, is_async=is_async), is_async
@@ -105,8 +110,8 @@ class Handling:
 class _Chain:
     """Calls the middleware and the handler as nested layers. Layer 0 is the outermost, and the handler the last."""
 
-    def __init__(self, handler: Handle, middleware: Sequence[Around], *, takes_results: bool) -> None:
-        self._handler, self._middleware, self._takes_results = handler, middleware, takes_results
+    def __init__(self, handler: Handle, middleware: Sequence[Around], *, takes_batches: bool) -> None:
+        self._handler, self._middleware, self._takes_batches = handler, middleware, takes_batches
 
     def handle(self, message: Job, results: list[object] | None = None, layer: int = 0) -> Any:
         """Calls the middleware or handler numbered `layer`. The call of layer 0 checks what all have returned."""
@@ -117,7 +122,7 @@ class _Chain:
                 result = self._handler(message)
             else:
                 result = self._middleware[layer](message, partial(self.handle, results=results, layer=layer + 1))
-            if type(result) in _PLAIN and not (layer or results or (self._takes_results and message.keeps_outcome)):
+            if type(result) in _PLAIN and not (layer or results or self._takes_batches or message.keeps_outcome):
                 return None  # Fast path: there is nothing to check or to keep.
             if result is not None:
                 _add_result(results, result)
@@ -129,7 +134,9 @@ class _Chain:
         if results:
             advice = "an async handler needs async decorators and middleware, and none may yield or return a generator"
             _check_started(results, advice)
-        if self._takes_results and message.keeps_outcome:
+        if self._takes_batches:
+            _hand_out(message, result)
+        elif message.keeps_outcome:
             _keep_result(message, results)
         return None
 
@@ -156,7 +163,9 @@ class _Chain:
                 await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
             advice = "middleware must await handle(job), and no handler may yield or return a generator"
             _check_started(results, advice)
-        if self._takes_results and message.keeps_outcome:
+        if self._takes_batches:
+            _hand_out(message, result)
+        elif message.keeps_outcome:
             _keep_result(message, results)
         return None
 
@@ -184,6 +193,39 @@ def _keep_result(job: Job, results: Sequence[object]) -> None:
     value = next((each for each in reversed(results) if not isinstance(each, CoroutineType)), None)
     if value is not None or "completion" not in job.__dict__:
         job.set_result(value)
+
+
+def _hand_out(jobs: Any, outcomes: object) -> None:
+    """Gives each job of a batch its item of the list that the handler has returned."""
+    if outcomes is None:
+        outcomes = [None] * len(jobs)
+    expected = f"a batch handler must return None, or a list with a result or error for each of its {len(jobs)} jobs"
+    if not isinstance(outcomes, Sequence) or isinstance(outcomes, str | bytes):
+        raise TypeError(f"{expected}, not {type(outcomes).__name__}")
+    if len(outcomes) != len(jobs):
+        raise TypeError(f"{expected}, but its list has {len(outcomes)}")
+    for job, outcome in zip(jobs, outcomes, strict=True):
+        if type(outcome) not in _PLAIN and (error := _error_of(outcome)) is not None:
+            job.fail(error)
+        elif job.keeps_outcome and job.failure is None:
+            _keep_result(job, [outcome])
+
+
+def _error_of(item: object) -> Exception | None:
+    """Returns the failure for which an item of a batch handler's list stands, or None if the item is a result."""
+    if isinstance(item, Exception):
+        return item
+    if isinstance(item, BaseException):  # `asyncio.gather` returns a `CancelledError` too.
+        return RuntimeError(f"the handler returned {describe(item)}")
+    if isinstance(item, asyncio.Future | Future):
+        return TypeError("the handler returned a future; wait for it, and return its result")
+    results: list[object] = []
+    try:
+        _add_result(results, item)
+        _check_started(results, "await the work of each job, as with asyncio.gather, and return the results")
+    except TypeError as error:
+        return error
+    return None
 
 
 def _is_async(function: Callable[..., Any]) -> bool:

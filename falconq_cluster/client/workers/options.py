@@ -19,6 +19,22 @@ WAIT_MS = 1_000
 STOP_S = 25.0
 """Kubernetes, ECS and Heroku kill a process 30 s after SIGTERM, and its jobs must be released before that."""
 WARN_AFTER_S = 60.0
+FILL_MS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Batching:
+    """The options of a worker with a batch handler."""
+
+    size: int
+    fill_s: float
+    mixes_keys: bool
+
+    def __post_init__(self) -> None:
+        if type(self.size) is not int or not 1 <= self.size <= LEASES_MAX:
+            raise ValueError(f"batch is the most jobs in one call, from 1 to {LEASES_MAX}, not {self.size!r}")
+        if self.fill_s < 0:
+            raise ValueError("fill_ms must not be negative")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +50,7 @@ class WorkerOptions:
     warn_after_s: float = WARN_AFTER_S
     lease_ahead: bool = True
     name: str | None = None
+    batching: Batching | None = None
 
     def __post_init__(self) -> None:
         if self.concurrency < 1 or not 1 <= self.pull_max <= LEASES_MAX:
@@ -69,6 +86,9 @@ def worker(
     warn_after_s: Duration = WARN_AFTER_S,
     lease_ahead: bool = True,
     name: str | None = None,
+    batch: int | None = None,
+    fill_ms: Duration = FILL_MS,
+    mix_keys: bool = False,
 ) -> Assignment[Body]:
     """Returns a worker, which runs a handler for each message of a consumer, `concurrency` at a time.
 
@@ -90,8 +110,13 @@ def worker(
     handler that ignores the cancellation. A job is logged if it runs for `warn_after_s`. With `lease_ahead`, a
     worker with quick jobs also leases those that it will start within about 20 ms.
 
+    With `batch`, the handler gets lists of up to that many jobs, and `concurrency` counts its calls. The jobs of a list
+    have one partition key, unless `mix_keys` is set. A worker that has caught up lets jobs gather for `fill_ms`.
+
     Lists of workers and running jobs show the `name`, such as a version, beside the worker's host and process.
     """
+    if batch is None and (mix_keys or fill_ms != FILL_MS):
+        raise ValueError("fill_ms and mix_keys are options of a batch handler; give its size too, as in batch=64")
     options = WorkerOptions(
         concurrency=concurrency,
         lease_ms=milliseconds(lease_ms),
@@ -102,5 +127,6 @@ def worker(
         warn_after_s=seconds(warn_after_s),
         lease_ahead=lease_ahead,
         name=name,
+        batching=None if batch is None else Batching(batch, milliseconds(fill_ms) / 1000, mix_keys),
     )
     return Assignment(topic, consumer, options, message_type)

@@ -62,7 +62,7 @@ class RunState:
         """If the worker names no consumer, the consumer is "" until it has been looked up."""
         self.sources = [self.source_of(each) for each in getattr(topic, "topics", [topic])]
         """The topic and consumer of each topic to pull from."""
-        self.header = worker_header(plan.options.name, isolates=True)
+        self.header = worker_header(plan.options.name, isolates=True, batches=plan.options.batching is not None)
         self.reserve_headers = headers_for(None if self.is_spread else self.source)
         """The headers of the handlers' publishes. They are changed in place when the consumer has been found."""
         self.timeout_s = plan.timeout_s if is_draining else plan.run_timeout_s

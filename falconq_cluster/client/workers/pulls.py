@@ -52,7 +52,8 @@ class Pulls:
         """`on_no_room` is called for a refusal that is about to be retried."""
         self._state, self._worker, self._on_no_room = state, worker, on_no_room
         # A drain ends at an empty pull, so it uses only one. A parallel pull might be about to bring more work.
-        self.parallel_count = 1 if state.is_draining else math.ceil(state.options.concurrency / state.options.pull_max)
+        is_serial = state.is_draining or state.options.batching is not None
+        self.parallel_count = 1 if is_serial else math.ceil(state.options.concurrency / state.options.pull_max)
         """How many pulls may share the link."""
         self.lease_for(lease_ms)
         self.heard_at = -math.inf

@@ -45,6 +45,7 @@ class _Known:
 
     lease_ms: int = 0
     deliveries_max: int = 0
+    batch_size: int = 0
     ahead_count: int | None = None
     """This is None while the topic or the consumer does not exist, as in a `Spread` that has had few messages."""
     read_at: float = -math.inf
@@ -66,6 +67,11 @@ class Settings:
         """Returns the `maxDeliveries` of the job's topic, or 0 if none is known. Any thread may call it."""
         return self._known[job.topic or self._state.source.topic].deliveries_max
 
+    @property
+    def pull_count_max(self) -> int:
+        """The most jobs that one pull can bring, which the consumer's `batchSize` lowers."""
+        return min((each.batch_size for each in self._known.values() if each.batch_size > 1), default=LEASES_MAX)
+
     def ahead_count_max(self, now: float) -> int:
         """Returns how many jobs the settings allow to lease ahead, and has them read again if they are old."""
         if now - self._ahead_read_at > REFRESH_S:
@@ -82,7 +88,8 @@ class Settings:
 
     async def follow(self, on_lease_change: Callable[[], None]) -> None:
         """Reads all settings whenever they are due. It never returns, so its end is a failure of the worker."""
-        wait_s = 0.0 if self._is_inherited else None
+        is_needed = self._is_inherited or self._state.options.batching is not None
+        wait_s = 0.0 if is_needed else None
         while True:
             if wait_s != 0:
                 self.is_read.set()
@@ -96,10 +103,10 @@ class Settings:
                 counts = [each.ahead_count for each in self._known.values() if each.ahead_count is not None]
                 self._ahead_count, self._ahead_read_at = min(counts, default=0), time.monotonic()
                 self._is_wanted.clear()
-            if self._is_inherited:
+            if is_needed:
                 lease_ms = max(each.lease_ms for each in self._known.values())
                 wait_s = KNOWN_S if lease_ms else UNKNOWN_S
-                if lease_ms and max(lease_ms, INHERITED_MS_MIN) != self.lease_ms:
+                if self._is_inherited and lease_ms and max(lease_ms, INHERITED_MS_MIN) != self.lease_ms:
                     self.lease_ms = max(lease_ms, INHERITED_MS_MIN)
                     on_lease_change()
 
@@ -118,8 +125,8 @@ class Settings:
             known.deliveries_max, known.read_at = topic.settings.get("maxDeliveries") or 0, time.monotonic()
             if not (isinstance(consumer, ProblemError) and is_transient(consumer)):
                 known.lease_ms = topic.settings["leaseMs"]
-        if isinstance(consumer, Consumer) and consumer.lease_ms:
-            known.lease_ms = consumer.lease_ms
+        if isinstance(consumer, Consumer):
+            known.lease_ms, known.batch_size = consumer.lease_ms or known.lease_ms, consumer.batch_size
         if isinstance(topic, Topic) and isinstance(consumer, Consumer):
             known.ahead_count = _ahead_count(topic, consumer)
         else:
@@ -133,6 +140,7 @@ def _ahead_count(topic: Topic, consumer: Consumer) -> int:
     is_off = (
         consumer.rate is not None
         or consumer.rate_per_key is not None
+        or consumer.batch_size > 1
         or consumer.ordering != "none"
         or settings.get("maxDeliveries") == 1  # After a crash, jobs that never started would be dead letters.
         or settings.get("maxInFlightPerKey")

@@ -19,7 +19,9 @@ WORKER_INFO = Text(
     text="Names the worker in the lists of workers and jobs: `id`, and optionally `host`, `pid` and `name`. The values "
     f"are percent-encoded, and their first {VALUE_CHARS_MAX} characters are kept. With `isolates=true`, the worker "
     "promises to honour `crashes.mustRunAlone`. Its leases that expire beside other jobs then use up no try. "
-    "With `acksEarly=true`, it may acknowledge a job before it runs it, so its jobs get no run time.",
+    "With `acksEarly=true`, it may acknowledge a job before it runs it, so its jobs get no run time. "
+    "With `batches=true`, it handles the jobs of a pull in one call. Other workers get one job in each pull from a "
+    "consumer with `batchSize`.",
     example="id=5f0c2a9e; host=web-1; pid=4242; name=billing",
 )
 
@@ -46,7 +48,12 @@ def _read(header: str) -> WorkerInfo:
     worker = WorkerInfo.of(
         values["id"], values.get("host") or None, int(pid) if is_pid else None, values.get("name") or None
     )
-    return replace(worker, isolates=values.get("isolates") == "true", acks_early=values.get("acksEarly") == "true")
+    return replace(
+        worker,
+        isolates=values.get("isolates") == "true",
+        acks_early=values.get("acksEarly") == "true",
+        takes_batches=values.get("batches") == "true",
+    )
 
 
 def _printable(text: str) -> str:

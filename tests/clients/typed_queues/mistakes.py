@@ -22,3 +22,11 @@ async def mistakes(client: AsyncClient, job: Job[s.Import]) -> None:
     s.REVIEWS.set_final_job(job, job.message)  # A step that nobody could answer.
     s.handlers.on(s.REVIEWS)(s.summarize)  # A question's handler with the wrong result.
     s.handlers.on(s.VOTES)(s.reindex)  # A handler on the wrong question.
+    s.handlers.on(s.REINDEX, batch=8)(s.reindex)  # A handler of single jobs for batches.
+    s.handlers.on(s.AUDITS)(s.audit)  # A batch handler without its size.
+    s.handlers.on(s.WELCOME, batch=8)(s.audit)  # A batch handler on the wrong queue.
+    s.handlers.on(s.LENGTHS, batch=8)(s.named)  # A batch handler with the wrong results.
+    s.handlers.on(s.LENGTHS, batch=8)(s.total)  # One result for a whole batch.
+    s.handlers.on(s.LENGTHS, batch=8)(s.silent)  # A batch handler that forgets its results.
+    s.handlers.on(s.AUDITS, fill_ms=5)  # An option of batches without their size.
+    client.worker("audits", message_type=s.Welcome, batch=8).handler(s.audit)  # The wrong batch handler by name.

@@ -20,4 +20,12 @@ export async function mistakes(client: Client, job: Job<s.Import>, other: s.Rein
   s.REVIEWS.setFinalJob(job, job.message); // A step that nobody could answer.
   s.handlers.on(s.REVIEWS, s.summarize); // A question's handler with the wrong result.
   s.handlers.on(s.VOTES, s.reindex); // A handler on the wrong question.
+  s.handlers.on(s.REINDEX, s.reindex, { batch: 8 }); // A handler of single jobs for batches.
+  s.handlers.on(s.REINDEX, s.audit); // A batch handler without its size.
+  s.handlers.on(s.WELCOME, s.audit, { batch: 8 }); // A batch handler on the wrong queue.
+  s.handlers.on(s.LENGTHS, (jobs) => jobs.map((job) => job.id), { batch: 8 }); // The wrong results of a batch.
+  s.handlers.on(s.LENGTHS, async (jobs) => jobs.length, { batch: 8 }); // One result for a whole batch.
+  s.handlers.on(s.LENGTHS, async () => {}, { batch: 8 }); // A batch handler that forgets its results.
+  s.handlers.on(s.REINDEX, s.reindex, { fillMs: 5 }); // An option of batches without their size.
+  client.worker<string>("audits", s.audit, { batch: 8 }); // The wrong batch handler by name.
 }

@@ -49,6 +49,8 @@ SUMMARIES = Queue("summaries", Import, list[int])
 REPORTS: Queue[Export | Digest] = Queue("reports", Export | Digest)
 REVIEWS = Question("reviews", Import, bool, str, timeout_ms="3d")
 VOTES = Question("votes", str, Welcome, timeout_ms="1h")
+LENGTHS = Queue("lengths", Welcome, int)
+AUDITS = Queue("audits", Reindex)
 handlers = Handlers(time_limit_s=30)
 
 
@@ -92,6 +94,39 @@ def decide(job: Job[Import]) -> str:
 @handlers.on(VOTES)
 async def count(job: Job[str]) -> None:
     assert_type(VOTES.answer_of(job), Welcome | None)
+
+
+@handlers.on(LENGTHS, batch=64, fill_ms="200ms", concurrency=2)
+async def measure(jobs: list[Job[Welcome]]) -> list[int | Exception]:
+    return [job.message.user_id or ValueError() for job in jobs]
+
+
+@handlers.on(AUDITS, batch=64, mix_keys=True)
+def audit(jobs: list[Job[Reindex]]) -> None:
+    print(len(jobs))
+
+
+async def gathered(jobs: list[Job[Thumbnail]]) -> list[str | BaseException]:
+    return await asyncio.gather(*map(thumbnail, jobs), return_exceptions=True)
+
+
+def silent(jobs: list[Job[Welcome]]) -> None:
+    print(len(jobs))
+
+
+def named(jobs: list[Job[Welcome]]) -> list[str]:
+    return [job.id for job in jobs]
+
+
+def total(jobs: list[Job[Welcome]]) -> int:
+    return len(jobs)
+
+
+def batches(client: Client) -> None:
+    Handlers().on(THUMBNAILS, batch=8)(gathered)
+    client.worker("lengths", message_type=Welcome, batch=8).handler(named)
+    client.worker("lengths", message_type=Welcome, batch=8).handler(silent)
+    assert_type(asyncio.run(measure([make_job(Welcome(user_id=1))]))[0], int | BaseException)
 
 
 def blocking(client: Client, session: Session) -> None:

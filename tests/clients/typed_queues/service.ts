@@ -34,6 +34,17 @@ handlers.on(IMPORTS, (job) => {
   SUMMARIES.setFinalJob(job, { rows: [], day: "2027-01-04" }, { despiteFailures: true });
 });
 
+export const LENGTHS = new Queue("lengths", z.string(), z.number());
+export const audit = async (jobs: Job<Reindex>[]) => console.log(jobs.length);
+handlers.on(LENGTHS, async (jobs) => jobs.map((job) => job.message.length || new Error("empty")), { batch: 64 });
+new Handlers().on(LENGTHS, (jobs) => jobs.map(async (job) => job.message.length), { batch: 64, fillMs: "200ms" });
+new Handlers().on(REINDEX, audit, { batch: 64, mixKeys: true, concurrency: 2 });
+new Handlers().on(ROWS, (jobs) => jobs.map((job) => (job.message ? undefined : new Error("empty"))), { batch: 8 });
+export const byName = (client: Client) => [
+  client.worker<Reindex>("audits", (jobs) => console.log(jobs[0]?.message.documentId), { batch: 8 }),
+  client.worker<Reindex>("audits", "c", (job) => job.message.documentId, { concurrency: 8 }),
+];
+
 export async function publish(client: Client): Promise<[string, number[] | undefined, string | undefined]> {
   const { id } = await THUMBNAILS.publish(client, { photo: "cat" }, { priority: "high", timeoutMs: "5s" });
   await WELCOME.publishBatch(client, [{ userId: 1 }], { atomic: true });

@@ -213,10 +213,12 @@ def worker_of(kind):
     CLIENTS.append(client := kind(ARGUMENT["url"], token=own_token, timeout_s=timeout_s))
     options = {NAMES[name]: value for name, value in ARGUMENT["options"].items() if name in NAMES}
     options |= {SECONDS[name]: value / 1000 for name, value in ARGUMENT["options"].items() if name not in NAMES}
+    if ARGUMENT.get("handlesBatches"):
+        options["batch"] = 10
     names = filter(None, (ARGUMENT["topic"], ARGUMENT["consumer"]))
     WORKERS.append(worker := client.worker(*names, **options))
     if ARGUMENT.get("handlesBatches"):
-        worker.batch_handler(lambda jobs: list(map(handle, jobs)))
+        worker.handler(lambda jobs: list(map(handle, jobs)))
     else:
         worker.handler(handle if kind is Client else handle_async)
     return worker

@@ -129,19 +129,15 @@ def test_middleware_replaces_a_result_only_by_returning_one(client, topic):
 
 def test_a_batch_handler_gives_each_job_its_result(client, topic):
     ids = publish(client, topic, 1, 2, 3)
-    worker = client.worker(topic, "c")
+    worker = client.worker(topic, "c", batch=10)
 
-    @worker.batch_handler
+    @worker.handler
     def handle(jobs):
-        for job in jobs:
-            if job.message < 3:
-                job.set_result(-job.message)
-        return "ignored"
+        jobs[0].set_result(-1)
+        return [None, -2, None]
 
     worker.drain()
-    assert [client.wait(topic, each).result for each in ids[:2]] == [-1, -2]
-    with pytest.raises(NoResult, match="sent no result"):
-        _ = client.wait(topic, ids[2]).result
+    assert [client.wait(topic, each).result for each in ids] == [-1, -2, None]
 
 
 def test_results_of_several_consumers_are_not_taken_for_one(client, topic, falconq):

@@ -53,8 +53,8 @@ def test_jobs_from_binary_records_equal_the_messages_of_a_json_pull(client):
     odd = [msgspec.Raw(b"[1e400, 19.90]"), NewMessage("ä", "high", "käy", {"a": "ü"}), None, b"base64"]
     topic, jobs = topic_with(client, [1, {"a": [2.5]}, *odd]), []
     client.publish_bytes(topic, [b"\x00\xff", b""])
-    worker = client.worker(topic, "worker", concurrency=100)
-    worker.batch_handler(jobs.extend)
+    worker = client.worker(topic, "worker", batch=100, mix_keys=True)
+    worker.handler(jobs.extend)
     assert worker.drain() == 8
 
     def shown(message):
@@ -81,9 +81,9 @@ def test_a_pull_that_prefers_binary_records_gets_json_when_they_would_hide_somet
 
 def test_a_batch_is_acknowledged_except_for_the_jobs_that_fail_alone(client):
     topic, batches = topic_with(client, [{"number": 1}, {"number": "?"}, {"number": 3}, {"number": 4}]), []
-    worker = client.worker(topic, "c", concurrency=100, message_type=Row)
+    worker = client.worker(topic, "c", batch=100, message_type=Row)
 
-    @worker.batch_handler
+    @worker.handler
     def store(jobs):
         batches.append([job.message.number for job in jobs])
         jobs[1].fail(RejectMessage("no such row"))
@@ -96,9 +96,9 @@ def test_a_batch_is_acknowledged_except_for_the_jobs_that_fail_alone(client):
 
 def test_an_exception_is_the_outcome_of_the_whole_batch(client):
     topic = topic_with(client, [1, 2, 3])
-    worker = client.worker(topic, "c")
+    worker = client.worker(topic, "c", batch=10)
 
-    @worker.batch_handler
+    @worker.handler
     def refuse(jobs):
         raise RejectMessage("the table is gone")
 
@@ -107,9 +107,9 @@ def test_an_exception_is_the_outcome_of_the_whole_batch(client):
 
 
 def test_a_batch_handler_that_never_ran_acknowledges_nothing(client):
-    worker = client.worker(topic_with(client, [1]), "c")
+    worker = client.worker(topic_with(client, [1]), "c", batch=10)
 
-    @worker.batch_handler
+    @worker.handler
     def lazy(jobs):
         yield from jobs
 
@@ -117,8 +117,8 @@ def test_a_batch_handler_that_never_ran_acknowledges_nothing(client):
 
 
 def test_a_batch_handler_takes_no_middleware(client):
-    worker = client.worker("unused", "c")
-    worker.batch_handler(lambda jobs: None)
+    worker = client.worker("unused", "c", batch=10)
+    worker.handler(lambda jobs: None)
     worker.middleware(lambda job, handle: handle(job))
     with pytest.raises(TypeError, match="middleware"):
         worker.drain()
@@ -129,9 +129,9 @@ async def test_an_async_batch_has_one_job_of_each_ordered_key(node, client):
     client.put_consumer(topic, "c", {"ordering": "key", "messagesPerKey": 10})
     batches = []
     async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as other:
-        worker = other.worker(topic, "c")
+        worker = other.worker(topic, "c", batch=10, mix_keys=True)
 
-        @worker.batch_handler
+        @worker.handler
         async def store(jobs):
             batches.append(sorted(job.message for job in jobs))
 
@@ -142,9 +142,9 @@ async def test_an_async_batch_has_one_job_of_each_ordered_key(node, client):
 async def test_a_stop_cancels_a_slow_async_batch_and_releases_its_jobs(node, client):
     topic = topic_with(client, [1, 2])
     async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as other:
-        worker = other.worker(topic, "c", stop_s=0.01, wait_ms=10, lease_ms=LONG_MS)
+        worker = other.worker(topic, "c", batch=10, stop_s=0.01, wait_ms=10, lease_ms=LONG_MS)
 
-        @worker.batch_handler
+        @worker.handler
         async def hang(jobs):
             worker.stop()
             await asyncio.Event().wait()
@@ -186,9 +186,9 @@ def test_only_a_retry_with_the_same_id_gets_the_same_leases(node, client):
 
 def test_a_batch_that_ends_for_a_cancelled_job_costs_the_others_no_try_and_keeps_their_progress(client):
     topic, seen = topic_with(client, [NewMessage(each, keep_outcome_ms=LONG_MS) for each in "ab"]), []
-    worker = client.worker(topic, "c")
+    worker = client.worker(topic, "c", batch=10)
 
-    @worker.batch_handler
+    @worker.handler
     def handle(jobs):
         seen.append([(job.message, job.progress, job.delivery_count) for job in jobs])
         if len(jobs) == 2:

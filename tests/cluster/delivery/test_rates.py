@@ -1,6 +1,7 @@
 """Delivery rates on real nodes: every way to receive keeps them, and a limited consumer says so."""
 
 import asyncio
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import islice
@@ -145,6 +146,23 @@ def test_the_command_line_sets_rates_and_shows_a_limited_consumer(node, client):
     assert falconq("apply", "-f", "-", "--dry-run", typed=file) == "no changes\n"
     client.pull("typed", "c", wait_ms=20_000, lease_ms=600_000)
     wait_for("it is shown as limited", lambda: "rate limited" in falconq("consumer", "show", "typed", "c"))
+
+
+def test_a_topic_file_and_the_command_line_set_a_batch_size_with_which_a_pull_counts_once(node, client):
+    def falconq(*words, typed=""):
+        done = Cluster.cli(*words, "--url", node.url, typed=typed)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    file = "topics: {chunks: {maxInFlightPerKey: 2, consumer: {rate: 1/1h, batchSize: 64}}}"
+    falconq("apply", "-f", "-", "--yes", typed=file)
+    assert client.consumer("chunks").batch_size == 64
+    assert falconq("apply", "-f", "-", "--dry-run", typed=file) == "no changes\n"
+    falconq("consumer", "set", "chunks", "batchSize=5")
+    assert re.search(r"batch ?size\W+5\b", falconq("consumer", "show", "chunks"), re.IGNORECASE)
+    client.publish_batch("chunks", [NewMessage(number, partition_key="ab"[number % 2]) for number in range(20)])
+    assert bodies(client.pull("chunks", count=20)) == [0, 2, 4, 6, 8]
+    assert client.pull("chunks", count=20) == []
 
 
 @pytest.mark.parametrize(

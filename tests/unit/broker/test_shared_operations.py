@@ -7,10 +7,11 @@ import pytest
 from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
 from falconq_cluster.broker.delivery.planned_pulls import POLLS_MAX
 from falconq_cluster.broker.proposals.gathering import PAUSE_MS, PAUSES_MAX, SERVED_MIN
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
+from falconq_cluster.machine.commands.consumers import ConfigureConsumer, ConsumerSettings, Ordering, SetConsumer
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeasePull
 from falconq_cluster.machine.commands.sqs import DELETE, FOREIGN_RECEIPT, QueueConfig, Receipt, SetQueue
 from falconq_cluster.machine.commands.topics import Purge, SetLimitedTopic
+from falconq_cluster.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.machine.stored_settings import Quotas, TopicSettings
 from tests.unit.broker.lease_rig import Rig, Worker
 from tests.unit.broker.loopback import commands_of
@@ -236,3 +237,13 @@ def test_sqs_deletions_share_an_operation_and_each_gets_its_own_failures():
     results = [(each.result.ok_count, [failed[:2] for failed in each.result.failed]) for each in outcomes]
     assert results == [(1, []), (1, [(1, FOREIGN_RECEIPT)]), (1, [])]
     assert engine.metrics.acked_count == 3
+
+
+def test_pulls_from_a_consumer_with_a_batch_size_stay_apart_and_each_gets_a_message():
+    rig = rig_with(3)
+    rig.cluster["n1"].submit(
+        ConfigureConsumer(0, "t", "c", given=ConsumerSettings(), later=LaterConsumerSettings(batch_size=8))
+    )
+    rig.cluster.settle()
+    assert [worker.got for worker in pull_together(rig, 3)] == [["0"], ["1"], ["2"]]
+    assert last_command(rig) == ["LeasePull"] * 3

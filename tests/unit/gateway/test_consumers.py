@@ -19,6 +19,7 @@ SHOWN = {
     "maxInFlight": None,
     "ordering": "none",
     "messagesPerKey": 1,
+    "batchSize": 1,
     "rate": None,
     "ratePerKey": None,
     "expireAfterMs": 0,

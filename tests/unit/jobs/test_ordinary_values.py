@@ -112,5 +112,5 @@ def test_a_handler_that_expects_a_model_gets_a_warning_if_nothing_decodes_it(cli
         client.worker("t").handler(each)
     assert not caplog.records
     client.worker("t").handler(typed)
-    client.worker("t").batch_handler(batch)
+    client.worker("t", batch=2).handler(batch)
     assert ["message_type=Email" in each.getMessage() for each in caplog.records] == [True, True]

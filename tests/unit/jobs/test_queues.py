@@ -219,8 +219,8 @@ def test_a_queue_of_any_type_takes_a_model():
 @pytest.mark.parametrize("is_batch", [False, True])
 def test_a_message_that_does_not_fit_is_logged_without_its_content(client, caplog, is_batch):
     published = client.publish("t", {"number": "secret"})
-    worker = client.worker("t", message_type=Build)
-    (worker.batch_handler if is_batch else worker.handler)(print)
+    worker = client.worker("t", message_type=Build, batch=2 if is_batch else None)
+    worker.handler(print)
     assert worker.drain() == 0
     [record] = [each for each in caplog.records if each.levelno == logging.ERROR]
     assert f"{published.id} of topic t failed in delivery 1 of 20: the message is not a valid" in record.getMessage()

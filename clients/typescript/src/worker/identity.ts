@@ -3,7 +3,7 @@
 import { builtin, process } from "./runtime.js";
 
 /** Returns the header for a new worker. A browser gets none, because a node may not allow it from another origin. */
-export function identityHeader(name: string | undefined): Record<string, string> {
+export function identityHeader(name: string | undefined, batches: boolean): Record<string, string> {
   if (!process) return {};
   const fields = {
     id: crypto.randomUUID().replaceAll("-", "").slice(0, 12),
@@ -11,6 +11,7 @@ export function identityHeader(name: string | undefined): Record<string, string>
     pid: process.pid,
     name,
     isolates: true,
+    batches,
   };
   const pairs = Object.entries(fields)
     .filter(([, value]) => value)

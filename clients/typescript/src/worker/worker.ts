@@ -4,10 +4,19 @@ import { hasCode } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { inRange, onAbort } from "../waiting.js";
 import { unlessInHandler } from "./callers.js";
+import { LEASES_MAX } from "./leases.js";
 import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
-import type { Handler, Options, RunOptions, Source, WorkerOptions } from "./types.js";
+import type {
+  BatchHandler,
+  BatchHandlerOptions,
+  Handler,
+  Options,
+  RunOptions,
+  Source,
+  WorkerOptions,
+} from "./types.js";
 
 const LEASE_MS_MAX = 43_200_000;
 const NAME_CHARS_MAX = 64;
@@ -22,7 +31,7 @@ export class Worker<T = unknown> {
   /** The name of the worker's topic. */
   readonly topic: string;
   readonly #source: Source<T>;
-  readonly #handler: Handler<T>;
+  readonly #handler: Handler<T> | BatchHandler<T>;
   readonly #options: Options;
   #isStopped = false;
   /** This ends the run or drain in progress, if there is one. */
@@ -32,7 +41,11 @@ export class Worker<T = unknown> {
   #ended: Promise<void> = Promise.resolve();
   #running: Promise<void> | undefined;
 
-  constructor(source: Source<T>, handler: Handler<T>, options: WorkerOptions) {
+  constructor(
+    source: Source<T>,
+    handler: Handler<T> | BatchHandler<T>,
+    options: WorkerOptions & Partial<BatchHandlerOptions>,
+  ) {
     if (typeof handler !== "function")
       throw new TypeError("worker needs the handler function after the topic, or after the consumer's name");
     const { concurrency = 10, leaseMs = 30_000, waitMs = 1000, stopTimeoutMs = 25_000, timeLimitMs } = options;
@@ -52,7 +65,8 @@ export class Worker<T = unknown> {
       stopTimeoutMs: inRange("stopTimeoutMs", stopTimeoutMs, 0),
       timeLimitMs: timeLimitMs === undefined ? Number.POSITIVE_INFINITY : inRange("timeLimitMs", timeLimitMs, 1),
       warnAfterMs: inRange("warnAfterMs", warnAfterMs, 1),
-      leaseAhead,
+      leaseAhead: leaseAhead && options.batch === undefined,
+      batching: batchingOf(options),
       storedResult: source.storedResult,
       logger: neverThrowing(logger),
     };
@@ -139,6 +153,19 @@ export class Worker<T = unknown> {
     }
     return succeededCount;
   }
+}
+
+function batchingOf({ batch, fillMs, mixKeys }: Partial<BatchHandlerOptions>): Options["batching"] {
+  if (batch === undefined) {
+    if (fillMs === undefined && mixKeys === undefined) return undefined;
+    throw new TypeError("fillMs and mixKeys are options of a batch handler; give its size too, as in { batch: 64 }");
+  }
+  if (mixKeys !== undefined && typeof mixKeys !== "boolean") throw new TypeError("mixKeys must be true or false");
+  return {
+    batch: inRange("batch", batch, 1, LEASES_MAX),
+    fillMs: inRange("fillMs", fillMs ?? 100, 0),
+    mixKeys: mixKeys ?? false,
+  };
 }
 
 /** A logger can fail, as on an error that it can't print. That must not keep a job from being settled. */

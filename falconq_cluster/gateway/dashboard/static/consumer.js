@@ -79,6 +79,7 @@ function overview([leases, keys, workers, activity, ownLimits], { owner, info, s
     ["Lease", duration(state.leaseMs ?? info.leaseMs)],
     ["Maximum in flight", number(maxInFlight)],
     ["Ordering", state.messagesPerKey > 1 ? `${state.ordering}, ${number(state.messagesPerKey)} messages in a pull` : state.ordering],
+    ["Batches", state.batchSize > 1 ? `up to ${number(state.batchSize)} jobs of one key, which count once toward its limits and the rates` : "none"],
     ["Rate", state.rate ? limit(state.rate) : "no limit"],
     ["Rate of each key", (state.ratePerKey ? limit(state.ratePerKey) : "no limit") + unlessOwn],
     ["Running jobs of each key", (info.maxInFlightPerKey ? number(info.maxInFlightPerKey) : "no limit") + unlessOwn],

@@ -1,0 +1,74 @@
+/**
+ * Calls a batch handler, and decides when its worker lets more jobs gather.
+ *
+ * No job is leased while a batch fills. Instead, a worker that has caught up rests before its next pull, and the jobs
+ * gather in the topic, where any worker can take them.
+ *
+ * With the consumer's `batchSize`, each pull is the turn of one key. A short batch then says nothing about the other
+ * keys, so the worker has caught up only when a key comes round again with no full batch in between.
+ */
+
+import { performance } from "../clock.js";
+import { kindOf } from "../values.js";
+import type { BatchHandler, Job, Pulled } from "./types.js";
+
+/** An idle worker pulls after each rest. If its rests are shorter than this, it uses long polls instead. */
+const POLL_MS_MIN = 50;
+const SHORT_KEYS_MAX = 1000;
+
+export type Outcomes<T> = Map<Job<T>, PromiseSettledResult<unknown>>;
+
+/** Calls the handler, and waits for the promises in its array too. It rejects if the call has failed as a whole. */
+export async function outcomesOf<T>(handler: BatchHandler<T>, jobs: Job<T>[]): Promise<Outcomes<T>> {
+  const given = [...jobs]; // The handler may sort its array, and its results then have that order.
+  const returned: unknown = await handler(given);
+  if (returned === undefined) return new Map();
+  if (returned instanceof Error) throw returned;
+  const expected = `a batch handler must return nothing, or an array with a result or error for each of its ${given.length} jobs`;
+  if (!Array.isArray(returned)) throw new TypeError(`${expected}, not a value of type ${kindOf(returned)}`);
+  const settled = await Promise.allSettled(returned);
+  if (settled.length !== given.length) throw new TypeError(`${expected}, but its array has ${settled.length}`);
+  return new Map(settled.map((outcome, index) => [given[index] as Job<T>, outcome]));
+}
+
+/** Returns or throws what a handler for this one job would have. */
+export function outcomeOf<T>(outcomes: Outcomes<T>, job: Job<T>): unknown {
+  const outcome = outcomes.get(job);
+  if (outcome?.status === "rejected") throw outcome.reason;
+  return outcome?.value;
+}
+
+/** The rests of one worker with a batch handler. */
+export class Filling {
+  readonly #fillMs: number;
+  /** The keys that have had a short batch since the last rest or full batch. */
+  readonly #shortKeys = new Set<string | null>();
+  #restsUntil = 0;
+  #isBehind = false;
+
+  constructor(fillMs: number) {
+    this.#fillMs = fillMs;
+  }
+
+  get restLeftMs(): number {
+    return this.#restsUntil - performance.now();
+  }
+
+  /** Whether the next pull may be a long poll. At an empty topic, that would return the first job alone. */
+  get mayWait(): boolean {
+    return this.#isBehind || this.#fillMs < POLL_MS_MIN;
+  }
+
+  /** Takes the response to a pull that could have had `fullCount` jobs. */
+  record({ deliveries, isRateLimited }: Pulled<unknown>, fullCount: number): void {
+    const [key, other] = new Set(deliveries.map(({ partitionKey }) => partitionKey));
+    const isFirstTurn = key !== undefined && other === undefined && !this.#shortKeys.has(key);
+    this.#isBehind = deliveries.length >= fullCount || isRateLimited;
+    if (this.#isBehind) this.#shortKeys.clear();
+    else if (isFirstTurn && this.#shortKeys.size < SHORT_KEYS_MAX) this.#shortKeys.add(key);
+    else {
+      this.#shortKeys.clear();
+      this.#restsUntil = performance.now() + this.#fillMs;
+    }
+  }
+}

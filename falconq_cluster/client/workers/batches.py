@@ -1,0 +1,61 @@
+"""Decides which jobs share a call of a batch handler, and when a worker lets more of them gather.
+
+A batch is the jobs of one partition key from one pull. No job is leased while a batch fills. Instead, a worker that has
+caught up rests before its next pull, and the jobs gather in the topic, where any worker can take them.
+
+With the consumer's `batchSize`, each pull is the turn of one key. A short batch then says nothing about the other keys,
+so the worker has caught up only when a key comes round again with no full batch in between.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+
+from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.options import Batching
+from falconq_cluster.client.workers.pulls import Pulled
+
+POLL_S_MIN = 0.05
+"""An idle worker pulls after each rest. If its rests are shorter than this, it uses long polls instead."""
+SHORT_KEYS_MAX = 1000
+
+
+def batches_of(jobs: Sequence[Job], batching: Batching) -> list[list[Job]]:
+    groups: defaultdict[object, list[Job]] = defaultdict(list)
+    for job in jobs:
+        groups[None if batching.mixes_keys else (job.topic, job.partition_key)].append(job)
+    size = batching.size
+    return [group[start : start + size] for group in groups.values() for start in range(0, len(group), size)]
+
+
+class Filling:
+    """The rests of one worker with a batch handler."""
+
+    def __init__(self, fill_s: float) -> None:
+        self._fill_s, self._rests_until = fill_s, 0.0
+        self._is_behind = False
+        self._short_keys: set[object] = set()
+        """The keys that have had a short batch since the last rest or full batch."""
+
+    @property
+    def rest_left_s(self) -> float:
+        return self._rests_until - time.monotonic()
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether the next pull may be a long poll. At an empty topic, that would return the first job alone."""
+        return self._is_behind or self._fill_s < POLL_S_MIN
+
+    def record(self, pulled: Pulled, full_count: int) -> None:
+        """Takes the response to a pull that could have had `full_count` jobs."""
+        keys = {(job.topic, job.partition_key) for job in pulled.jobs}
+        self._is_behind = len(pulled.jobs) >= full_count or pulled.is_rate_limited
+        if self._is_behind:
+            self._short_keys.clear()
+        elif len(keys) == 1 and not keys <= self._short_keys and len(self._short_keys) < SHORT_KEYS_MAX:
+            self._short_keys |= keys
+        else:
+            self._short_keys.clear()
+            self._rests_until = time.monotonic() + self._fill_s

@@ -1,0 +1,156 @@
+// The cases of TypeScript's batch handlers. The arguments are a node's URL, and the name of a case and of its topic.
+import assert from "node:assert/strict";
+import { setTimeout } from "node:timers/promises";
+import { Client, Handlers, Queue, RejectMessage } from "falconq-cluster";
+import { z } from "zod";
+
+const [url, name] = process.argv.slice(2);
+const client = new Client(url);
+const topic = name.slice(0, 50);
+const lines = [];
+const logger = { warn: (text) => lines.push(text), error: (text) => lines.push(text) };
+const handlers = new Handlers({ logger });
+const WORDS = new Queue(topic, z.string(), z.number(), { partitionKey: (word) => word[0] });
+const messagesOf = (jobs) => jobs.map((job) => job.message);
+const failedCount = async () => (await client.consumer(topic)).failed;
+
+async function until(condition) {
+  while (!(await condition())) await setTimeout(10);
+}
+
+async function whileRunning(act) {
+  const ending = new AbortController();
+  const running = handlers.run(client, { signal: ending.signal });
+  await act();
+  ending.abort();
+  await running;
+}
+
+const cases = {
+  async each_job_succeeds_or_fails_alone() {
+    const outcomes = {
+      a: () => 1,
+      an: async () => 2,
+      and: () => new RejectMessage("no such word"),
+      ant: () => Promise.reject("not an error"),
+      any: () => new Error("try again"),
+    };
+    const seen = [];
+    const handle = (jobs) => {
+      jobs.reverse();
+      seen.push(messagesOf(jobs));
+      return jobs.map((job) => outcomes[job.message]());
+    };
+    handlers.on(WORDS, handle, { batch: 64 });
+    await client.publish(topic, 7, { partitionKey: "a" });
+    const ids = (await WORDS.publishBatch(client, Object.keys(outcomes))).map(({ id }) => id);
+    assert.equal(await handlers.drain(client), 2);
+    assert.deepEqual(seen, [Object.keys(outcomes).reverse()]);
+    assert.deepEqual([(await WORDS.wait(client, ids[0])).result, (await WORDS.wait(client, ids[1])).result], [1, 2]);
+    assert.equal((await client.job(topic, ids[2])).status, "dead");
+    assert.equal(await failedCount(), 4);
+    assert.match(lines.join(), /does not fit its schema/);
+  },
+
+  async a_throw_or_a_wrong_array_fails_all_jobs_and_is_logged_once() {
+    const outcomes = { a: () => [1], b: () => 2, c: () => assert.fail("the API is down") };
+    handlers.on(WORDS, (jobs) => outcomes[jobs[0].partitionKey](), { batch: 64 });
+    await WORDS.publishBatch(client, ["a1", "a2", "b1", "b2", "c1", "c2"]);
+    assert.equal(await handlers.drain(client), 0);
+    assert.deepEqual([await failedCount(), lines.length], [6, 3]);
+    assert.match(lines.sort().join(), /its array has 1.*must return nothing.*the API is down/);
+  },
+
+  async keys_share_a_batch_only_on_request_and_concurrency_counts_calls() {
+    await client.publishBatch(topic, ["a1", "b1", "a2", "c1"].map((message) => ({ message, partitionKey: message[0] })));
+    for (const [mixKeys, expected] of [[false, ["a1,a2", "b1", "c1"]], [true, ["a1,b1,a2,c1"]]]) {
+      const seen = [];
+      let runningCount = 0;
+      const handle = async (jobs) => {
+        assert.equal(++runningCount, 1);
+        seen.push(messagesOf(jobs).join());
+        await setTimeout(80);
+        runningCount--;
+      };
+      await client.putConsumer(topic, `${mixKeys}`);
+      assert.equal(await client.worker(topic, `${mixKeys}`, handle, { batch: 8, mixKeys, concurrency: 1 }).drain(), 4);
+      assert.deepEqual(seen, expected);
+    }
+  },
+
+  async an_ordered_key_has_one_job_in_a_batch_and_stops_at_a_failure() {
+    const seen = [];
+    await WORDS.publishBatch(client, ["a0", "b0", "a1", "b1", "a2", "b2"]);
+    await client.putConsumer(topic, { ordering: "key", messagesPerKey: 10 });
+    const handle = (jobs) => {
+      seen.push(messagesOf(jobs).sort().join());
+      return jobs.map((job) => (job.message === "b1" ? new Error("not yet") : 0));
+    };
+    handlers.on(WORDS, handle, { batch: 64, mixKeys: true });
+    assert.equal(await handlers.drain(client), 4);
+    assert.deepEqual(seen, ["a0,b0", "a1,b1", "a2"]);
+  },
+
+  async a_time_limit_fails_the_whole_batch_even_if_the_handler_then_returns() {
+    const handle = (jobs) => new Promise((resolve) => jobs[0].signal.addEventListener("abort", () => resolve()));
+    handlers.on(WORDS, handle, { batch: 64, timeLimitMs: 50, concurrency: 1 });
+    await WORDS.publishBatch(client, ["a1", "a2", "a3"]);
+    assert.equal(await handlers.drain(client), 0);
+    assert.deepEqual([await failedCount(), lines.filter((line) => /time limit/.test(line)).length], [3, 1]);
+  },
+
+  async a_call_that_ends_for_a_cancelled_job_costs_the_others_no_try() {
+    const seen = [];
+    const [{ id }] = await WORDS.publishBatch(client, ["a1", "a2"]);
+    const handle = async (jobs) => {
+      seen.push(jobs.map((job) => [job.message, job.deliveryCount]).join());
+      if (jobs.length === 1) return [1];
+      await client.cancelJobs(topic, [id]);
+      await setTimeout(60_000, undefined, { signal: jobs[0].signal });
+    };
+    handlers.on(WORDS, handle, { batch: 64, leaseMs: 2000 });
+    assert.equal(await handlers.drain(client), 1);
+    assert.deepEqual(seen, ["a1,1,a2,1", "a2,1"]);
+  },
+
+  async each_job_forwards_its_own_steps() {
+    const STEPS = new Queue(`${topic}.steps`);
+    const seen = [];
+    handlers.on(new Queue(topic), (jobs) => jobs.forEach((job) => STEPS.forward(job, [job.message])), { batch: 8 });
+    handlers.on(STEPS, (jobs) => void seen.push(...messagesOf(jobs)), { batch: 8 });
+    await WORDS.publishBatch(client, ["a1", "a2", "a3"]);
+    assert.equal(await handlers.drain(client), 6);
+    assert.deepEqual(seen.sort(), ["a1", "a2", "a3"]);
+  },
+
+  async jobs_gather_unleased_while_the_worker_rests() {
+    const seen = [];
+    handlers.on(WORDS, (jobs) => (seen.push(messagesOf(jobs).join()), jobs.map(() => 0)), { batch: 64, fillMs: "4s" });
+    await WORDS.publishBatch(client, ["a0", "b0"]);
+    await whileRunning(async () => {
+      await until(async () => seen.length === 2 && (await client.consumer(topic)).inFlight === 0);
+      for (const word of ["a1", "a2", "a3"]) await WORDS.publish(client, word);
+      assert.equal((await client.consumer(topic)).inFlight, 0);
+      await until(() => seen.length === 3);
+    });
+    assert.deepEqual(seen, ["a0", "b0", "a1,a2,a3"]);
+  },
+
+  async a_backlog_is_never_held_up_by_a_rest() {
+    let count = 0;
+    const handle = (jobs) => jobs.map(() => count++);
+    handlers.on(WORDS, handle, { batch: 64, fillMs: "1h" });
+    await WORDS.publishBatch(client, ["b", ...Array(40).fill("a")]);
+    await client.putConsumer(topic, { batchSize: 4 });
+    await whileRunning(() => until(() => count === 41));
+  },
+
+  async wrong_options_are_refused() {
+    const worker = (options) => () => client.worker(topic, () => {}, options);
+    assert.throws(worker({ batch: 401 }), /batch must be a whole number from 1 to 400/);
+    assert.throws(worker({ fillMs: 5 }), /give its size too/);
+    assert.throws(worker({ batch: 2, mixKeys: "yes" }), /true or false/);
+  },
+};
+
+await cases[name]();
