@@ -44,7 +44,6 @@ def limit_key(tx: Transaction, operation: LimitKey) -> Done | Refused:
     topic.key_rate_count += (after.rate != NO_RATE) - (before.rate != NO_RATE)
     tx.topic_changed(topic)
     for consumer in consumers:
-        consumer.counts_running = True
         tx.consumer_changed(topic, consumer)
         wake_key(tx, topic, consumer, key + UNRANKED)
         tx.events.append(InFlightChanged(topic.name, consumer.name))

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from falconq_cluster.machine.format import keys, rows
+from falconq_cluster.machine.format.key_limit_rows import KeyLimitRow
 from falconq_cluster.machine.format.records import BatchHeader
 from falconq_cluster.machine.state.dedupe_table import weight_of
 from falconq_cluster.machine.state.job_references import JobReferences
@@ -41,6 +42,10 @@ class References:
         """By (topic number, generation), the sum of `weight_of` over the dedupe rows that were found."""
         self._generations: dict[tuple[int, int], int] = {}
         """The weight of each generation as its topic's `GenerationsRow` records it."""
+        self._key_counts: dict[int, tuple[int, int]] = {}
+        """By topic number, the keys that its row counts as having their own limits, and those with a rate."""
+        self._limited_keys: Counter[int] = Counter()
+        self._rated_keys: Counter[int] = Counter()
         self._deleted: set[int] = set()
         self._unlinked: set[tuple[int, int]] = set()
         self._over: set[tuple[int, int]] = set()
@@ -64,6 +69,7 @@ class References:
         elif isinstance(row, rows.TopicRow):
             self._topics[row.number] = row.config.partitions
             self._purged_to[row.number] = row.purged_to
+            self._key_counts[row.number] = row.key_limit_count, row.key_rate_count
             self._jobs[row.number] = JobReferences(self._reader, row)
         elif prefix == keys.DUE:
             waiting = keys.read_due_key(key)
@@ -80,6 +86,7 @@ class References:
         """Yields a sentence for each count that disagrees with the rows. Call it after `see` has had the last pair."""
         for topic, count in self._topics.items():
             yield from (f"topic number {topic}: {text}" for text in self._jobs[topic].end())
+            yield from (f"topic number {topic}: {text}" for text in self._end_key_limits(topic))
             for number in range(count):
                 partition = self._partitions.get((topic, number))
                 for level, counts in enumerate(() if partition is None else partition.levels):
@@ -93,6 +100,13 @@ class References:
             if weight > counted and (topic, generation) not in self._over:
                 text = f"generation {generation} has deduplicated appends of weight {weight}, it counts {counted}"
                 yield f"topic number {topic}: {text}"
+
+    def _end_key_limits(self, topic: int) -> Iterator[str]:
+        limit_count, rate_count = self._key_counts[topic]
+        if self._limited_keys[topic] != limit_count:
+            yield f"{self._limited_keys[topic]} keys have limits of their own, it counts {limit_count}"
+        if self._rated_keys[topic] != rate_count:
+            yield f"{self._rated_keys[topic]} keys have rates of their own, it counts {rate_count}"
 
     def _see_of_topic(self, key: bytes, topic: int, row: rows.Row | BatchHeader | None) -> Iterator[str]:
         if key[:1] in keys.OF_CONSUMERS:
@@ -135,6 +149,9 @@ class References:
                     yield "its due time is missing"
             case rows.PlacedRow():
                 yield from self._see_position(topic, row.partition, row.level, row.base)
+            case KeyLimitRow():
+                self._limited_keys[topic] += 1
+                self._rated_keys[topic] += row.rate.messages > 0
             case rows.DedupeRow():
                 generation = int.from_bytes(key[9:17], "big")
                 self._weights[topic, generation] += weight_of(key[18:].decode(), row)

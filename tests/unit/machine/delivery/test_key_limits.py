@@ -3,13 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Seek, Start, StartKind
+from falconq_cluster.machine.commands.cluster import RaiseVersion
+from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Ordering, Seek, Start, StartKind
 from falconq_cluster.machine.commands.deliver import LeaseEach, SettleKind
+from falconq_cluster.machine.commands.edit import CancelMessage
+from falconq_cluster.machine.delivery.key_queues import key_hash
+from falconq_cluster.machine.delivery.skipping import Fronts
+from falconq_cluster.machine.format import keys
 from falconq_cluster.machine.operations import key_limits
 from falconq_cluster.machine.stored_settings import WEIGHTED, Rate, Scheduler
 from falconq_cluster.machine.views.keys import key_limits as listed_limits
 from tests.unit.machine.helpers import node_of_version, problems_of, pull
-from tests.unit.machine.keyed import LEASE_MS, Worker, keyed_node, limit_key, put, set_later, set_topic
+from tests.unit.machine.keyed import LEASE_MS, Worker, catch_up, keyed_node, limit_key, put, set_later, set_topic
 
 HOUR_MS = 3_600_000
 
@@ -22,9 +27,9 @@ def could_deliver(node):
     return node.views.leasable_count("t", "c", 0, node.elapsed_ms) > 0
 
 
-def with_backlog(*keys, count=9, **settings):
+def with_backlog(*key_names, count=9, **settings):
     node = keyed_node(**settings)
-    node.result(put(*(name for key in keys for name in names(key, count))))
+    node.result(put(*(name for key in key_names for name in names(key, count))))
     return node, Worker(node)
 
 
@@ -46,6 +51,8 @@ def test_a_retry_keeps_its_place_until_the_cluster_has_version_14():
     worker = Worker(node)
     worker.settle(SettleKind.NACK, *worker.pull(), ms=HOUR_MS)
     assert worker.pull() == []
+    node.command(RaiseVersion(14))
+    assert (could_deliver(node), worker.pull()) == (True, ["a2"])
 
 
 @pytest.mark.parametrize("limit", [0, 2])
@@ -62,6 +69,17 @@ def test_a_key_gets_its_own_limit_at_once_and_loses_it_again(limit):
     node.result(limit_key("a"))
     assert sorted(worker.pull(20)) == ([] if limit else ["a1", *names("a", 9)[4:]])
     assert problems_of(node) == []
+
+
+def test_the_check_of_a_store_notices_a_missing_row_of_a_key():
+    node = keyed_node()
+    node.command(limit_key("a", 1), limit_key("b", rate=Rate(1, 100)))
+    assert problems_of(node) == []
+    node.store.write([(keys.key_limit_key(node.machine.state.topics["t"].number, key_hash(b"b")), None)])
+    assert [each.partition(": ")[2] for each in problems_of(node)] == [
+        "1 keys have limits of their own, it counts 2",
+        "0 keys have rates of their own, it counts 1",
+    ]
 
 
 def test_retries_from_before_any_limit_count_toward_one_when_they_run_again():
@@ -156,3 +174,16 @@ def test_a_batch_counts_once_toward_the_weight_of_its_priority():
 def test_an_ordered_consumer_has_no_batches():
     ordered = replace(set_later(batch_size=2), given=ConsumerSettings(ordering=Ordering.KEY))
     assert "messagesPerKey" in keyed_node().result(ordered).detail
+
+
+def test_the_leader_skips_a_cancelled_job_at_the_front_of_a_batch():
+    node = keyed_node()
+    node.result(set_later(batch_size=4))
+    stored, index = node.result(put("a1", "a2")), node.machine.id_index
+    catch_up(node)
+    node.result(CancelMessage(0, "t", index, stored.first_id, 0, stored.base_offset))
+    node.command(Expire([("t", "c")], []))
+    state = node.machine.state
+    fronts = Fronts(state, node.store, node.now_ms, node.elapsed_ms)
+    assert not fronts.need_skipping(state.topics["t"], state.topics["t"].consumers["c"])
+    assert Worker(node).pull() == ["a2"]
