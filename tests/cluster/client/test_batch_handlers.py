@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -187,3 +188,26 @@ def test_a_handler_that_does_not_fit_the_option_batch_is_refused(client):
     for options in ({"batch": 0}, {"batch": 401}, {"batch": True}, {"mix_keys": True}, {"fill_ms": "1s"}):
         with pytest.raises(ValueError, match="batch"):
             Handlers().on(Queue("t", str), **options)
+
+
+async def test_a_key_s_own_limit_counts_calls(node, client, words):
+    client.put_topic(words.name, {"maxInFlightPerKey": 1})
+    client.put_consumer(words.name, {"batchSize": 4})
+    words.limit_key(client, "a", max_in_flight=3)
+    handlers, calls, peaks, is_at_limit = Handlers(), Counter(), Counter(), asyncio.Event()
+
+    @handlers.on(words, batch=4)
+    async def measure(jobs):
+        key = jobs[0].partition_key
+        calls[key] += 1
+        peaks[key] = max(peaks[key], calls[key])
+        if calls["a"] == 3:
+            is_at_limit.set()
+        await is_at_limit.wait()
+        await asyncio.sleep(0.1)
+        calls[key] -= 1
+
+    words.publish_batch(client, ["a", "b"] * 24)
+    async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as other, asyncio.timeout(DEADLINE_SECONDS):
+        assert await handlers.drain(other) == 48
+    assert peaks == {"a": 3, "b": 1}
