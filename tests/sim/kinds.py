@@ -28,6 +28,7 @@ from tests.sim.clients.logs import Logs
 from tests.sim.clients.ordered import OrderedConsumers, StreamConsumers
 from tests.sim.clients.pauses import Pauses
 from tests.sim.clients.pipelines import Pipelines
+from tests.sim.clients.plans import Plans
 from tests.sim.clients.poison import Poison
 from tests.sim.clients.pollers import Pollers
 from tests.sim.clients.producers import Producers
@@ -138,6 +139,7 @@ KINDS: dict[str, Kind] = {
     "shared_topics": Kind(0.8, "all the seed's features are used on the same topics", SharedTopics),
     "leases": Kind(0.3, "scheduling policies, late and lost settlements, dead letters and redrives", Workers),
     "fairness": Kind(0.4, "keys take turns, within a limit for each key", Tenants),
+    "key_limits": Kind(0.2, "keys have limits and rates of their own, and a batch counts once", Plans),
     "schedules": Kind(0.2, "leaders run schedules, and a consumer has delivery rates", Schedules),
     "ordering": Kind(0.3, "ordered consumers, which are also moved, paused and expired", OrderedConsumers),
     "streams": Kind(0.15, "event streams break and resume", StreamConsumers),

@@ -357,6 +357,30 @@ ABLATIONS: dict[str, Ablation] = {
         25,
         kinds=("ordering",),
     ),
+    "P16-retry": Ablation(
+        "a retry starts although its key has no free place", keys.retries_without_a_place, 5, kinds=("key_limits",)
+    ),
+    "P16-failed": Ablation(
+        "a job that waits for its retry stops its key", keys.leaves_a_failed_key_parked, 5, kinds=("key_limits",)
+    ),
+    "P16-limit": Ablation("a key's own limit is ignored", keys.ignores_own_limits, 5, kinds=("key_limits",)),
+    "P16-rate": Ablation("a key's own rate is ignored", keys.ignores_own_rates, 5, kinds=("key_limits",)),
+    "P16-sleep": Ablation(
+        "a long poll sleeps through a raised limit",
+        keys.leaves_a_raised_key_parked,
+        5,
+        kinds=("key_limits",),
+    ),
+    "P16-spin": Ablation(
+        "a long poll spins beside a retry that has no place",
+        keys.polls_for_retries_without_a_place,
+        5,
+        kinds=("key_limits",),
+    ),
+    "P16-batch": Ablation("a batch has several keys", keys.mixes_keys_in_a_batch, 10, kinds=("key_limits",)),
+    "P16-places": Ablation(
+        "each job of a batch takes a place", keys.counts_each_job_of_a_batch, 15, kinds=("key_limits",)
+    ),
     "ordered-lease": Ablation(
         "an ordered key is leased twice at once", ordering.leases_an_ordered_key_twice, 8, kinds=("ordering",)
     ),

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from falconq_cluster.machine.delivery import consumers, key_index, taken
+from falconq_cluster.machine.delivery import consumers, key_index, rates, retries, skipping, taken
 from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
+from falconq_cluster.machine.delivery.key_turns import KeyTurns
 from falconq_cluster.machine.delivery.queue import Queue
-from falconq_cluster.machine.operations import edit
+from falconq_cluster.machine.operations import edit, key_limits
 from falconq_cluster.machine.operations.leases import pull_and_settle
 from falconq_cluster.machine.state.leases_in_flight import InFlight
 from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
+from falconq_cluster.machine.views.topics import Views
 from tests.sim.ablations.patches import Patches
 
 
@@ -91,3 +93,52 @@ def overtakes_blocked() -> Patches:
 def shares_a_key_between_workers() -> Patches:
     choose = pull_and_settle._choose
     return [(pull_and_settle, "_choose", lambda *given, is_for_one_worker: choose(*given, is_for_one_worker=True))]
+
+
+def retries_without_a_place() -> Patches:
+    return [(KeyQueues, "may_retry", lambda *_: True), (KeyQueues, "may_return", lambda *_: True)]
+
+
+def leaves_a_failed_key_parked() -> Patches:
+    return [(retries, "wake_key", lambda *_: None)]
+
+
+def ignores_own_limits() -> Patches:
+    return [(KeyQueues, "limit_of", lambda self, key: self.index.in_flight_max)]
+
+
+def ignores_own_rates() -> Patches:
+    return [(module, "key_rate", lambda rows, topic, key, default: default) for module in (rates, skipping)]
+
+
+def leaves_a_raised_key_parked() -> Patches:
+    return [(key_limits, "wake_key", lambda *_: None)]
+
+
+def polls_for_retries_without_a_place() -> Patches:
+    leasable_count = Views.leasable_count
+
+    def unguarded(self: Views, name: str, consumer: str, level_min: int, elapsed_ms: int) -> int:
+        topic = self.state.topics.get(name)
+        state = topic and topic.consumers.get(consumer)
+        due_count = retries.due_retry_count(state, level_min, elapsed_ms) if state and topic.key_limit_count else 0
+        return leasable_count(self, name, consumer, level_min, elapsed_ms) or due_count
+
+    return [(Views, "leasable_count", unguarded)]
+
+
+def mixes_keys_in_a_batch() -> Patches:
+    def charge(self: KeyTurns, key: bytes, count: int) -> None:
+        if self.rates is not None:
+            self.rates.charge(key, 1 if self.is_batch else count)
+
+    return [(KeyTurns, "charge", charge)]
+
+
+def counts_each_job_of_a_batch() -> Patches:
+    used_count = KeyQueues.used_count
+
+    def unguarded(self: KeyQueues, key: bytes) -> int:
+        return max(used_count(self, key), len(self._consumer.in_flight.holders.of(key)))
+
+    return [(KeyQueues, "used_count", unguarded)]

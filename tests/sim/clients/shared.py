@@ -32,6 +32,7 @@ from falconq_cluster.machine.commands.base import Done
 from falconq_cluster.machine.commands.codec import AnyOperation
 from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
 from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
+from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
 from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.machine.machine import Applied, Machine
@@ -107,6 +108,8 @@ class SharedTopics(BrokerClients):
             ("edits", 12, self._cancel),
             ("edits", 5, self._change),
             ("fairness", 0.7, self._set_fairness),
+            ("key_limits", 2, self._limit_key),
+            ("key_limits", 1, self._set_batch_size),
             ("ordering", 1, self._set_batching),
             ("schedules", 1, self._set_rates),
             ("retention", 0.8, self._purge),
@@ -208,6 +211,23 @@ class SharedTopics(BrokerClients):
         later = LaterConsumerSettings(rate=rate, key_rate=key_rate)
         request = _set_consumer(topic, name, ConsumerSettings(), later=later, is_change=True)
         self._request(host, request, uses=["schedules"])
+
+    def _limit_key(self, host: Host, topic: _Topic) -> None:
+        pick = self._random.choice
+        operation = LimitKey(0, topic.name, pick(KEYS) or "idle", pick((0, 1, 3)), pick((NO_RATE, Rate(100, 1000, 3))))
+
+        async def request(node: BrokerNode, deadline_ms: int) -> object:
+            return accepted(await node.awaited.propose(operation, deadline_ms), Done)
+
+        self._request(host, request, uses=["key_limits"])
+
+    def _set_batch_size(self, host: Host, topic: _Topic) -> None:
+        name, later = (
+            self._random.choice(topic.consumers),
+            LaterConsumerSettings(batch_size=self._random.choice((1, 4))),
+        )
+        request = _set_consumer(topic, name, ConsumerSettings(), later=later, is_change=True)
+        self._request(host, request, uses=["key_limits"])
 
     def _set_queue(self, host: Host, topic: _Topic) -> None:
         """Makes the topic an SQS queue as well, or changes the queue's visibility timeout."""

@@ -1,7 +1,8 @@
 """A naive model of the fair topic, which checks every delivery of the committed log (docs/guides/tenants.md).
 
 - A message is first delivered after the earlier ones of its key and level, and never after it was cancelled.
-- A key stays within its limit. An ordered key's message goes only together with all earlier unsettled ones.
+- A key stays within its limit, which from cluster version 14 on counts only the running messages of an unordered key.
+- An ordered key's message goes only together with all earlier unsettled ones.
 - A key gets no second turn while another key of its level waits for its first.
 - A pull is empty only if no key may deliver.
 - A consumer's lag and its lost messages add up, and retention of settled messages removes no unsettled one.
@@ -23,6 +24,7 @@ from falconq_cluster.machine.format.records import iter_records
 from falconq_cluster.machine.machine import Applied
 from falconq_cluster.machine.state.state import State, TopicState
 from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, REJECT, Fairness
+from falconq_cluster.machine.versions import KEY_LIMITS_VERSION
 from falconq_cluster.machine.views.topics import Views
 from falconq_cluster.storage.store import Reader
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
@@ -48,6 +50,8 @@ class Consumer:
     waiting: list[Message]
     unsettled: dict[Message, bool] = field(default_factory=dict)
     """The unsettled messages in order of first delivery, each with whether it counts towards its key's limit."""
+    leased_until: dict[Message, int] = field(default_factory=dict)
+    """The elapsed time at which the last lease of each message ends or has ended."""
     owed: dict[tuple[int, str | None], set[str | None]] = field(default_factory=dict)
     """For each (level, key), the keys that have waited since its last turn, and so must come before its next."""
     lost_max: int = 0
@@ -71,6 +75,7 @@ class TenantModel:
         self._fairness = NO_FAIRNESS
         self._skipped_count = 0
         """The tombstones of edits and the messages in gaps, which a consumer may count as lost."""
+        self._now_ms, self._counts_running = 0, False
         self.delivered_count = 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State, views: Views) -> None:
@@ -78,6 +83,7 @@ class TenantModel:
         topic = state.topics.get(TENANTS)
         if topic is None:
             return
+        self._now_ms, self._counts_running = applied.elapsed_ms, state.cluster.version >= KEY_LIMITS_VERSION
         for name, consumer in self._consumers.items():
             index = topic.consumers[name].key_index
             if index is not None and index.number != consumer.index_number:
@@ -113,9 +119,11 @@ class TenantModel:
                 self._pulled(self._consumer(result.consumer), result.ranges, None)
             case Settle(), LeaseSettled():
                 failed = {number for number, _, _ in result.failed}
-                for number, item in enumerate(operation.items):
-                    if item.kind is SettleKind.ACK and number not in failed:
-                        del self._consumers[operation.consumer].unsettled[self._stored[item.partition, item.offset]]
+                for item in (each for number, each in enumerate(operation.items) if number not in failed):
+                    consumer, message = self._consumers[operation.consumer], self._stored[item.partition, item.offset]
+                    consumer.leased_until[message] = self._now_ms + item.ms if item.kind is SettleKind.EXTEND else 0
+                    if item.kind is SettleKind.ACK:
+                        del consumer.unsettled[message]
             case CancelMessage(), Done():
                 self._remove((operation.log_index, operation.number))
             case ChangeMessage(), MessageChanged() if (result.partition, result.offset) not in self._stored:
@@ -201,14 +209,19 @@ class TenantModel:
             if message is None:
                 raise Violation(f"{position} is delivered, although it was cancelled or trimmed")
             is_ordered, earlier = consumer.is_ordered and message.key is not None, consumer.holders(message.key)
+            counts_running = self._counts_running and not is_ordered
+            if counts_running:
+                earlier = [each for each in earlier if consumer.leased_until[each] > self._now_ms]
+            if 0 < limit <= len(earlier) and (counts_running or message not in consumer.unsettled):
+                raise Violation(f"{message} exceeds the limit of {limit} with {earlier}")
+            consumer.leased_until[message] = self._now_ms + (lease.lease_ms if lease else 0)
             if message in consumer.unsettled:
+                consumer.unsettled[message] |= counts_running and limit > 0
                 earlier = earlier[: earlier.index(message)] if is_ordered else []
                 for keys in consumer.owed.values():
                     keys.discard(message.key)  # A redelivery uses its key's turn.
             else:
                 self._check_first(consumer, message, is_keyed=is_keyed)
-                if 0 < limit <= len(earlier):
-                    raise Violation(f"{message} exceeds the limit of {limit} with {earlier}")
                 if lease is not None and not lease.auto_commit:
                     consumer.unsettled[message] = is_ordered or limit > 0
             if is_ordered and (len(earlier) >= MESSAGES_PER_KEY or not set(earlier) <= set(before)):

@@ -17,6 +17,7 @@ import typer
 
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
+from tests.unit.machine.mixed.limited import KeyLimitRun, MovedKeyLimitRun, UpgradedKeyLimitRun
 from tests.unit.machine.mixed.moved import MovedFlowRun, MovedRun
 from tests.unit.machine.mixed.run import (
     OPERATIONS,
@@ -44,14 +45,14 @@ RUNS = {
     9: OutcomeRun,
 }
 """The special runs, by the last digit of the seed."""
-FLOW_RUNS = {14: UpgradedFlowRun, 34: MovedFlowRun}
-"""These take the place of every other `FlowRun`, by the seed's remainder of 40."""
+RARER_RUNS = {14: UpgradedFlowRun, 34: MovedFlowRun, 25: KeyLimitRun, 21: UpgradedKeyLimitRun, 30: MovedKeyLimitRun}
+"""These take the place of some of those, by the seed's remainder of 40."""
 
 
 def run_seed(disabled, seed):
     """Returns the seed, how often each operation took effect, and the traceback of its failure, if any."""
     with guard_disabled(disabled):
-        run, failure = (FLOW_RUNS.get(seed % 40) or RUNS.get(seed % 10, Run))(seed), ""
+        run, failure = (RARER_RUNS.get(seed % 40) or RUNS.get(seed % 10, Run))(seed), ""
         try:
             run.run()
         except Exception:  # noqa: BLE001 - A crash of the machine is a finding, and the other seeds go on.

@@ -214,9 +214,12 @@ class Flows:
 
     def _failed(self, tx, step, first):
         """Yields those of the step and its later steps that have certainly not succeeded."""
-        if not step.acked_by and not any(each.copy for each in step.deaths.values()):
+        is_redriven = any(each.copy for each in step.deaths.values())
+        if not step.acked_by and not is_redriven:
             yield step.message
         for job, end in self._last_ends(tx, step, first):
+            if end is None and is_redriven:
+                continue  # The consumer may have run the copy that another consumer's redrive has made.
             if end is None or end.status != "acked":
                 yield job.message
             else:

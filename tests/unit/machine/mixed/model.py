@@ -12,6 +12,7 @@ fails as soon as one of these promises is broken:
 - No consumer of a work queue loses a job by its expiry, and no run of a schedule is lost for lack of room.
 - A consumer receives only what it is owed. It receives nothing that is leased, settled, cancelled or expired.
 - The messages of a key arrive in order, an ordered key is with one worker at a time, and no key exceeds its limit.
+- A key's own limits apply to every consumer, and a batch counts once (`key_limits.py`).
 - The keys of a fair topic take turns (`turns.py`).
 - Only the holder of a running lease can settle a message, and that holder always can.
 - Sends enter a FIFO queue in order, whatever happens to its delay. A new queue has no message of a deleted one.
@@ -83,6 +84,7 @@ from falconq_cluster.machine.commands.edit import (
     RedriveMessageToFailed,
 )
 from falconq_cluster.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow
+from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.commands.schedules import (
     UNFINISHED,
     PauseSchedule,
@@ -112,7 +114,6 @@ from falconq_cluster.machine.format.records import (
     pack_record,
     read_batch_header,
 )
-from falconq_cluster.machine.format.rows import DeliveryLimits
 from falconq_cluster.machine.operations.abandoned import is_unused
 from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.machine.operations.pauses import FORWARD_PAUSE_MS, MOMENT_MS, can_pause_keys
@@ -131,6 +132,7 @@ from falconq_cluster.machine.versions import (
     FIFO_DELAYS_VERSION,
     IDLE_CONSUMERS_VERSION,
     KEPT_CONSUMERS_VERSION,
+    KEY_LIMITS_VERSION,
     KEY_QUEUES_VERSION,
     LONG_TURNS_VERSION,
     NAMED_EXPIRY_VERSION,
@@ -146,6 +148,7 @@ from falconq_cluster.machine.versions import (
 )
 from tests.unit.machine.mixed.flows import KEEP_FLOW_MS, NEVER_MS, Flows, first_of
 from tests.unit.machine.mixed.keeping import Keeping, Sizes, is_finished, sizes_of
+from tests.unit.machine.mixed.key_limits import KeyLimits, check_batch
 from tests.unit.machine.mixed.outcomes import Job, Outcomes
 from tests.unit.machine.mixed.questions import Questions
 from tests.unit.machine.mixed.rates import RateCheck
@@ -206,13 +209,19 @@ class Delivery:
     until_ms: int
     """The message must not be redelivered before this elapsed time."""
     holds_key: bool
-    """Whether the consumer was ordered, or had a limit for each key, at the first delivery."""
+    """Whether the consumer was ordered, or any key had a limit, when it was delivered."""
     event_number: int = 0
     """The number of its first delivery to an event stream, or 0."""
     alone_nonce: bytes = b""
     """The nonce of the lease under which its worker runs it alone."""
     is_cancelled: bool = False
     progress: bytes = b""
+    backoff_ms: int = 0
+    """The most that the topic's retry policy may add to `until_ms`."""
+
+    @property
+    def due_ms(self):
+        return self.until_ms + self.backoff_ms
 
 
 @dataclass
@@ -245,6 +254,7 @@ class Consumer:
     """The jobs of all publishes that it has received."""
     paused_until: dict[str | None, int] = field(default_factory=dict)
     """The elapsed time at which the pause of each key ends, and under None that of the whole consumer."""
+    pauses_changed_ms: int = 0
 
     def group(self, message):
         """Returns what the consumer treats as the message's key."""
@@ -304,6 +314,9 @@ class Topic:
     deleted_at_ms: int = -1
     """The latest log time of such a deletion."""
 
+    def __post_init__(self):
+        self.key_limits = KeyLimits(self.state)
+
     def at(self, ranges):
         return [self.messages[each.partition, each.offset + n] for each in ranges for n in range(each.count)]
 
@@ -355,9 +368,7 @@ class Model:
             topic.sizes = sizes_of(topic.state)
             for consumer in topic.consumers.values():
                 self._follow_departures(topic, consumer, operation)
-                rates = consumer.state.rates or DeliveryLimits()
-                consumer.rates[0].use(rates.total)
-                consumer.rates[1].use(rates.per_key)
+                topic.key_limits.follow_settings(consumer, tx.elapsed_ms)
             rows = topic.state.schedules.items()
             topic.last_scheduled = {
                 name: (row.last_message[:3:2], row.last_id is not None) for name, row in rows if row.last_message
@@ -415,6 +426,7 @@ class Model:
         topic = self.topics[pull.topic]
         consumer = topic.consumers[pull.consumer]
         self._follow_departures(topic, consumer, Expire([], [pull.topic]))
+        topic.key_limits.follow_settings(consumer, tx.elapsed_ms)
         if not isinstance(result, Refused):
             for message in self._deliver(topic, consumer, pull, _ranges_of(result), result):
                 consumer.in_flight[message].nonce, consumer.in_flight[message].until_ms = b"", 0
@@ -472,6 +484,8 @@ class Model:
                 topic.consumers[name] = Consumer(
                     state, self._version, {each: None for each in owed if each.is_for(name)}
                 )
+                if isinstance(operation, Seek) and name in before:  # Only the pauses of keys end with a seek.
+                    topic.consumers[name].paused_until[None] = before[name].paused_until.get(None, 0)
                 if isinstance(operation, DirectoryOperation):
                     topic.consumers[name].planted_index = self._tx.id_index
                 _note_skipped(
@@ -518,6 +532,10 @@ class Model:
                 )
             case PauseConsumer(is_paused=False):
                 self._pause(self.topics[operation.topic].consumers[operation.consumer], None, 0)
+            case LimitKey():
+                self.topics[operation.topic].key_limits.follow(operation)
+                for consumer in self.topics[operation.topic].consumers.values():
+                    consumer.turns.forget()
             case CancelFlow():
                 job = self.topics[operation.topic].jobs[operation.log_index, operation.number]
                 assert first_of(job) in (job, job.first), f"{job.message} is a step, and was cancelled as a flow"
@@ -873,6 +891,7 @@ class Model:
                     SettleKind.CRASH: 0,
                 }
                 held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
+                held.backoff_ms = topic.state.config.retry.max_ms if item.ms < 0 else 0
 
     def hold_as_cancelled(self, consumer, message):
         held = consumer.in_flight.setdefault(message, Delivery(b"", 0, consumer.is_ordered(message)))
@@ -881,6 +900,7 @@ class Model:
     def _pause(self, consumer, key, duration_ms):
         until_ms = max(consumer.paused_until.get(key, 0), self._tx.elapsed_ms + duration_ms)
         consumer.paused_until[key] = until_ms if duration_ms else 0
+        consumer.pauses_changed_ms = self._tx.elapsed_ms
         consumer.turns.forget()
 
     def _act_on_jobs(self, operation, failed):
@@ -1162,6 +1182,8 @@ class Model:
         for message, held in list(consumer.in_flight.items()):
             found = self._unsettled(topic, consumer, message)
             if found is not None:
+                if held.nonce:  # The retry policy applies if the lease runs out.
+                    held.backoff_ms = max(held.backoff_ms, topic.state.config.retry.max_ms)
                 if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
                     if held.until_ms > self._tx.elapsed_ms:  # A lease that has run out remains a try.
                         self.outcomes.given_back(topic, consumer.state.name, message)
@@ -1225,7 +1247,8 @@ class Model:
             consumer.attempts[pull.worker, pull.attempt] = messages
         assert not consumer.state.is_paused or not messages
         assert len(messages) <= pull.count_max
-        limit = topic.state.fairness.in_flight_per_key_max
+        check_batch(consumer, messages)
+        limits, now_ms = topic.key_limits, self._tx.elapsed_ms
         is_fair = consumer.turns.begin_pull(self._tx, topic.state, consumer.state)
         is_fair = is_fair and not self.superseding.has_used_a_turn
         if isinstance(pull, Pull):  # A consume takes messages in their stored order.
@@ -1241,8 +1264,12 @@ class Model:
                 assert not is_paused or (key and getattr(pull, "partition", -1) >= 0), (
                     f"{message} was delivered during a pause"
                 )
-            consumer.rates[0].note(None, self._tx.elapsed_ms)
-            consumer.rates[1].note(consumer.group(message), self._tx.elapsed_ms)
+            if index == 0 or consumer.state.batch_size == 1:
+                consumer.rates[0].note(None, now_ms)
+                consumer.rates[1].note(consumer.group(message), now_ms)
+            counts_running = self._version >= KEY_LIMITS_VERSION and not consumer.is_ordered(message)
+            if counts_running:
+                limits.check_running(consumer, message, getattr(result, "nonce", b""), now_ms)
             assert not message.is_trimmed, f"{message} was delivered after its removal"
             assert not 0 < message.expires_ms <= self._tx.log_time_ms, f"{message} was delivered after its expiry"
             holders, held = consumer.holders(message), consumer.in_flight.get(message)
@@ -1253,21 +1280,23 @@ class Model:
                 elif is_fair and not isinstance(pull, Pull):
                     turn_count = pull.count_max // TURNS_PER_PULL if self._version >= LONG_TURNS_VERSION else 1
                     consumer.turns.take(message, [each for each in consumer.waiting if not each.has_ttl], turn_count)
-                assert not limit or len(holders) < limit, f"{message} exceeds its key's limit, after {holders}"
-                held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limit > 0)
+                if not counts_running:
+                    limits.check_unsettled(consumer, message)
+                held = consumer.in_flight[message] = Delivery(b"", 0, consumer.is_ordered(message) or limits.has_any)
             else:
                 is_cancelled = held.is_cancelled or message.is_cancelled
                 assert not is_cancelled, f"{message} was redelivered after its cancellation"
                 assert held.until_ms <= self._tx.elapsed_ms, f"{message} was redelivered in spite of {held}"
                 holders = holders[: holders.index(message)] if held.holds_key else []
                 consumer.turns.note_turn(message)
+                held.holds_key = held.holds_key or (counts_running and limits.has_any)
             if consumer.is_ordered(message):
                 earlier = [each for each in holders if not self._unsettled(topic, consumer, each).row.reason]
                 assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"
                 assert len(earlier) < consumer.state.messages_per_key
             self.outcomes.delivered(self._tx, topic, consumer.state.name, message, is_first=is_first)
             if is_leased:
-                held.nonce, held.until_ms = result.nonce, until_ms
+                held.nonce, held.until_ms, held.backoff_ms = result.nonce, until_ms, 0
                 held.event_number = held.event_number or (result.first_number and result.first_number + index)
             else:
                 del consumer.in_flight[message]

@@ -22,6 +22,7 @@ from falconq_cluster.machine.commands import (
     directory,
     edit,
     flows,
+    key_limits,
     schedules,
     sqs,
     topics,
@@ -54,7 +55,7 @@ from falconq_cluster.machine.stored_settings import (
     TopicSettings,
     dead_letter_topic,
 )
-from falconq_cluster.machine.versions import LATEST_VERSION, SUPERSEDING_VERSION
+from falconq_cluster.machine.versions import KEY_LIMITS_VERSION, LATEST_VERSION, SUPERSEDING_VERSION
 from falconq_cluster.machine.views.settled_scan import WAIT_MS
 from tests.unit.machine.mixed.flows import Leader
 from tests.unit.machine.mixed.workload import TOPICS
@@ -64,6 +65,7 @@ NODES = "n3", "n1", "n4", "n2"
 SCHEDULES = "nightly", "hourly"
 KEEPS_MS = 100, 2000, 3_600_000, 3_600_000
 QUESTIONS = "", "legal", "rëview", "second round"
+RATES = NO_RATE, Rate(1, 100), Rate(3, 200, 2), Rate(100, 1000), Rate(2, 5000, 4)
 TOKENS = "shop", "admin", "reports"
 
 
@@ -508,7 +510,7 @@ def set_consumer(w, kind):
 
 @generates(consumers.SetRatedConsumer, weight=0.7)
 def set_rates(w, kind):
-    rates = None, NO_RATE, Rate(1, 100), Rate(3, 200, 2), Rate(100, 1000), Rate(2, 5000, 4)
+    rates = None, *RATES
     return kind(*w.head(), w.consumer(), consumers.ConsumerSettings(), rate=w.pick(*rates), key_rate=w.pick(*rates))
 
 
@@ -520,7 +522,16 @@ def configure_consumer(w, kind):
         else set_consumer(w, consumers.SetBatchingConsumer)
     )
     fields = older.not_after_ms, older.topic, older.consumer, older.given, older.offsets
-    return kind(*fields, later=older.later_settings())
+    later = older.later_settings()
+    if w.state.cluster.version >= KEY_LIMITS_VERSION:
+        later = replace(later, batch_size=w.pick(2, 4, 64) if w.often("batches") else w.pick(None, 1))
+    return kind(*fields, later=later)
+
+
+@generates(key_limits.LimitKey, weight=1.5)
+def limit_key(w, kind):
+    rate = w.pick(*RATES) if w.often("rates of keys") else NO_RATE
+    return kind(*w.head(), w.pick(*w.keys) or "idle", w.pick(0, 0, 1, 1, 2, 5), rate)
 
 
 @generates(consumers.Seek, weight=0.4)
@@ -845,6 +856,7 @@ def _seeds(w, family):
             family_of(name, 0) == family
             and not topic.delayed_count
             and topic.outcomes == OutcomeTotals()  # Only releases without outcomes make seeds.
+            and not topic.key_limit_count
             and not any(p.next_offset for p in topic.partitions)
         ):
             rows = tuple((each, encode_row(topic.consumers[each].row())) for each in topic.consumers.sorted_names)

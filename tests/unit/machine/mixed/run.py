@@ -265,6 +265,8 @@ class Run:
             outcomes.check(node, jobs, machine.log_time_ms, machine.elapsed_ms)
             for first in list(self.model.flows.firsts)[-count // 2 :]:
                 self.model.flows.check(node, first)
+            for topic in self.model.topics.values():
+                topic.key_limits.check_stored(node)
         outcomes.changed.clear()
 
     def _looked_up_nodes(self):

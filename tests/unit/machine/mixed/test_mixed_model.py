@@ -17,6 +17,7 @@ from falconq_cluster.machine.room.rule import NEW_WORK, Claim
 from falconq_cluster.machine.versions import LATEST_VERSION
 from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.machine.mixed.large import LargeRun
+from tests.unit.machine.mixed.limited import KeyLimitRun, MovedKeyLimitRun, UpgradedKeyLimitRun
 from tests.unit.machine.mixed.moved import OF_MOVES, MovedFlowRun, MovedRun
 from tests.unit.machine.mixed.operations import GENERATORS
 from tests.unit.machine.mixed.replicas import DivergenceError
@@ -218,6 +219,35 @@ def test_a_family_from_an_older_shard_is_converted_like_a_twin_that_was_upgraded
         if run.replicas.effects["arrivals with the old default"]:
             return
     pytest.fail("no topic with the old default has arrived in a newer shard")
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P16")
+@pytest.mark.parametrize(("kind", "seed"), [(KeyLimitRun, 4), (UpgradedKeyLimitRun, 12), (MovedKeyLimitRun, 1)])
+def test_keys_keep_their_own_limits_also_after_an_upgrade_or_a_move(kind, seed):
+    run = kind(seed)
+    run.run()
+    assert run.replicas.effects["LimitKey"]
+    assert run.replicas.effects["polls that sleep beside a backlog"]
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P16")
+@pytest.mark.parametrize(
+    ("guard", "finding"),
+    [
+        ("P16-retry", "exceeds its key's limit"),
+        ("P16-failed", "sleeps beside|never delivered"),
+        ("P16-limit", "exceeds its key's limit|sleeps beside"),
+        ("P16-rate", "was delivered at|sleeps beside"),
+        ("P16-spin", "spins"),
+        ("P16-batch", "a batch has several keys"),
+        ("P16-places", "sleeps beside"),
+    ],
+)
+def test_the_model_notices_a_missing_part_of_the_rules_of_limits_and_batches(guard, finding):
+    with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
+        list(map(KeyLimitRun.run, map(KeyLimitRun, SEARCHED_SEEDS)))
 
 
 def test_a_seed_repeats_exactly():

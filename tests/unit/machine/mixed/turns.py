@@ -39,6 +39,8 @@ class Turns:
             is_indexed
             and topic.fairness.policy == BY_KEY
             and not topic.fairness.in_flight_per_key_max
+            and not topic.key_limit_count
+            and consumer.batch_size == 1
             and not delays_keys(topic, consumer)
             and consumer.config.ordering is Ordering.NONE
             # A receive spends a key's turn on each message that it moves to the dead-letter queue.
