@@ -31,6 +31,7 @@ FIXED: Mapping[str, Sequence[object]] = {
     "priority": ("low", "high", 0, 1, None),
     "partitionID": (0, 1, None),
     "partitionKey": ("a", "b", None),
+    "batchSize": (1, 4),
     "batch": (1, 100),
     "waitMs": (0, 20),
     "offset": (0, 3),
