@@ -127,11 +127,15 @@ class Plans(BrokerClients):
         running, responses = self._call(pull), list[Any]()
         if not running.count:
             raise Violation(f"{NOT_CONVERGED}: a failed job has stopped its key")
-        self._request(self._any_host(), pull, responses.append)
+        host = self._any_host()
+        node = host.node
+        self._request(host, pull, responses.append)
         world.run(world.now_us + 2500 * US_PER_MS)
         frees = self._random.choice((limit(2), limit(0), _settle(running, [(SettleKind.ACK, 0)])))
         self._call(_proposal(frees))
         if not responses and not world.run(world.now_us + WAKES_WITHIN_US, stop=lambda: bool(responses)):
+            if host.node is not node:  # A shutdown from the time of faults may end only now.
+                raise _UnknownOutcomeError
             raise Violation(f"{NOT_CONVERGED}: a long poll still sleeps after {frees}")
         if isinstance(responses[0], FalconQError):
             raise _UnknownOutcomeError
