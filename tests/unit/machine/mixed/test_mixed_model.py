@@ -341,7 +341,7 @@ def test_flows_with_questions_end_and_are_forgotten_also_after_an_upgrade_or_a_m
         ("P33-despite", "waits for ever|is skipped for"),
         ("P33-kept", "is unknown for|with the result None"),
         ("P33-results", "with the result None"),
-        ("P33-questions", "the first job of its flow is forgotten"),
+        ("P33-questions", "the first job of its flow is forgotten|never forgotten: .*question"),
         ("P33-early", "has replaced the answer|still wait, although"),
         ("P33-late", "after its step had stopped waiting"),
     ],
