@@ -157,6 +157,13 @@ def test_a_batch_that_returns_never_runs_as_more_batches_than_the_limit_allows(e
     assert sorted(worker.pull()) == ["a2", "a3", "a4"]
 
 
+def test_a_full_key_has_free_places_as_soon_as_its_running_jobs_count_as_a_batch():
+    node, worker = with_backlog("a", limit=2)
+    assert worker.pull() == ["a1", "a2"]
+    node.result(set_later(batch_size=3))
+    assert (could_deliver(node), worker.pull(), worker.pull()) == (True, ["a3", "a4", "a5"], [])
+
+
 def test_pulls_that_share_an_operation_are_a_batch_each():
     node, _ = with_backlog("a", limit=2)
     node.result(set_later(batch_size=4))
