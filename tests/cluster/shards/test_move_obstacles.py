@@ -55,7 +55,7 @@ async def test_a_placed_or_joined_family_keeps_its_schedules_and_gets_later_dela
     await client.purge_topic("trial", delayed=True)
     await client.put_schedule("trial", "nightly", "digest", cron="0 3 * * *")
     await cluster.run("shard", "place", "trial", "shard-1")
-    await client.put_topic("busy", {"deadLetterTopic": "trial"})
+    await client.put_topic("busy", {"deadLetterTopic": "trial.failed"})
     assert (await client.home("trial")).shard == "shard-0"
     assert (await client.schedule("trial", "nightly")).cron == "0 3 * * *"
     await client.delete_topic("busy")

@@ -11,6 +11,7 @@ import pytest_asyncio
 
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client import Queue as TypedQueue
+from falconq_cluster.client.errors import BadRequest
 from tests.cluster.support import held_moves
 from tests.cluster.support.clients import Http
 from tests.cluster.support.held_moves import held_move, restart_with_held_moves
@@ -123,9 +124,12 @@ async def test_a_move_that_would_separate_linked_topics_or_names_no_family_is_re
 async def test_a_running_redrive_keeps_its_families_together(cluster, client):
     await cluster.place(origin="shard-0", letters="shard-0")
     await client.put_topic("origin", {"deadLetterTopic": "letters"})
-    await client.publish_batch("letters", list(range(1000)))
+    await client.publish_batch("origin", list(range(100)))
+    for job in await client.pull("origin", "c", count=100):
+        await job.reject("it is broken")
     await client.redrive("origin", rate=1)
-    await client.put_topic("origin", {"deadLetterTopic": ""})
+    with pytest.raises(BadRequest, match="would hide the dead jobs"):
+        await client.put_topic("origin", {"deadLetterTopic": ""})
     for family in ("origin", "letters"):
         assert "both families" in (await cluster.run("shard", "move", family, "shard-1", code=65)).stderr
     await client.delete_topic("origin")

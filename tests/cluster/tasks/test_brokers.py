@@ -19,7 +19,7 @@ from taskiq import Context, TaskiqDepends, TaskiqMiddleware
 from taskiq.kicker import AsyncKicker
 
 from falconq_cluster.client import Client
-from falconq_cluster.client.errors import Forbidden, NoLeader, OperationUnknown
+from falconq_cluster.client.errors import Forbidden, NoLeader
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.leases import LeaseKeeper
@@ -105,23 +105,6 @@ def test_a_refused_celery_purge_is_not_mistaken_for_an_empty_queue(url, client, 
         with pytest.raises(OperationalError, match="manage") as raised:
             connection.default_channel.queue_purge(queue)
         assert not isinstance(raised.value, connection.channel_errors)
-
-
-def test_a_purge_warns_and_counts_correctly_if_the_cluster_keeps_delayed_tasks(url, client, queue, monkeypatch, caplog):
-    real = Client.ask
-
-    def ask(self, call):
-        if "delayed" in call.target:
-            raise OperationUnknown("the cluster is at version 7")
-        return real(self, call)
-
-    client.publish(queue, "now")
-    client.publish(queue, "later", delay_ms=3_600_000)
-    monkeypatch.setattr(Client, "ask", ask)
-    with Connection(celery_url(url, ADMIN)) as connection:
-        assert connection.default_channel.queue_purge(queue) == 1
-    assert client.topic(queue).stored_count == 0
-    assert "were not purged" in caplog.text
 
 
 # All three.

@@ -8,6 +8,7 @@ that failed, so a consumer has one message of a job at a time.
   and an acknowledgement still counts.
 - Several jobs are redriven in the order of the request.
 - A deletion of outcomes takes all results from before it, and nothing of a job that ends later.
+- A job of a flow may be kept for longer, with all its results, because that flow may be open.
 """
 
 from __future__ import annotations
@@ -100,6 +101,9 @@ class OutcomeModel:
         self._moved: dict[tuple[int, int], _Owed] = {}
         """The dead letters and redriven messages, by their ids."""
         self._ends: dict[_Owed, _End] = {}
+        self._forwarding: set[bytes] = set()
+        """The bodies of the jobs that have forwarded a step."""
+        self._steps: set[tuple[int, int]] = set()
         self._leased_until_ms: dict[_Owed, int] = {}
         self._progress: dict[_Owed, tuple[Position, bytes]] = {}
         self._cancelling: set[_Owed] = set()
@@ -138,7 +142,9 @@ class OutcomeModel:
                 self._follow_settle(operation, result)
             case AckAndAppend(), _:
                 step_ids = (f"{id_index}.{result.first_id}",)
+                self._steps.add((id_index, result.first_id))
                 for partition, offset, _ in operation.leases:
+                    self._forwarding.add(self._bodies[partition, offset])
                     self._end((self._bodies[partition, offset], operation.consumer), "acked", step_ids=step_ids)
             case GiveUpJobs() | CancelJobs(), LeaseSettled(failed=[]):
                 self._follow_operator(operation, views)
@@ -276,7 +282,8 @@ class OutcomeModel:
         rests = [whole._replace(result=None), UNKNOWN, *[Told(end.status)] * (end.status == "cancelled")]
         rests.append(Told(end.status, step_ids=end.step_ids))  # The other consumer keeps the message.
         if self._elapsed_ms >= end.elapsed_ms + job.keep_ms or end.elapsed_ms < self._swept_ms:
-            return rests
+            is_in_flow = job.body in self._forwarding or job.id in self._steps
+            return [*rests, whole, whole._replace(progress=b"")] if is_in_flow else rests
         if end.elapsed_ms > self._deleted_ms:
             return [whole]
         # A deletion that continues an earlier one's sweep may reach the progress before the result.

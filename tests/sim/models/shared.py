@@ -172,10 +172,11 @@ class SharedModel:
                 step = result.topic, f"{applied.index + views.state.imports.id_shift}.{result.first_id}"
                 for partition, offset, _ in leases:
                     message = consumer.leases[partition, offset].message
-                    job = topic, job_id_of(message.id, message.headers)
                     # A lease outlives its message. A job that was purged or dropped has ended, and gets no steps.
                     is_gone = views.state.topics[topic].partitions[partition].levels[message.level].is_trimmed(offset)
-                    self._forwards[job].append((applied.index, step, message.headers is None and not is_gone))
+                    # A job without a kept outcome begins its flow under the id of its redriven message.
+                    for job_id in {job_id_of(message.id, message.headers), message.id}:
+                        self._forwards[topic, job_id].append((applied.index, step, not (message.headers or is_gone)))
                     _settle(consumer, (partition, offset), 0, is_final=True, is_acked=True)
             case CancelMessage(), Done():
                 message_id = f"{operation.log_index}.{operation.number}"
