@@ -6,7 +6,6 @@ import re
 from contextlib import suppress
 from datetime import datetime
 from http import HTTPStatus
-from typing import Literal
 
 import msgspec
 
@@ -59,7 +58,7 @@ class _Due(msgspec.Struct, rename="camel"):
 class Cancellation(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
     """The body of a row that cancels a flow. Applications write it, so every later relay must read it."""
 
-    cancel_flow: Literal[True]
+    cancel_flow: bool
     unique_key: str
     partition_key: str | None = None
 
@@ -68,7 +67,8 @@ def cancellation_of(row: Row) -> Cancellation | None:
     """Returns None for any other row. A node refuses one that is neither a cancellation nor a message."""
     if row.body is not None and "cancelFlow" in row.body:
         with suppress(ValueError, RecursionError):
-            return msgspec.json.decode(row.body, type=Cancellation)
+            found = msgspec.json.decode(row.body, type=Cancellation)
+            return found if found.cancel_flow else None
     return None
 
 
