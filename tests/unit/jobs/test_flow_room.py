@@ -33,8 +33,12 @@ def test_results_that_a_final_job_awaits_exceed_a_limit_and_further_flows_wait_f
             client.settle(album.photos, "c", complete=[Completion(job.lease.id, RESULT)])
     assert album.run_final() == [RESULT] * 80
     assert album.post_forward(following).status == 429
-    album.client.delete_outcomes(album.photos)
-    wait_for("there is room again", lambda: album.post_forward(following).status == 200)
+
+    def is_open_again():  # A deletion spares the flow until the leader has seen that it has ended.
+        album.client.delete_outcomes(album.photos)
+        return album.post_forward(following).status == 200
+
+    wait_for("there is room again", is_open_again)
 
 
 def refusal_of_publish(album, topic):
