@@ -34,7 +34,7 @@ LEADERSHIP = [
         "Connected members",
         {"{{instance}}": of("falconq_raft_connected_peers")},
         "All others: 2 of 3, or 4 of 5.",
-        alerts=("FalconQQuorumCritical", "FalconQNodeDown"),
+        alerts=("FalconQQuorumCritical", "FalconQNodeDown", "FalconQMemberMissing"),
     ),
     Panel(
         "Terms",
