@@ -113,7 +113,7 @@ async def page(browser: Browser, shop: Shop) -> AsyncIterator[Page]:
 async def scratch(shop: Shop) -> AsyncIterator[str]:
     """The name of a topic that a test may change."""
     yield "scratch"
-    for name in ("scratch", "scratch.dead"):
+    for name in ("scratch", "scratch.dead", "scratch-failures"):
         async with shop.session.delete(f"{shop.url}/v1/topics/{name}"):
             pass
 
@@ -495,11 +495,12 @@ async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_pause
 async def test_a_shared_dead_letter_of_a_crash_is_explained_and_not_deleted_with_another_topics(
     page: Page, shop: Shop, scratch: str
 ) -> None:
-    other = f"{scratch}-other"
+    other, shared = f"{scratch}-other", f"{scratch}-failures"
     try:
+        await shop.call("PUT", f"topics/{scratch}", {"deadLetterTopic": shared})
         await shop.publish(scratch, 1)
         await shop.reject(scratch, "worker", 1)
-        await shop.call("PUT", f"topics/{other}", {"deadLetterTopic": f"{scratch}.dead", "maxDeliveries": 1})
+        await shop.call("PUT", f"topics/{other}", {"deadLetterTopic": shared, "maxDeliveries": 1})
         job = await shop.call("POST", f"topics/{other}/messages", {"message": 1})
         await shop.call("POST", f"topics/{other}/consumers/worker/pull", {"leaseMs": 100})
         await opened(page, shop.url, f"#/topics/{other}/messages/{job['id']}")
