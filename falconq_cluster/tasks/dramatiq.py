@@ -43,6 +43,7 @@ from falconq_cluster.tasks.accepted import (
     running_task,
     share_with_threads,
 )
+from falconq_cluster.tasks.feed import Feed
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
 from falconq_cluster.tasks.queues import (
     KEY_OPTION,
@@ -75,7 +76,8 @@ class DramatiqBroker(dramatiq.Broker):
     """A Dramatiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`.
 
     `url` is another name for `urls`, which Dramatiq's own brokers use. A `namespace` keeps applications apart: with
-    `shop`, the queue `default` is the topic `shop.default`.
+    `shop`, the queue `default` is the topic `shop.default`. With `lease_ahead`, a worker whose tasks are quick also
+    leases those that it will start in the next 20 ms, unless Dramatiq's prefetch is 1.
     """
 
     def __init__(
@@ -87,6 +89,7 @@ class DramatiqBroker(dramatiq.Broker):
         token: str | Path | None = None,
         ca_file: str | None = None,
         lease_ms: int = LEASE_MS,
+        lease_ahead: bool = True,
         middleware: list[dramatiq.Middleware] | None = None,
     ) -> None:
         if (urls is None) == (url is None):
@@ -100,6 +103,7 @@ class DramatiqBroker(dramatiq.Broker):
         self._client = TaskClient(urls, token=token, ca_file=ca_file)
         self._retries = PostponedRetries()
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
+        self._lease_ahead = lease_ahead
         self._turns = _Turns()
         self._levels: dict[str, Levels] = {}
         """The levels of each queue's topic, as of the last time that it was looked up."""
@@ -164,16 +168,8 @@ class DramatiqBroker(dramatiq.Broker):
         with _as_connection_errors():
             self._ensure(queue_name)
         wait_s = min(timeout, WAIT_MS) / 1000
-        return _QueueConsumer(
-            self._client,
-            self._leases,
-            self._retries,
-            queue_name,
-            source,
-            turns=self._turns,
-            prefetch=prefetch,
-            wait_s=wait_s,
-        )
+        feed = Feed(self._client, self._leases, source, lease_ahead=self._lease_ahead and prefetch > 1)
+        return _QueueConsumer(feed, self._retries, queue_name, turns=self._turns, prefetch=prefetch, wait_s=wait_s)
 
     def flush(self, queue_name: str) -> None:
         """Removes the queue's waiting and delayed messages and its dead letters, as Dramatiq's own brokers do."""
@@ -320,13 +316,13 @@ class _RunningActor(AcceptedTask):
 
 
 class _LeasedMessage(dramatiq.MessageProxy):
-    def __init__(self, message: dramatiq.Message[Any], pulled: Message, room: threading.Semaphore) -> None:
+    def __init__(self, message: dramatiq.Message[Any], pulled: Message, feed: Feed, room: threading.Semaphore) -> None:
         super().__init__(message)
         self.job_id, self.lease_id = pulled.id, lease_of(pulled)
-        self.room = room
-        """The prefetch semaphore of the consumer that pulled this message.
+        self.feed, self.room = feed, room
+        """The feed and the prefetch semaphore of the consumer that pulled this message.
 
-        It is kept here because, after an error, Dramatiq settles the message through a new consumer.
+        They are kept here because, after an error, Dramatiq settles the message through a new consumer.
         """
         self.instead_of_ack: BaseException | None = None
         self.failure = ""
@@ -364,33 +360,25 @@ class _LeasedMessage(dramatiq.MessageProxy):
 
 class _QueueConsumer(dramatiq.Consumer):
     def __init__(
-        self,
-        client: Client,
-        leases: LeaseKeeper,
-        retries: PostponedRetries,
-        queue_name: str,
-        source: Source,
-        *,
-        turns: _Turns,
-        prefetch: int,
-        wait_s: float,
+        self, feed: Feed, retries: PostponedRetries, queue_name: str, *, turns: _Turns, prefetch: int, wait_s: float
     ) -> None:
-        self._client, self._leases, self._retries, self._source = client, leases, retries, source
+        self._feed, self._retries, self._source = feed, retries, feed.source
         self._room = threading.Semaphore(prefetch)
         self._queue_name, self._wait_s, self._turns = queue_name, wait_s, turns
-        turns.add(source)
+        turns.add(feed.source)
 
     def __next__(self) -> dramatiq.MessageProxy | None:
         if not self._turns.wait_for_turn(self._source, self._wait_s) or not self._room.acquire(timeout=self._wait_s):
             return None
-        with _as_connection_errors():
-            pulled = self._leases.pull(self._client, [self._source], wait_s=self._wait_s)
-        self._turns.note_pull(self._source, is_empty=not pulled)
-        for _, each in pulled:
+        if (pulled := self._feed.take()) is None:
+            with _as_connection_errors():
+                pulled = self._feed.pull(self._wait_s)
+        self._turns.note_pull(self._source, is_empty=pulled is None)
+        if pulled is not None:
             try:
-                return _LeasedMessage(self._decode(each), each, self._room)
+                return _LeasedMessage(self._decode(pulled), pulled, self._feed, self._room)
             except (RejectMessage, Postpone) as outcome:
-                self._leases.finish(lease_of(each), outcome)
+                self._feed.finish(lease_of(pulled), outcome)
         self._room.release()
         return None
 
@@ -407,7 +395,8 @@ class _QueueConsumer(dramatiq.Consumer):
 
     def close(self) -> None:
         self._turns.remove(self._source)
-        self._leases.wait_until_settled(self._source)
+        self._feed.release_spare()
+        self._feed.leases.wait_until_settled(self._source)
 
     def _decode(self, pulled: Message) -> dramatiq.Message[Any]:
         """Returns a message that the worker will settle, or raises the outcome of one that it must not get."""
@@ -425,7 +414,7 @@ class _QueueConsumer(dramatiq.Consumer):
         return message if message.queue_name == self._queue_name else message.copy(queue_name=self._queue_name)
 
     def _settle(self, message: dramatiq.MessageProxy, error: BaseException | None) -> None:
-        self._leases.finish(message.lease_id, error)
+        message.feed.finish(message.lease_id, error)
         message.room.release()
 
 

@@ -16,6 +16,7 @@ import threading
 import time
 import weakref
 from _queue import Empty, SimpleQueue
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -26,6 +27,7 @@ from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers
 from falconq_cluster.client.identity import with_early_acks, with_header, worker_header
+from falconq_cluster.client.workers.ahead import OVERDUE_S
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leases import Leases, Source, lease_of
 from falconq_cluster.client.workers.outcomes import Released
@@ -59,6 +61,20 @@ class _Lane:
         """From this time on, the thread ends when it has no leases."""
         self.ends_at = math.inf
         """At this time the thread ends in any case."""
+        self.spare: deque[Message] = deque()
+        """The messages that were leased ahead. Whichever thread pops one owns it."""
+        self.spare_until = 0.0
+
+    def release_spare(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self.leases.finish(lease_of(self.spare.pop()), Released())
+
+    def release_overdue(self) -> float:
+        """Releases the spare messages if they are overdue, and returns the time until that must be checked again."""
+        if self.spare and time.monotonic() >= self.spare_until:
+            self.release_spare()
+        return max(self.spare_until - time.monotonic(), 0.0) if self.spare else math.inf
 
 
 class LeaseKeeper:
@@ -149,6 +165,25 @@ class LeaseKeeper:
                     lane.is_idle = False
                     lane.wakeups.put(None)
 
+    def set_aside(self, source: Source, messages: Sequence[Message]) -> None:
+        """Keeps pulled messages for `take_spare`, and releases those that are still there after `OVERDUE_S`."""
+        if messages and (lane := self._lanes.get(source)) is not None:
+            lane.spare_until = time.monotonic() + OVERDUE_S
+            lane.spare.extend(messages)
+            lane.wakeups.put(None)
+
+    def take_spare(self, source: Source) -> Message | None:
+        if (lane := self._lanes.get(source)) is not None:
+            lane.release_overdue()  # The lane's thread may be waiting for a response.
+            with suppress(IndexError):
+                return lane.spare.popleft()
+        return None
+
+    def release_spare(self, source: Source) -> None:
+        if (lane := self._lanes.get(source)) is not None and lane.spare:
+            lane.release_spare()
+            lane.wakeups.put(None)
+
     def wait_until_settled(self, source: Source) -> None:
         """Waits until the cluster knows every outcome of this source, or for as long as one request may take."""
         if (lane := self._lanes.get(source)) is not None:
@@ -170,6 +205,7 @@ class LeaseKeeper:
         """Settles the reported outcomes, and lets the other leases expire."""
         lanes = list(self._lanes.values())
         for lane in lanes:
+            lane.release_spare()
             lane.leases.clear()
         self.abandon()
         _flush_and_wait(lanes, lambda: not self._lanes, timeout_s)
@@ -247,12 +283,13 @@ class LeaseKeeper:
                     client.close()
                     del self._lanes[source]
                     return
+            overdue_in_s = lane.release_overdue()
             # The flag is set before the outcomes are checked, so that `finish` can't slip between the two.
             lane.is_idle = True
             if leases.has_outcomes:
                 lane.is_idle = False
             with suppress(Empty):
-                lane.wakeups.get(timeout=leases.idle_s())
+                lane.wakeups.get(timeout=min(leases.idle_s(), overdue_in_s))
 
 
 def source_of_lease(lease_id: object) -> Source | None:

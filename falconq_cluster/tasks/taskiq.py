@@ -1,6 +1,6 @@
 """The broker for Taskiq. Each queue is a topic with the consumer `taskiq`, and a worker reads one of them.
 
-A task is pulled only when the worker requests the next one. Transient errors are logged and retried, and a refusal
+Tasks are pulled only when the worker requests the next one. Transient errors are logged and retried, and a refusal
 ends the worker. Taskiq has no nack, so the broker watches the asyncio task that processes each delivery.
 """
 
@@ -33,6 +33,7 @@ from falconq_cluster.tasks.accepted import (
     running_task,
     share_with_threads,
 )
+from falconq_cluster.tasks.feed import Feed
 from falconq_cluster.tasks.leases import LEASE_MS, LeaseKeeper, source_of_lease
 from falconq_cluster.tasks.queues import KEY_OPTION, QUEUE_MAY_BE_GONE, Levels, ensure_queue, key_of, message_of
 from falconq_cluster.tasks.retries import PostponedRetries, lacks_space
@@ -54,7 +55,10 @@ _finished_key: ContextVar[str | None] = ContextVar("finished_key", default=None)
 
 
 class TaskiqBroker(AsyncBroker):
-    """A Taskiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`."""
+    """A Taskiq broker. `urls`, `token` and `ca_file` have the same meaning as for `Client`.
+
+    With `lease_ahead`, a worker whose tasks are quick also leases those that it will start in the next 20 ms.
+    """
 
     def __init__(
         self,
@@ -64,6 +68,7 @@ class TaskiqBroker(AsyncBroker):
         token: str | Path | None = None,
         ca_file: str | None = None,
         lease_ms: int = LEASE_MS,
+        lease_ahead: bool = True,
     ) -> None:
         super().__init__()
         self._source = Source(topic, CONSUMER)
@@ -72,6 +77,8 @@ class TaskiqBroker(AsyncBroker):
         # Threads pull tasks and extend their leases, so a task that blocks the event loop loses no lease.
         self._blocking_client = Client(urls, token=token, ca_file=ca_file)
         self._leases = LeaseKeeper(partial(Client, urls, token=token, ca_file=ca_file), lease_ms)
+        pulling_client = self._blocking_client.within(PULL_TIMEOUT_S)
+        self._feed = Feed(pulling_client, self._leases, self._source, lease_ahead=lease_ahead)
         self._levels: dict[str, Levels] = {}
         """The levels of each topic, as of the last time that it was looked up."""
 
@@ -112,7 +119,7 @@ class TaskiqBroker(AsyncBroker):
                 if not is_prepared:
                     await self._ensure_topic(self._source.topic)
                     is_prepared = True
-                pulled = await self._pull()
+                message = self._feed.take() or await self._pull()
             except ProblemError as error:
                 if isinstance(error, TopicNotFound):
                     is_prepared = False
@@ -121,9 +128,8 @@ class TaskiqBroker(AsyncBroker):
                 log.warning("A pull from topic %s failed, and will be retried: %s", self._source.topic, error)
                 await asyncio.sleep(PAUSE_S)
                 continue
-            for _, message in pulled:
-                if (delivered := self._deliverable(message)) is not None:
-                    yield delivered
+            if message is not None and (delivered := self._deliverable(message)) is not None:
+                yield delivered
 
     async def _ensure_topic(self, topic: str) -> Levels:
         """Creates the topic if it is missing, and returns its levels."""
@@ -147,7 +153,7 @@ class TaskiqBroker(AsyncBroker):
 
     def _is_retry(self, message: BrokerMessage, delivery: _Delivery) -> bool:
         """Returns whether the message differs from the delivery only in its labels, and can take over its lease."""
-        if delivery.is_settled or delivery.leases is not self._leases or delivery.task_id != message.task_id:
+        if delivery.is_settled or delivery.feed is not self._feed or delivery.task_id != message.task_id:
             return False
         old, new = map(self.formatter.loads, (delivery.data, message.message))
         return (old.task_name, old.args, old.kwargs) == (new.task_name, new.args, new.kwargs)
@@ -162,17 +168,14 @@ class TaskiqBroker(AsyncBroker):
             idempotency_key=key,
         )
 
-    async def _pull(self) -> list[tuple[Source, Message]]:
-        client = self._blocking_client.within(PULL_TIMEOUT_S)
-        pulling = asyncio.create_task(
-            asyncio.to_thread(self._leases.pull, client, [self._source], wait_s=WAIT_MS / 1000)
-        )
+    async def _pull(self) -> Message | None:
+        pulling = asyncio.create_task(asyncio.to_thread(self._feed.pull, WAIT_MS / 1000))
         try:
             return await asyncio.shield(pulling)
         except asyncio.CancelledError:
             with suppress(ProblemError):
-                for _, message in await pulling:
-                    self._leases.finish(lease_of(message), Released())
+                if (message := await pulling) is not None:
+                    self._feed.finish(lease_of(message), Released())
             raise
 
     def _deliverable(self, message: Message) -> AckableMessage | None:
@@ -183,9 +186,9 @@ class TaskiqBroker(AsyncBroker):
             task_id = self._check(data) if self.get_all_tasks() else None
         except Exception as error:  # noqa: BLE001 (a formatter may raise anything)
             log.warning("Message %s of topic %s moves to the dead letters: %s", message.id, self._source.topic, error)
-            self._leases.finish(lease_of(message), RejectMessage(str(error)))
+            self._feed.finish(lease_of(message), RejectMessage(str(error)))
             return None
-        return _WatchedMessage(data=data, ack=_Delivery(self._leases, message, data, task_id))
+        return _WatchedMessage(data=data, ack=_Delivery(self._feed, message, data, task_id))
 
     def _check(self, data: bytes) -> str:
         """Returns the task's id. Raises if the worker can't parse or run the task."""
@@ -232,9 +235,9 @@ class _TaskHooks(TaskiqMiddleware):
 class _Delivery(AcceptedTask):
     """A leased task. Calling it acknowledges the task."""
 
-    def __init__(self, leases: LeaseKeeper, message: Message, data: bytes, task_id: str | None) -> None:
+    def __init__(self, feed: Feed, message: Message, data: bytes, task_id: str | None) -> None:
         super().__init__(task_id or message.id, source_of_lease(lease_of(message)))
-        self.leases, self._lease_id = leases, lease_of(message)
+        self.feed, self._lease_id = feed, lease_of(message)
         self.job_id, self.data, self.task_id = message.id, data, task_id
         self.is_settled = False
         self.has_timeout = False
@@ -273,7 +276,7 @@ class _Delivery(AcceptedTask):
 
     def finish(self, error: BaseException | None) -> None:
         self.is_settled = True
-        self.leases.finish(self._lease_id, error)
+        self.feed.finish(self._lease_id, error)
         if self._processor is not None:
             self._processor.remove_done_callback(self._processor_ended)
 
@@ -296,7 +299,7 @@ class _Delivery(AcceptedTask):
         else:
             # With manual acks, another asyncio task may still acknowledge it.
             unacknowledged = TimeoutError("the task was not acknowledged")
-            task.get_loop().call_later(self.leases.lease_ms / 1000, self.finish, unacknowledged)
+            task.get_loop().call_later(self.feed.leases.lease_ms / 1000, self.finish, unacknowledged)
 
 
 def _outermost_scope(task: asyncio.Task[Any]) -> Any:

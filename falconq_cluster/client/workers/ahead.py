@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-
-from falconq_cluster.client.workers.settings import Settings
+from collections.abc import Callable
 
 AHEAD_S = 0.02
 OVERDUE_S = 0.05
@@ -58,8 +57,9 @@ class Pace:
 class Ahead:
     """Decides how many jobs a worker leases beyond its concurrency, from its handlers' speed and the settings."""
 
-    def __init__(self, settings: Settings, *, concurrency: int, is_enabled: bool) -> None:
-        self._settings, self._concurrency = settings, concurrency
+    def __init__(self, count_max: Callable[[float], int], *, concurrency: int, is_enabled: bool) -> None:
+        """`count_max` returns how many the settings allow at a monotonic time."""
+        self._count_max, self._concurrency = count_max, concurrency
         self.pace = Pace()
         self._paused_until = -math.inf if is_enabled else math.inf
 
@@ -67,7 +67,7 @@ class Ahead:
         """Returns how many jobs the worker may now hold beyond its concurrency."""
         if now < self._paused_until or (count := self.pace.soon_count(now)) < self._concurrency:
             return 0
-        return min(count, self._settings.ahead_count_max(now))
+        return min(count, self._count_max(now))
 
     def pause(self, seconds: float) -> None:
         self._paused_until = max(self._paused_until, time.monotonic() + seconds)

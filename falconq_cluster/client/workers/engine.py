@@ -56,7 +56,7 @@ class Engine:
         self._settings = Settings(self.state)
         self._keeper = Keeper(self.state, self._settings.lease_ms)
         may_lease_ahead = plan.options.lease_ahead and plan.options.batching is None
-        ahead = Ahead(self._settings, concurrency=plan.options.concurrency, is_enabled=may_lease_ahead)
+        ahead = Ahead(self._settings.ahead_count_max, concurrency=plan.options.concurrency, is_enabled=may_lease_ahead)
         self._dispatcher = Dispatcher(self.state, self._settings, self._keeper, ahead)
         self._puller = Puller(self, self.state, self._settings, self._keeper, ahead, self._dispatcher)
         self._stopping = Stopping(self.state, self._keeper, self._dispatcher, self._puller)

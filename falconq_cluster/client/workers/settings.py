@@ -128,12 +128,12 @@ class Settings:
         if isinstance(consumer, Consumer):
             known.lease_ms, known.batch_size = consumer.lease_ms or known.lease_ms, consumer.batch_size
         if isinstance(topic, Topic) and isinstance(consumer, Consumer):
-            known.ahead_count = _ahead_count(topic, consumer)
+            known.ahead_count = ahead_count_of(topic, consumer)
         else:
             known.ahead_count = None if isinstance(consumer, TopicNotFound | ConsumerNotFound) else 0
 
 
-def _ahead_count(topic: Topic, consumer: Consumer) -> int:
+def ahead_count_of(topic: Topic, consumer: Consumer) -> int:
     """Returns how many jobs a worker may lease ahead. It is 0 where that would change what a setting promises."""
     settings = topic.settings
     in_flight_max: int = consumer.max_in_flight or settings.get("maxInFlight") or 0
