@@ -23,6 +23,8 @@ PROXY_ERROR = ErrorCode("proxy_error", 0, "The response does not come from a nod
 BATCH_FAILED = ErrorCode("batch_failed", 0, "Some messages of a batch failed")
 CODES = ERROR_CODES | {each.code: each for each in (UNREACHABLE, PROXY_ERROR, BATCH_FAILED)}
 """The codes of nodes, and those that only the client uses."""
+NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
+"""The codes with which a limit refuses a publish."""
 
 
 class ProblemError(FalconQError):

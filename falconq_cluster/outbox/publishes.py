@@ -87,7 +87,7 @@ def publish(row: Row) -> Call[None]:
         return Call("POST", target, _read_cancelled, may_pause=False, result_codes=codes)
     target, headers = path("v1", "topics", row.topic, "messages"), {**JSON, **key_header(row.key)}
     body = _body(row.body, row.created_s)
-    return Call("POST", target, _read, body, headers, may_pause=False, result_codes=_ONLY_FROM_NODES)
+    return Call("POST", target, _read, body, headers, may_pause=False, result_codes=_ONLY_FROM_NODES, may_share=True)
 
 
 def _body(written: str, created_s: float) -> bytes:

@@ -12,7 +12,7 @@ import pytest
 from tests.clients.test_typescript import between, client, cluster, node, program, project, script, stored, topic  # noqa: F401 (fixtures)
 from tests.clients.ways import running
 from tests.cluster.support.proxy_faults import LOSSES
-from tests.cluster.support.relay import respond, rewrite
+from tests.cluster.support.relay import respond
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 WATCH = """
@@ -135,7 +135,7 @@ def test_publishes_that_overlap_share_a_request_and_keep_their_own_results_and_e
       client.publish(topic, "delayed", { delayMs: "1h" }),
       client.publish(topic, "unique", { uniqueKey: "key" }),
     ]);
-    assert.deepEqual(sent.sort(), [...times(5, () => "messages"), "messages:batch"]);
+    assert.deepEqual(sent.sort(), [...times(3, () => "messages"), "messages:batch"]);
     assert.deepEqual([first.status, unique.status, bad.reason.code], ["fulfilled", "fulfilled", "unknown_priority"]);
     assert.equal((await client.job(topic, good.value.id)).message, "good");
     assert.deepEqual(Object.keys(good.value), Object.keys(alone));
@@ -150,29 +150,22 @@ def test_publishes_that_overlap_share_a_request_and_keep_their_own_results_and_e
 def test_the_messages_of_a_shared_request_whose_response_is_lost_are_stored_once(script, between, client, topic, loss):
     between.actions = [LOSSES[loss]]
     text = """
-    const isHeld = (to, { body }) => body === '{"message":0}';
-    const sharing = holding({ shareRequests: true });
-    const [first, ...others] = times(10, (number) => sharing.publish(topic, number));
-    assert.deepEqual((await Promise.all(others)).map(({ offset }) => offset), times(9, (number) => number));
-    passAll();
-    await first;
+    const published = await Promise.all(times(10, (number) => client.publish(topic, number)));
+    assert.deepEqual(published.map(({ offset }) => offset), times(10, (number) => number));
     """
-    script(WATCH + HOLD + text, url=between.url)
-    assert (stored(client, topic), b":batch" in between.heads[0]) == ([*range(1, 10), 0], True)
+    script(WATCH + text, url=between.url)
+    assert (stored(client, topic), b":batch" in between.heads[0]) == ([*range(10)], True)
 
 
-def test_a_refusal_after_a_lost_shared_request_leaves_each_outcome_unknown_with_its_own_key(script, between):
-    between.actions = [LOSSES["502"], respond(403), respond(403), rewrite(bytes)]
+@pytest.mark.parametrize("refusals", [[respond(403)] * 3, [respond(429, "Retry-After: 3600")]])
+def test_a_refusal_after_a_lost_shared_request_leaves_each_outcome_unknown_with_its_own_key(script, between, refusals):
+    between.actions = [LOSSES["502"], *refusals]
     text = """
-    const isHeld = (to, { body }) => body === '{"message":0}';
-    const sharing = holding({ shareRequests: true });
-    const [first, ...others] = times(3, (number) => sharing.publish(topic, number, { idempotencyKey: `k${number}` }));
-    const errors = (await Promise.allSettled(others)).map(({ reason }) => [reason.name, reason.details.idempotencyKey]);
-    assert.deepEqual(errors, [["UnknownOutcome", "k1"], ["UnknownOutcome", "k2"]]);
-    passAll();
-    await first;
+    const calls = times(2, (number) => client.publish(topic, number, { idempotencyKey: `k${number}` }));
+    const errors = (await Promise.allSettled(calls)).map(({ reason }) => [reason.name, reason.details.idempotencyKey]);
+    assert.deepEqual(errors, [["UnknownOutcome", "k0"], ["UnknownOutcome", "k1"]]);
     """
-    script(WATCH + HOLD + text, url=between.url)
+    script(WATCH + text, url=between.url)
 
 
 def test_an_aborted_publish_ends_alone_and_is_left_out_of_a_request_that_is_not_yet_sent(script, client, topic):
@@ -181,6 +174,7 @@ def test_an_aborted_publish_ends_alone_and_is_left_out_of_a_request_that_is_not_
     const sharing = holding({ shareRequests: true, maxConnections: 1 });
     const [early, late] = [new AbortController(), new AbortController()];
     const first = sharing.publish(topic, "first");
+    await until(() => held.length === 1);
     const unsent = sharing.publish(topic, "unsent", { signal: early.signal });
     const left = sharing.publish(topic, "left", { signal: late.signal });
     const kept = sharing.publish(topic, "kept");
@@ -207,10 +201,10 @@ def test_a_shared_request_that_hangs_ends_with_its_calls_timeout_or_their_signal
     held.length = 0;
     const caller = new AbortController();
     const aborted = Promise.allSettled(times(3, (number) => sharing.publish(topic, number, { signal: caller.signal })));
-    await until(() => held.length === 2);
+    await until(() => held.length === 1);
     caller.abort();
     await aborted;
-    assert.deepEqual(held.map(({ init }) => init.signal.aborted), [true, true]);
+    assert.deepEqual(held.map(({ init }) => init.signal.aborted), [true]);
     """
     script(WATCH + HOLD + text)
 
@@ -260,21 +254,6 @@ def test_a_publish_never_gets_the_token_the_headers_or_the_trace_of_another(scri
     script(WATCH + text)
     traced = client.replay(topic, count=12).messages[4:]
     assert [int(each.headers["traceparent"][3]) - each.message for each in traced] == [1] * 8
-
-
-@pytest.mark.parametrize("status", [403, 404])
-def test_a_proxy_that_forbids_batches_gets_only_one(script, client, topic, status):
-    text = """
-    let batchCount = 0;
-    const forbid = async (to, init) =>
-      to.endsWith(":batch") ? (batchCount++, new Response("", { status: STATUS })) : await fetch(to, init);
-    const sharing = connect(url, { fetch: forbid, shareRequests: true });
-    await sharing.topic(topic);
-    for (const first of [0, 5]) await Promise.all(times(5, (number) => sharing.publish(topic, first + number)));
-    assert.equal(batchCount, 1);
-    """
-    script(WATCH + text.replace("STATUS", str(status)))
-    assert sorted(stored(client, topic)) == [*range(10)]
 
 
 async def test_a_burst_is_stored_once_through_a_paused_node_and_a_killed_leader(project, cluster, monkeypatch):

@@ -5,6 +5,8 @@ import type { Problem, Published } from "./types.js";
 const CAUSES_MAX = 4;
 /** A proxy's other refusals are about the request's content or its credentials, so waiting would not help. */
 const NO_ROUTE = [404, 405, 410, 421];
+/** The codes with which a limit refuses a publish. */
+export const NO_ROOM_CODES = ["topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"];
 const TELLING_FIELDS = ["name", "code", "status", "statusCode", "statusText", "message", "error", "reason", "detail"];
 
 interface Facts {
@@ -123,6 +125,14 @@ export function errorOfProblem({ code, detail, status, retryable, details }: Pro
     : new FalconQError(code, detail, { status, retryable, details });
 }
 
+/** Returns an equal error with details of its own, for one of several calls that have failed together. */
+export function copyOf<E extends FalconQError>(error: E): E {
+  const copy = new Error(error.message, error.cause === undefined ? undefined : { cause: error.cause });
+  return Object.assign(Object.setPrototypeOf(copy, Object.getPrototypeOf(error)), error, {
+    details: { ...error.details },
+  });
+}
+
 /** Whether the error may go away by itself, as an outage or an overload does. A misconfigured proxy does not. */
 export function isTransient(error: unknown): error is FalconQError {
   if (error instanceof UnknownOutcome) return !(error.cause instanceof ProxyError) || error.cause.retryable;
@@ -141,7 +151,7 @@ export function markOutage(error: FalconQError): boolean {
 }
 
 /** Whether a proxy has responded that it has no route for the request. */
-export function isNoRoute(error: unknown): boolean {
+function isNoRoute(error: unknown): boolean {
   if (!(error instanceof ProxyError) || error.status === undefined) return false;
   return error.status < 400 || NO_ROUTE.includes(error.status);
 }

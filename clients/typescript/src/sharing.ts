@@ -1,22 +1,30 @@
 /**
- * Lets publishes that overlap share a request.
+ * Lets publishes that overlap share a request. `falconq_cluster/client/connections/sharing.py` has the same rules.
  *
- * - A publish goes at once, by its own route, if no request for its topic is on its way.
- * - Publishes that arrive meanwhile are collected. They go as one batch when a request ends, when the batch is full, or
- *   after `COLLECT_MS`, so a request that hangs holds up nothing.
- * - Each message of the batch has the idempotency key that it would have alone.
- * - The batch is sent once. Every message that it does not report as stored goes on alone, with the usual retries.
- * - Only publishes with the same token and timeout share a batch, so it ends before any of their deadlines.
- * - A publish that is aborted ends alone, and is left out if the batch has not been sent yet.
- * - After a node or a proxy has refused a batch, publishes go alone for `REST_MS`.
+ * Calls with the same topic, timeout and token are of one *kind*. Each kind has one open *batch*, which its calls join.
+ * The batch is sent when the kind's latest request ends, or in the loop's next turn if there is none. It is sent earlier
+ * when it is full, or after `LINGER_MS`. A call that finds no other goes alone, by its own route.
+ *
+ * Each message of a batch has the idempotency key of its call, so it is stored at most once.
+ *
+ * | what happens to the batch | what its calls do |
+ * |---|---|
+ * | A message is stored. | That call returns. |
+ * | A message is refused, or a limit has no room for the batch. | The call goes on alone, with the usual retries. |
+ * | It fails in a way that a retry may mend. | They wait while it is retried as a batch, and throw its last error. |
+ * | It is refused for good. | They go on alone. If one then succeeds, nothing is shared for `REST_MS`. |
+ *
+ * The earliest deadline of a batch's calls serves all. An aborted call is left out of the next try, and the batch is
+ * withdrawn once no call waits for it.
  */
 
 import { clearTimeout, performance, setImmediate, setTimeout } from "./clock.js";
-import { errorOfProblem, FalconQError, isNoRoute, UnknownOutcome } from "./errors.js";
+import { errorOfProblem, FalconQError, NO_ROOM_CODES, UnknownOutcome } from "./errors.js";
 import { isProblem } from "./verdict.js";
 import { onAbort } from "./waiting.js";
 
-const COLLECT_MS = 5;
+/** The longest time for which a batch collects publishes, so that a request that hangs holds up no others. */
+const LINGER_MS = 5;
 const MESSAGES_MAX = 256;
 /** In UTF-8, a batch stays below the megabyte that nginx allows by default. */
 const CHARS_MAX = 256 * 1024;
@@ -24,25 +32,35 @@ const CHARS_MAX = 256 * 1024;
 const MESSAGE_CHARS_MAX = 32 * 1024;
 const REST_MS = 60_000;
 
+/** The past of a publish that has waited for a shared request, which has not stored it. */
+export interface SharedTries {
+  /** The error of a request that may have stored it. */
+  unknown?: UnknownOutcome;
+  /** This is set if the retries are used up, so that the publish throws this error too. */
+  lastError?: FalconQError;
+}
+
 export interface Publish {
-  /** Publishes with the same group can share a request. */
-  group: string;
+  kind: string;
   /** The body of its own request. */
   json: string;
   idempotencyKey: string;
   deadline: number;
   signal: AbortSignal | undefined;
-  /** Publishes it by its own route. `unknown` is given if the batch may have stored it. */
-  sendAlone(unknown?: UnknownOutcome): Promise<unknown>;
-  /** Sends a batch once, within this publish's time, and returns the body of the response. */
-  sendBatch(makeJson: () => string, signal: AbortSignal): Promise<unknown>;
+  /** Publishes it by its own route. */
+  sendAlone(past?: SharedTries): Promise<unknown>;
+  /** Sends a batch within this publish's time, records its tries in `past`, and returns the body of the response. */
+  sendBatch(sharedJson: () => string, signal: AbortSignal, past: SharedTries): Promise<unknown>;
 }
 
-/** How a publish goes on after it was collected. With `isOnly`, there was no other to share a request with. */
+/** A stored message's result, or else the past with which its call goes on. */
 interface Outcome {
   stored?: unknown;
-  unknown?: UnknownOutcome;
-  isOnly?: boolean;
+  past?: SharedTries;
+  /** Whether the batch was refused for good as a whole. */
+  isRefused?: boolean;
+  /** If the batch had only this call, this is the batch that waits for the call's end. */
+  following?: Batch;
 }
 
 interface Member {
@@ -50,41 +68,35 @@ interface Member {
   end(outcome: Outcome): void;
 }
 
-/** A group exists while it has a request on its way. */
-interface Group {
-  name: string;
-  requestCount: number;
-  collected: Member[];
+interface Batch {
+  kind: string;
+  members: Member[];
   chars: number;
   timer?: ReturnType<typeof setTimeout>;
 }
 
 export class Sharing {
-  readonly #groups = new Map<string, Group>();
+  readonly #open = new Map<string, Batch>();
   #restsUntil = 0;
 
   /** Returns the result of the publish. */
   async publish(publish: Publish): Promise<unknown> {
     if (publish.json.length > MESSAGE_CHARS_MAX || performance.now() < this.#restsUntil)
       return await publish.sendAlone();
-    let group = this.#groups.get(publish.group);
-    if (group) {
-      const { stored, unknown, isOnly } = await this.#collect(group, publish);
-      if (!isOnly) return stored ?? (await publish.sendAlone(unknown));
-    } else {
-      group = { name: publish.group, requestCount: 1, collected: [], chars: 0 };
-      this.#groups.set(group.name, group);
-    }
+    const { stored, past, isRefused, following } = await this.#join(publish);
+    if (stored) return stored;
     try {
-      return await publish.sendAlone();
+      const result = await publish.sendAlone(past);
+      if (isRefused) this.#restsUntil = performance.now() + REST_MS;
+      return result;
     } finally {
-      if (group.collected.length > 0) this.#endInNextTurn(group);
-      else this.#end(group);
+      if (following?.members.length) this.#flushInNextTurn(following);
+      else if (following) this.#flush(following);
     }
   }
 
-  #collect(group: Group, publish: Publish): Promise<Outcome> {
-    const { signal, json, idempotencyKey } = publish;
+  #join(publish: Publish): Promise<Outcome> {
+    const { kind, signal, json, idempotencyKey } = publish;
     signal?.throwIfAborted();
     return new Promise((resolve, reject) => {
       const forget = onAbort(signal, () => reject(signal?.reason));
@@ -92,74 +104,72 @@ export class Sharing {
         forget();
         resolve(outcome);
       };
-      const chars = json.length + idempotencyKey.length;
-      if (group.chars + chars > CHARS_MAX || group.collected.length === MESSAGES_MAX) this.#flush(group);
-      group.chars += chars;
-      group.collected.push({ publish, end });
-      group.timer ??= setTimeout(() => this.#flush(group), COLLECT_MS);
+      const open = this.#open.get(kind);
+      const batch = open ?? this.#openBatch(kind);
+      if (!open) this.#flushInNextTurn(batch);
+      else batch.timer ??= setTimeout(() => this.#flush(batch), LINGER_MS);
+      batch.members.push({ publish, end });
+      batch.chars += json.length + idempotencyKey.length;
+      if (batch.members.length >= MESSAGES_MAX || batch.chars >= CHARS_MAX) this.#flush(batch);
     });
   }
 
-  /** The callers that have just got their results often publish again at once, and then join the next batch. */
-  #endInNextTurn(group: Group): void {
-    setImmediate(() => this.#end(group));
+  #openBatch(kind: string): Batch {
+    const batch = { kind, members: [], chars: 0 };
+    this.#open.set(kind, batch);
+    return batch;
   }
 
-  #end(group: Group): void {
-    group.requestCount--;
-    this.#flush(group);
+  /** The callers that run in this turn, such as those that have just got their results, can still join the batch. */
+  #flushInNextTurn(batch: Batch): void {
+    setImmediate(() => this.#flush(batch));
   }
 
-  #flush(group: Group): void {
-    const members = group.collected.filter(isWaiting);
-    clearTimeout(group.timer);
-    group.timer = undefined;
-    group.collected = [];
-    group.chars = 0;
-    if (members.length > 0) group.requestCount++;
-    if (members.length > 1) void this.#send(members).finally(() => this.#endInNextTurn(group));
-    else members[0]?.end({ isOnly: true });
-    if (group.requestCount === 0) this.#groups.delete(group.name);
+  /** Sends the batch and opens the next one, unless that has been done. */
+  #flush(batch: Batch): void {
+    if (this.#open.get(batch.kind) !== batch) return;
+    clearTimeout(batch.timer);
+    this.#open.delete(batch.kind);
+    const members = batch.members.filter(isWaiting);
+    if (members.length === 0) return;
+    const following = this.#openBatch(batch.kind);
+    if (members.length === 1) members[0]?.end({ following });
+    else void carry(members).finally(() => this.#flushInNextTurn(following));
   }
+}
 
-  /** Sends the batch, and tells each member its outcome. It never throws. */
-  async #send(members: Member[]): Promise<void> {
-    const earliest = members.reduce((one, other) => (other.publish.deadline < one.publish.deadline ? other : one));
-    const abandoned = new AbortController();
-    let waitingCount = members.length;
-    const forgets = members.map(({ publish }) =>
-      onAbort(publish.signal, () => --waitingCount === 0 && abandoned.abort()),
-    );
-    let sent = members;
-    const makeJson = () => {
-      sent = members.filter(isWaiting);
-      return `[${sent.map(({ publish }) => withKey(publish))}]`;
+/** Sends a batch with its retries, and tells each member its outcome. It never throws. */
+async function carry(members: Member[]): Promise<void> {
+  const earliest = members.reduce((one, other) => (other.publish.deadline < one.publish.deadline ? other : one));
+  const abandoned = new AbortController();
+  let waitingCount = members.length;
+  const forgets = members.map(({ publish }) =>
+    onAbort(publish.signal, () => --waitingCount === 0 && abandoned.abort()),
+  );
+  let sent = members;
+  const sharedJson = () => {
+    sent = members.filter(isWaiting);
+    return `[${sent.map(({ publish }) => withKey(publish))}]`;
+  };
+  const past: SharedTries = {};
+  try {
+    const { results } = (await earliest.publish.sendBatch(sharedJson, abandoned.signal, past)) as {
+      results: unknown[];
     };
-    let answers: unknown[];
-    try {
-      answers = ((await earliest.publish.sendBatch(makeJson, abandoned.signal)) as { results: unknown[] }).results;
-      if (answers?.length !== sent.length) throw new UnknownOutcome("the response lacks the results of some messages");
-    } catch (error) {
-      const isFinal = error instanceof FalconQError && !error.retryable && !(error instanceof UnknownOutcome);
-      if (isFinal || isNoRoute(error)) this.#rest();
-      answers = sent.map(() => (error instanceof FalconQError ? error : new UnknownOutcome(String(error))));
-    }
-    for (const forget of forgets) forget();
-    for (const [index, member] of sent.entries()) member.end(this.#outcomeOf(answers[index]));
+    if (results?.length !== sent.length) throw new TypeError("the response lacks the results of some messages");
+    for (const [index, member] of sent.entries()) member.end(outcomeOf(results[index], past));
+  } catch (error) {
+    if (!(error instanceof FalconQError)) past.unknown = new UnknownOutcome(String(error));
+    const isRefused = !past.lastError && !(error instanceof FalconQError && NO_ROOM_CODES.includes(error.code));
+    for (const member of members) member.end({ past, isRefused });
   }
+  for (const forget of forgets) forget();
+}
 
-  #rest(): void {
-    this.#restsUntil = performance.now() + REST_MS;
-  }
-
-  #outcomeOf(answer: unknown): Outcome {
-    const error = isProblem(answer) ? errorOfProblem(answer) : answer;
-    if (!(error instanceof FalconQError)) return { stored: answer };
-    if (!(error instanceof UnknownOutcome)) return {};
-    // Each call adds its own key to its error.
-    const { message, status, details, cause } = error;
-    return { unknown: new UnknownOutcome(message, { status, details: { ...details }, cause }) };
-  }
+function outcomeOf(result: unknown, past: SharedTries): Outcome {
+  if (!isProblem(result)) return { stored: result, past };
+  const error = errorOfProblem(result);
+  return { past: error instanceof UnknownOutcome ? { unknown: error } : past };
 }
 
 function isWaiting({ publish }: Member): boolean {

@@ -2,23 +2,23 @@
  * Carries one call from its first request to its result: retries, failover and the deadline.
  *
  * - `verdict.ts` decides whether a request is retried, and `silence.ts` when it gives up on a silent node.
- * - Each request waits for its place in a `Bound`, and only then chooses its node. The wait counts toward the deadline.
- * - A publish may have its first try in a shared request, as `sharing.ts` describes.
+ * - Each request waits for one of the `Slots`, and only then chooses its node. The wait counts toward the deadline.
+ * - A publish may go in a shared request, as `sharing.ts` describes.
  * - A call tries each node once, and then pauses for a time that doubles with each round.
  * - The retry of a long poll waits only for the rest of its time.
  * - A call that may have taken effect ends as `UnknownOutcome`, never as a failure.
  */
 
-import { Bound, topicOf } from "./bound.js";
 import { performance } from "./clock.js";
 import { milliseconds, type WithUnits } from "./durations.js";
 import { headerValue } from "./encoding.js";
-import { describe, FalconQError, markOutage, UnknownOutcome, Unreachable } from "./errors.js";
+import { copyOf, describe, FalconQError, markOutage, NO_ROOM_CODES, UnknownOutcome, Unreachable } from "./errors.js";
 import { exchange, type Head, isPlain } from "./exchange.js";
 import { headersFor, type Node, Nodes } from "./nodes.js";
 import { isTraced } from "./pool.js";
-import { Sharing } from "./sharing.js";
+import { type SharedTries, Sharing } from "./sharing.js";
 import { RequestWatch } from "./silence.js";
+import { Slots, topicOf } from "./slots.js";
 import type { CallOptions } from "./types.js";
 import { connectionError, type Judged, judge, type Received, type Reply, retryAfterMs } from "./verdict.js";
 import { inRange, onAbort, sleep, timeoutAt } from "./waiting.js";
@@ -29,7 +29,7 @@ interface Times {
   timeoutMs: number;
   /** When a long poll ends. */
   waitUntil: number;
-  /** No retry starts later, and no request waits longer for its place. */
+  /** No retry starts later, and no request waits longer for its slot. */
   lastStart: number;
   deadline: number;
 }
@@ -69,8 +69,8 @@ export interface Call extends WithUnits<CallOptions>, Judged {
   /** The default is POST with a body, and GET without one. */
   method?: "POST" | "PUT" | "DELETE";
   json?: string;
-  /** Makes the body just before the request is sent. Such a request is sent only once. */
-  makeJson?: () => string;
+  /** In the batch of publishes that share a request, this makes the body of each try. */
+  sharedJson?: () => string;
   /** The bound in which its requests wait, if that is not the one of ordinary calls. Long polls have none. */
   bound?: "leases" | "waits" | "none";
   headers?: Record<string, string>;
@@ -122,7 +122,7 @@ export class Transport {
   readonly #nodes: Nodes;
   readonly #token: ClientOptions["token"];
   readonly #fetch: ClientOptions["fetch"];
-  readonly #bounds: Record<"calls" | "leases" | "waits", Bound>;
+  readonly #bounds: Record<"calls" | "leases" | "waits", Slots>;
   readonly #sharing = new Sharing();
   readonly #shareRequests: boolean | undefined;
   /** The header with the token that the latest call has used. */
@@ -137,9 +137,9 @@ export class Transport {
     this.timeoutMs = inRange("timeoutMs", timeoutMs, 1);
     this.#silenceMs = inRange("silenceMs", silenceMs, 1);
     this.#bounds = {
-      calls: new Bound(inRange("maxConnections", maxConnections, 1)),
-      leases: new Bound(maxConnections),
-      waits: new Bound(Math.min(maxConnections, LOOKUPS_OF_WAITS_MAX)),
+      calls: new Slots(inRange("maxConnections", maxConnections, 1)),
+      leases: new Slots(maxConnections),
+      waits: new Slots(Math.min(maxConnections, LOOKUPS_OF_WAITS_MAX)),
     };
     if (shareRequests !== undefined && typeof shareRequests !== "boolean") {
       throw new TypeError("shareRequests must be true or false");
@@ -178,15 +178,15 @@ export class Transport {
     const credentials = await this.#authorize(times, signal);
     this.#credentials = credentials;
     return await this.#sharing.publish({
-      group: `${path} ${times.timeoutMs} ${credentials.Authorization}`,
+      kind: `${path} ${times.timeoutMs} ${credentials.Authorization}`,
       json,
       idempotencyKey,
       deadline: times.deadline,
       signal,
-      sendAlone: async (unknown) => (await this.#carry(call, Object.assign(headers, credentials), times, unknown)).body,
-      sendBatch: async (makeJson, signal) => {
-        const batch = { path: `${path}:batch`, method: "POST", makeJson, signal } as const;
-        return (await this.#carry(batch, { ...credentials, "Accept-Encoding": "identity" }, times)).body;
+      sendAlone: async (past) => (await this.#carry(call, Object.assign(headers, credentials), times, past)).body,
+      sendBatch: async (sharedJson, signal, past) => {
+        const batch = { path: `${path}:batch`, method: "POST", sharedJson, signal } as const;
+        return (await this.#carry(batch, { ...credentials, "Accept-Encoding": "identity" }, times, past)).body;
       },
     });
   }
@@ -199,14 +199,15 @@ export class Transport {
     return { timeoutMs, waitUntil, deadline, lastStart: deadline - Math.min(timeoutMs / 4, PAUSE_MS.most) };
   }
 
-  /** Sends the call's requests. `unknown` is the error of a shared request that may have carried it out. */
-  async #carry(call: Call, headers: Record<string, string>, times: Times, unknown?: UnknownOutcome): Promise<Reply> {
-    const { signal, idempotencyKey, pullId, makeJson, waitMs = 0, bound: boundName = "calls" } = call;
+  /** Sends the call's requests. A shared request writes its `past`, and a publish that goes on alone reads it. */
+  async #carry(call: Call, headers: Record<string, string>, times: Times, past: SharedTries = {}): Promise<Reply> {
+    const unknown = past.unknown && copyOf(past.unknown);
+    const { signal, idempotencyKey, pullId, sharedJson, waitMs = 0, bound: boundName = "calls" } = call;
     const { timeoutMs, waitUntil, lastStart, deadline } = times;
     const bound = waitMs > 0 || boundName === "none" ? undefined : this.#bounds[boundName];
     const topic = topicOf(call.path);
     const nodes = this.#nodes;
-    const hasKeys = idempotencyKey !== undefined || makeJson !== undefined;
+    const hasKeys = idempotencyKey !== undefined || sharedJson !== undefined;
     const limits = {
       deadline,
       silenceMs: this.#silenceMs,
@@ -221,10 +222,12 @@ export class Transport {
     let refusal: FalconQError | undefined;
     let lastError: FalconQError | undefined = unknown;
     const failure = (error: FalconQError, isLate: boolean) => {
+      if (sharedJson && isLate) past.lastError = error;
       if (isLate) error.message += ` (gave up; the timeout is ${timeoutMs} ms)`;
       if (refusal && refusal !== error) error.message += `; an earlier response was: ${refusal.message}`;
       return mayBeDone ? asUnknown(error, idempotencyKey) : error;
     };
+    if (past.lastError) throw failure(copyOf(past.lastError), false);
     if (unknown && performance.now() >= lastStart) throw failure(unknown, true);
     while (true) {
       signal?.throwIfAborted();
@@ -241,7 +244,7 @@ export class Transport {
         if (!lastError) node = nodes.trusted() ?? (await nodes.findLive(tried, deadline));
         node ??= await nodes.findLive(tried, deadline, hung, 2 * backoffMs(round + 1));
         signal?.throwIfAborted();
-        if (makeJson) call = { ...call, json: makeJson() };
+        if (sharedJson) call = { ...call, json: sharedJson() };
         if (waitMs > 0 && lastError) call = waiting(call, waitUntil - performance.now());
         sentAt = performance.now();
         outcome = await this.#send(node, call, headers, limits);
@@ -256,6 +259,7 @@ export class Transport {
       if (this.#hasReachedNode && markOutage(error)) nodes.leave(node);
       mayBeDone ||= error instanceof UnknownOutcome && methodOf(call) !== "GET";
       if (error instanceof UnknownOutcome) call.onUnknown?.();
+      if (error instanceof UnknownOutcome && sharedJson) past.unknown = error;
       if (pullId && mayBeDone) headers["Pull-Retry"] = "true";
       if (response) call.onRefusal?.(error);
       if (response) refusal = error;
@@ -270,7 +274,7 @@ export class Transport {
         pauseMs = backoffMs(++round);
       }
       const isLate = verdict.way !== "failed" && performance.now() + pauseMs >= lastStart;
-      if (makeJson) throw error;
+      if (sharedJson && NO_ROOM_CODES.includes(error.code)) throw error;
       if (verdict.way === "failed" || isLate || (pauseMs > 0 && call.mayPause === false)) throw failure(error, isLate);
       lastError = error;
       if (verdict.way === "elsewhere") node = undefined;
@@ -361,7 +365,7 @@ function headersOf({
   return headers;
 }
 
-function noConnection({ size }: Bound): Unreachable {
+function noConnection({ size }: Slots): Unreachable {
   const remedy = "make fewer calls at once, or raise timeoutMs or maxConnections";
   return new Unreachable(`the request was not sent, because all ${size} connections stayed busy; ${remedy}`);
 }

@@ -31,7 +31,7 @@ from falconq_cluster.client.connections.exchange import Actions, Broken, Call, P
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Node, Nodes
 from falconq_cluster.client.connections.retries import exchange
-from falconq_cluster.client.connections.sharing import Sharing, is_publish
+from falconq_cluster.client.connections.sharing import Sharing
 from falconq_cluster.client.connections.silence import quiet_s
 from falconq_cluster.client.connections.slots import MAX_CONNECTIONS, Bound
 from falconq_cluster.client.connections.wire import (
@@ -250,7 +250,7 @@ class AsyncTransport:
         if call.stores_messages:
             pool.publishes.add(ended := asyncio.get_running_loop().create_future())
         try:
-            if may_share and is_publish(call):
+            if may_share and call.may_share:
                 return await pool.sharing.publish(call, timeout_s)
             actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=pool.bound)
             return await drive_async(actions, self._send)

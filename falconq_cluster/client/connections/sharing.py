@@ -1,15 +1,21 @@
-"""Lets publishes that overlap in one event loop share a request.
+"""Lets publishes that overlap in one event loop share a request. `sharing.ts` in TypeScript has the same rules.
 
-A publish goes at once and by its own route, unless a request for its topic is on its way. It then joins a *group*,
-which is sent as one batch when that request ends, after `LINGER_S`, or when it is full, whichever comes first.
+Calls that declare `may_share`, and have the same topic, timeout and headers, are of one *kind*. Each kind has one open
+*batch*, which its calls join. The batch is sent when the kind's latest request ends, or in the loop's next iteration if
+there is none. It is sent earlier when it is full, or after `LINGER_S`. A call that finds no other goes alone, by its
+own route.
 
-Rules:
-- Each message of the batch has the idempotency key and the trace context of its call.
-- The batch is sent once. Each call whose message it has not stored goes on alone, with the usual retries and errors.
-- The calls of a group have the same timeout and began at about the same time, so the first one's deadline serves all.
-- A cancelled call leaves its group. The batch is withdrawn once no call waits for it.
-- A publish is recognised by its request, whoever has built that. One with a further header, such as `Use-Reserve`, is
-  never shared.
+Each message of a batch has the idempotency key and the trace context of its call, so it is stored at most once.
+
+| what happens to the batch | what its calls do |
+|---|---|
+| A message is stored. | That call returns. |
+| A message is refused, or a limit has no room for the batch. | The call goes on alone, with the usual retries. |
+| It fails in a way that a retry may mend. | They wait while it is retried as a batch, and raise its last error. |
+| It is refused for good. | They go on alone. If one then succeeds, nothing is shared for `REST_S`. |
+
+The calls of a batch began at about the same time, so the first one's deadline serves all. A cancelled call is left out
+of the next try, and the batch is withdrawn once no call waits for it.
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -30,24 +36,24 @@ from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Actions, Broken, Call, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
-from falconq_cluster.client.connections.outages import is_no_route
-from falconq_cluster.client.connections.retries import SharedTry, Tries, exchange
+from falconq_cluster.client.connections.retries import SharedTries, Tries, exchange
 from falconq_cluster.client.connections.slots import Bound
-from falconq_cluster.client.errors import ProblemError, UnknownOutcome, problem_of
+from falconq_cluster.client.errors import NO_ROOM, ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.tracing import trace_headers
 
 T = TypeVar("T")
 
 LINGER_S = 0.005
-"""The longest time for which a group collects publishes, so that a request that hangs holds up no others."""
+"""The longest time for which a batch collects publishes, so that a request that hangs holds up no others."""
 MESSAGES_MAX, BYTES_MAX = 256, 256 * 1024
-"""A group is full at either size. Nodes and proxies accept several times as much by default."""
+"""A batch is full at either size. Nodes and proxies accept several times as much by default."""
 MESSAGE_BYTES_MAX = 32 * 1024
 """A larger message goes alone, since a request of its own adds little to its cost."""
 REST_S = 60.0
-"""Nothing is shared for this long after a node or a proxy has refused a batch."""
+"""Nothing is shared for this long after a node or a proxy has refused a batch, but not its publishes."""
 
 _LINES = {"Content-Type": "application/x-ndjson"}
+_OWN_HEADERS = ("Content-Type", "Idempotency-Key")
 _KEY = re.compile("[!-~]+")
 _encode = msgspec.json.Encoder().encode
 
@@ -65,42 +71,36 @@ class _Response(msgspec.Struct):
 _decode_response = msgspec.json.Decoder(_Response).decode
 _decode_result = msgspec.json.Decoder(_Result).decode
 
-Outcome = Reply | ProblemError | None
-"""A stored message's result as a response of its own, or an error, or None if the message was not sent."""
 
+class _Kind(NamedTuple):
+    """What the calls of a batch have in common."""
 
-_Kind = tuple[str, float]
-"""The target and the timeout, which the calls of a group have in common."""
+    target: str
+    timeout_s: float
+    may_pause: bool
+    headers: tuple[tuple[str, str], ...]
 
 
 @dataclass(slots=True, eq=False)
-class _Group:
+class _Batch:
     kind: _Kind
-    began_at: float
+    began_at: float = 0.0
     """When its first call began."""
     lines: dict[asyncio.Future[Outcome], bytes] = field(default_factory=dict)
     """The message of each call that still waits, by the future on which it waits."""
     size: int = 0
+    timer: asyncio.Handle | None = None
+    sent: list[asyncio.Future[Outcome]] = field(default_factory=list)
+    """The calls whose messages were in its last try."""
     task: asyncio.Task[None] | None = None
-    tries: Tries | None = None
-    """This is set once the batch may have been sent."""
+    following: _Batch | None = None
+    """If it had only one call, this is the batch that waits for that call's end."""
+    is_refused: bool = False
+    """Whether it was refused for good as a whole."""
 
 
-class _Request:
-    """The latest request for a topic, and the publishes that have arrived since it began."""
-
-    group: _Group | None = None
-
-
-def is_publish(call: Call[Any]) -> bool:
-    """Whether the call publishes one message, with an idempotency key and no further header."""
-    headers = call.headers
-    return (
-        call.target.endswith("/messages")
-        and len(headers) == 2  # noqa: PLR2004
-        and "Idempotency-Key" in headers
-        and headers.get("Content-Type") == "application/json"
-    )
+Outcome = Reply | SharedTries
+"""A stored message's result as a response of its own, or else the past with which its call goes on."""
 
 
 def _line_of(call: Call[Any]) -> bytes | None:
@@ -115,18 +115,26 @@ def _line_of(call: Call[Any]) -> bytes | None:
     return b"%b,%b" % (_encode(own)[:-1], body[1:])
 
 
-def _read_outcomes(count: int, reply: Reply) -> list[Outcome]:
+def _body_of(batch: _Batch) -> bytes:
+    """Returns the messages of the calls that still wait."""
+    batch.sent = [future for future in batch.lines if not future.done()]
+    if not batch.sent:
+        raise asyncio.CancelledError  # All calls were cancelled, and the last is about to cancel this task too.
+    return b"\n".join(map(batch.lines.__getitem__, batch.sent))
+
+
+def _read_results(batch: _Batch, reply: Reply) -> list[Reply | ProblemError]:
     """Raises: ValueError if the response is not for this batch."""
-    outcomes: list[Outcome] = []
+    results: list[Reply | ProblemError] = []
     for result in _decode_response(reply.body).results:
         if _decode_result(result).code is None:
-            outcomes.append(Reply(reply.status, reply.headers, bytes(result)))
+            results.append(Reply(reply.status, reply.headers, bytes(result)))
         else:
             problem = msgspec.json.decode(result)
-            outcomes.append(problem_of(problem, status=problem["status"]))
-    if len(outcomes) != count:
-        raise ValueError(f"it has {len(outcomes)} results for {count} messages")
-    return outcomes
+            results.append(problem_of(problem, status=problem["status"]))
+    if len(results) != len(batch.sent):
+        raise ValueError(f"it has {len(results)} results for {len(batch.sent)} messages")
+    return results
 
 
 class Sharing:
@@ -137,104 +145,114 @@ class Sharing:
     ) -> None:
         self._nodes, self._homes, self._bound, self._send = nodes, homes, bound, send
         self._loop = asyncio.get_running_loop()
-        self._latest: dict[_Kind, _Request] = {}
-        """The latest request of each kind, until it ends."""
+        self._open: dict[_Kind, _Batch] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._rests_until = -math.inf
 
     async def publish(self, call: Call[T], timeout_s: float) -> T:
-        """Returns the result of a call for which `is_publish` holds. Raises: ProblemError."""
-        kind, shared, own = (call.target, timeout_s), None, None
-        if (latest := self._latest.get(kind)) is None:
-            own = self._latest[kind] = _Request()
-        elif (began_at := time.monotonic()) >= self._rests_until and (line := _line_of(call)) is not None:
-            future: asyncio.Future[Outcome] = self._loop.create_future()
-            group = self._join(latest, kind, began_at, future, line)
-            try:
-                outcome = await future
-            except asyncio.CancelledError:
-                group.lines.pop(future, None)
-                if not group.lines and group.task is not None:
-                    group.task.cancel()
-                raise
+        """Returns the result of a call that has `may_share`. Raises: ProblemError."""
+        if time.monotonic() < self._rests_until or (line := _line_of(call)) is None:
+            return await self._send_alone(call, timeout_s, None)
+        headers = tuple(each for each in call.headers.items() if each[0] not in _OWN_HEADERS)
+        future: asyncio.Future[Outcome] = self._loop.create_future()
+        batch = self._join(_Kind(call.target, timeout_s, call.may_pause, headers), future, line)
+        try:
+            outcome = await future
             if isinstance(outcome, Reply):
                 return call.read(outcome)
-            shared = SharedTry(began_at, outcome, None if group.tries is None else group.tries.hung)
-        try:
-            actions = exchange(call, self._nodes, self._homes, timeout_s=timeout_s, bound=self._bound, shared=shared)
-            return await drive_async(actions, self._send)
-        finally:
-            if own is not None:
-                self._ended(kind, own)
-
-    def _join(self, latest: _Request, kind: _Kind, now: float, future: asyncio.Future[Outcome], line: bytes) -> _Group:
-        if (group := latest.group) is None:
-            group = latest.group = _Group(kind, now)
-            self._loop.call_later(LINGER_S, self._flush, kind, latest)
-        group.lines[future] = line
-        group.size += len(line)
-        if len(group.lines) >= MESSAGES_MAX or group.size >= BYTES_MAX:
-            self._flush(kind, latest)
-        return group
-
-    def _ended(self, kind: _Kind, request: _Request) -> None:
-        if request.group is None:
-            self._flush(kind, request)
-        else:  # The caller that has just got its result may publish again, and then joins this group.
-            self._loop.call_soon(self._flush, kind, request)
-
-    def _flush(self, kind: _Kind, request: _Request) -> None:
-        """Sends the group that waits behind this request, unless that has been done."""
-        if self._latest.get(kind) is not request:
-            return
-        group, request.group = request.group, None
-        if group is None or len(group.lines) <= 1:
-            del self._latest[kind]
-            if group is not None:
-                _tell_all(group, None)
-            return
-        own = self._latest[kind] = _Request()
-        # The task gets an empty context, since it belongs to none of the callers.
-        sending = drive_async(self._try_once(group), self._send)
-        group.task = self._loop.create_task(sending, name="falconq-publish", context=contextvars.Context())
-        self._tasks.add(group.task)
-        group.task.add_done_callback(partial(self._sent, group, own))
-
-    def _try_once(self, group: _Group) -> Actions[None]:
-        """Sends the messages whose calls still wait once it has a slot, and tells each call its outcome."""
-        target, timeout_s = group.kind
-        shared = SharedTry(group.began_at)
-        tries = Tries(self._nodes, self._homes, timeout_s, target, slots=self._bound.ordinary, shared=shared)
-        try:
-            yield from tries.wait_for_slot(None)
-            waiting = {future: line for future, line in group.lines.items() if not future.done()}
-            if waiting and time.monotonic() >= self._rests_until:
-                read, body = partial(_read_outcomes, len(waiting)), b"\n".join(waiting.values())
-                batch = Call("POST", f"{target}:batch", read, body, _LINES, is_traced=False, is_shared=True)
-                group.tries = tries
-                for future, outcome in zip(waiting, (yield from tries.run(batch)), strict=True):
-                    if not future.done():
-                        future.set_result(outcome)
-                group.lines.clear()
-        except ProblemError as error:
-            if is_no_route(error) or not (error.code.is_retryable or isinstance(error, UnknownOutcome)):
+            result = await self._send_alone(call, timeout_s, outcome)
+            if batch.is_refused:
                 self._rests_until = time.monotonic() + REST_S
-            _tell_all(group, error)
-        except ValueError:
-            _tell_all(group, None)  # The token can't be read. Each call meets that again, and raises it.
+            return result
+        except asyncio.CancelledError:
+            if batch.lines.pop(future, None) and not batch.lines and batch.task is not None:
+                batch.task.cancel()
+            raise
         finally:
-            tries.release_slot()
+            if batch.following is not None:
+                self._request_ended(batch.following)
 
-    def _sent(self, group: _Group, request: _Request, task: asyncio.Task[None]) -> None:
+    def _send_alone(self, call: Call[T], timeout_s: float, shared: SharedTries | None) -> Awaitable[T]:
+        actions = exchange(call, self._nodes, self._homes, timeout_s=timeout_s, bound=self._bound, shared=shared)
+        return drive_async(actions, self._send)
+
+    def _join(self, kind: _Kind, future: asyncio.Future[Outcome], line: bytes) -> _Batch:
+        if (batch := self._open.get(kind)) is None:
+            batch = self._open[kind] = _Batch(kind)
+            batch.timer = self._loop.call_soon(self._flush, batch)
+        elif batch.timer is None:
+            batch.timer = self._loop.call_later(LINGER_S, self._flush, batch)
+        batch.began_at = batch.began_at or time.monotonic()
+        batch.lines[future] = line
+        batch.size += len(line)
+        if len(batch.lines) >= MESSAGES_MAX or batch.size >= BYTES_MAX:
+            self._flush(batch)
+        return batch
+
+    def _request_ended(self, following: _Batch) -> None:
+        if following.lines:  # The caller that has just got its result may publish again, and then joins this batch.
+            self._loop.call_soon(self._flush, following)
+        else:
+            self._flush(following)
+
+    def _flush(self, batch: _Batch) -> None:
+        """Sends the batch and opens the next one, unless that has been done."""
+        if self._open.get(batch.kind) is not batch:
+            return
+        if batch.timer is not None:
+            batch.timer.cancel()
+        if not batch.lines:
+            del self._open[batch.kind]
+            return
+        following = self._open[batch.kind] = _Batch(batch.kind)
+        if len(batch.lines) == 1:
+            batch.following = following
+            _tell_all(batch, SharedTries(batch.began_at))
+            return
+        kind, past = batch.kind, SharedTries(batch.began_at)
+        tries = Tries(self._nodes, self._homes, kind.timeout_s, kind.target, slots=self._bound.ordinary, shared=past)
+        # The task gets an empty context, since it belongs to none of the callers.
+        sending = drive_async(self._carry(batch, tries), self._send)
+        batch.task = self._loop.create_task(sending, name="falconq-publish", context=contextvars.Context())
+        self._tasks.add(batch.task)
+        batch.task.add_done_callback(partial(self._sent, batch, following))
+
+    def _carry(self, batch: _Batch, tries: Tries) -> Actions[None]:
+        """Sends the batch with its retries, and tells each call its outcome."""
+        call = Call(
+            "POST",
+            f"{batch.kind.target}:batch",
+            partial(_read_results, batch),
+            headers={**dict(batch.kind.headers), **_LINES},
+            may_pause=batch.kind.may_pause,
+            is_traced=False,
+            shared_body=partial(_body_of, batch),
+        )
+        try:
+            results = yield from tries.run(call)
+        except ProblemError as error:
+            past = tries.hand_over(error)
+            batch.is_refused = not past.is_over and error.code.code not in NO_ROOM
+            _tell_all(batch, past)
+        except ValueError:
+            _tell_all(batch, tries.hand_over(None))  # The token can't be read. Each call meets that again.
+        else:
+            for future, result in zip(batch.sent, results, strict=True):
+                if not future.done():
+                    future.set_result(result if isinstance(result, Reply) else tries.hand_over(result))
+            batch.lines.clear()
+
+    def _sent(self, batch: _Batch, following: _Batch, task: asyncio.Task[None]) -> None:
         """Leaves no call waiting, however the task has ended. The calls that it has told have run by now."""
         self._tasks.discard(task)
-        if group.lines:
-            _tell_all(group, None if group.tries is None else UnknownOutcome("its shared request was interrupted"))
-        self._flush(group.kind, request)
+        if batch.lines:
+            error = UnknownOutcome("its shared request was interrupted") if batch.sent else None
+            _tell_all(batch, SharedTries(batch.began_at, error, may_be_done=error is not None))
+        self._flush(following)
 
 
-def _tell_all(group: _Group, outcome: Outcome) -> None:
-    for future in group.lines:
+def _tell_all(batch: _Batch, outcome: Outcome) -> None:
+    for future in batch.lines:
         if not future.done():
             future.set_result(outcome)
-    group.lines.clear()
+    batch.lines.clear()

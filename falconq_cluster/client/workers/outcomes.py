@@ -24,7 +24,7 @@ from falconq_cluster.client.calls.queues import (
     after_refusal,
     checked_scope,
 )
-from falconq_cluster.client.errors import BatchError, ProblemError
+from falconq_cluster.client.errors import NO_ROOM, BatchError, ProblemError
 from falconq_cluster.client.log import log
 from falconq_cluster.client.tracebacks import describe, traceback_of
 from falconq_cluster.client.values import DELAY_MS_MAX, Duration, retry_after_s, seconds
@@ -124,7 +124,6 @@ class Cancelled(Exception):
     """A handler raises this to end a job that `is_cancelled`. For any other job it is an ordinary failure."""
 
 
-NO_ROOM = frozenset(("topic_full", "quota_exceeded", "disk_low", "dedupe_full", "delayed_full"))
 NO_ROOM_S = 1.0
 _WRAPPERS_MAX = 32
 CHOSEN_OUTCOMES = (RejectMessage, RetryLater, Postpone)

@@ -111,15 +111,7 @@ async def test_publishes_that_overlap_share_requests_and_each_gets_its_own_resul
     results = await asyncio.gather(*(many.publish("t", number) for number in range(600)))
     assert stored(client) == {each.id: number for number, each in enumerate(results)}
     assert all(each.index and not each.duplicate for each in results)
-    assert sorted(body.count(b"\n") + 1 for _, body in proxy.requests) == [1, 87, 256, 256]
-
-
-async def test_one_publish_after_the_other_keeps_its_own_route(many, proxy):
-    await asyncio.gather(*(many.publish("t", number) for number in range(3)))
-    proxy.requests.clear()
-    for number in range(3):
-        await many.publish("t", number)
-    assert [path for path, _ in proxy.requests] == ["/v1/topics/t/messages"] * 3
+    assert sorted(body.count(b"\n") + 1 for _, body in proxy.requests) == [88, 256, 256]
 
 
 async def test_the_option_turns_the_sharing_off(proxy, monkeypatch):
@@ -137,7 +129,7 @@ async def test_a_shared_publish_keeps_its_options(many, proxy, client):
         many.publish("t", 3, unique_key="u"),
         many.publish("t", b"\n", partition_key="k", headers={"a": "b"}),
     )
-    assert len(proxy.requests) == 2
+    assert len(proxy.requests) == 1
     assert (delayed.offset, delayed.priority, first.unique, second.unique) == (None, "high", "created", "kept")
     [message] = [each for each in client.peek("t").messages if each.id == binary.id]
     assert (message.data, message.partition_key, message.header("a")) == (b"\n", "k", "b")
@@ -164,7 +156,7 @@ async def test_a_bad_message_among_good_ones_raises_its_own_error(many, client):
 async def test_publishes_of_json_text_share_requests_as_the_outbox_sends_them(many, proxy, client):
     def call(number: int, body: str) -> Call[None]:
         headers = {**JSON, **key_header(f"row-{number}")}
-        return Call("POST", "/v1/topics/t/messages", nothing, body.encode(), headers, may_pause=False)
+        return Call("POST", "/v1/topics/t/messages", nothing, body.encode(), headers, may_pause=False, may_share=True)
 
     bodies = [
         '{"message": 0}',
@@ -193,33 +185,29 @@ async def test_after_a_lost_response_each_message_is_stored_once_in_its_own_trac
             return await many.publish("t", number)
 
     proxy.lost = ":batch"
-    results = await asyncio.gather(*map(traced, range(1, 6)))
-    assert [each.duplicate for each in results] == [False] + [True] * 4
+    calls = start(*map(traced, range(1, 6)))
+    await proxy.has_seen(":batch", 2)
+    proxy.lost = "never"
+    assert [each.duplicate for each in await asyncio.gather(*calls)] == [True] * 5
     traces = sorted((each.message, each.header("traceparent")) for each in client.peek("t").messages)
     assert traces == [(number, f"00-{number:032x}-{number:016x}-01") for number in range(1, 6)]
-    assert len(proxy.bodies(":batch")) == 1
 
 
-async def test_a_refused_retry_leaves_the_outcome_of_a_lost_batch_unknown(many, proxy):
-    proxy.lost, proxy.refused = ":batch", "/messages"
-    _, *shared = await outcomes(many.publish("t", number) for number in range(3))
-    assert list(map(type, shared)) == [UnknownOutcome] * 2
-
-
-@pytest.mark.parametrize("status", [403, 404])
-async def test_after_a_proxy_has_refused_a_batch_publishes_go_alone(many, proxy, client, status):
-    await many.topic("t")
-    proxy.refused = ":batch"
-    proxy.refusal_status = status
-    for _ in range(2):
-        await asyncio.gather(*(many.publish("t", number) for number in range(5)))
-    assert (len(stored(client)), len(proxy.bodies(":batch"))) == (10, 1)
+async def test_a_cancelled_publish_is_left_out_of_the_retry_of_its_batch(many, proxy, client):
+    proxy.refused, proxy.refusal_status = ":batch", 429
+    cancelled, *calls = start(*(many.publish("t", number) for number in range(3)))
+    await proxy.has_seen(":batch")
+    cancelled.cancel()
+    proxy.refused = "never"
+    await asyncio.gather(*calls)
+    assert sorted(stored(client).values()) == [1, 2]
 
 
 async def test_a_request_that_hangs_holds_up_no_other_publish(many, proxy):
     proxy.held = "/messages"
-    hung, *others = start(*(many.publish("t", number) for number in range(3)))
-    await asyncio.gather(*others)
+    [hung] = start(many.publish("t", 0))
+    await proxy.has_seen("/messages")
+    await asyncio.gather(many.publish("t", 1), many.publish("t", 2))
     assert not hung.done()
     proxy.goes_on.set()
     await hung
@@ -246,30 +234,37 @@ async def test_a_cancelled_publish_ends_alone_and_is_not_sent_if_it_still_waited
 async def test_a_batch_is_withdrawn_when_all_its_calls_are_cancelled(proxy, client):
     proxy.held = ":batch"
     async with AsyncClient(proxy.url, max_connections=1) as many:
-        first, *calls = start(*(many.publish("t", number) for number in range(3)))
+        calls = start(*(many.publish("t", number) for number in range(3)))
         await proxy.has_seen(":batch")
         for call in calls:
             call.cancel()
-        await asyncio.gather(first, many.publish("t", 3))
+        await many.publish("t", 3)
         assert "falconq-publish" not in [each.get_name() for each in asyncio.all_tasks()]
-    assert sorted(stored(client).values()) == [0, 3]
+    assert sorted(stored(client).values()) == [3]
 
 
 async def test_a_publish_that_runs_out_of_time_ends_alone(many, proxy):
     proxy.held = ":batch"
     clients = [many.within(1), many] * 3
     calls = start(*(each.publish("t", 1) for each in clients))
-    assert list(map(type, await outcomes(calls[2::2]))) == [UnknownOutcome] * 2
+    assert list(map(type, await outcomes(calls[::2]))) == [UnknownOutcome] * 3
     proxy.goes_on.set()
     await asyncio.gather(*calls[1::2])
-    await outcomes(calls)
 
 
-async def test_a_publish_with_the_reserve_or_a_large_message_goes_alone(many, proxy):
+async def test_publishes_that_may_use_the_reserve_share_a_request_only_with_each_other(many, proxy, client):
+    client.put_topic("t", {"workQueue": True, "retention": {"messages": 100}})
+    client.publish_batch("t", ["old"] * 100)
+    calls = [replace(publish("t", "new"), may_pause=False) for _ in range(3)]
     with use_reserve():
-        await asyncio.gather(*(many.publish("t", number) for number in range(3)))
+        calls += [publish("t", "of a job") for _ in range(3)]
+    assert list(map(type, await outcomes(map(many.ask, calls)))) == [TopicFull] * 3 + [Published] * 3
+    assert [body.count(b"of a job") for _, body in proxy.requests if b"of a job" in body] == [3]
+
+
+async def test_a_large_message_goes_alone(many, proxy):
     await asyncio.gather(*(many.publish("t", "x" * sharing.MESSAGE_BYTES_MAX) for _ in range(3)))
-    assert len(proxy.bodies("/messages")) == 6
+    assert len(proxy.bodies("/messages")) == 3
 
 
 async def test_each_publish_has_the_token_that_the_function_gives_in_its_context(proxy):

@@ -2,9 +2,9 @@
  * Limits how many requests a client has on their way, and so how many connections it opens.
  *
  * - The further requests of a topic wait in the order of their arrival.
- * - A free place goes to the waiting topic that has the fewest. Otherwise the slow requests to a shard that is down
- *   would keep all places, and the topics of the other shards would fail too.
- * - A call holds its place for one request, and not for the pause before a retry, so calls to a full topic don't keep
+ * - A free slot goes to the waiting topic that has the fewest. Otherwise the slow requests to a shard that is down
+ *   would keep all slots, and the topics of the other shards would fail too.
+ * - A call holds its slot for one request, and not for the pause before a retry, so calls to a full topic don't keep
  *   the others out.
  */
 
@@ -15,7 +15,7 @@ import { process } from "./worker/runtime.js";
 interface Waiter {
   until: number;
   /** This is undefined once the waiter has given up. */
-  end?: (hasPlace: boolean) => void;
+  end?: (hasSlot: boolean) => void;
   next?: Waiter;
 }
 
@@ -29,10 +29,10 @@ export function topicOf(path: string): string {
   return /^\/v1\/topics\/([^/?]+)/.exec(path)?.[1] ?? "";
 }
 
-export class Bound {
+export class Slots {
   readonly size: number;
   #freeCount: number;
-  /** The number of places of each topic that has some. */
+  /** The number of slots of each topic that has some. */
   readonly #counts = new Map<string, number>();
   /** The waiters of each topic that has some. The topic whose last turn is longest ago comes first. */
   readonly #lines = new Map<string, Line>();
@@ -42,7 +42,7 @@ export class Bound {
     this.#freeCount = size;
   }
 
-  /** Takes a place if one is free. None is free while anybody waits. */
+  /** Takes a slot if one is free. None is free while anybody waits. */
   tryTake(topic = ""): boolean {
     if (this.#freeCount === 0) return false;
     this.#freeCount--;
@@ -50,14 +50,14 @@ export class Bound {
     return true;
   }
 
-  /** Waits for a place after `tryTake` has failed. Returns false if the monotonic time or the signal comes first. */
+  /** Waits for a slot after `tryTake` has failed. Returns false if the monotonic time or the signal comes first. */
   wait(topic: string, until: number, signal?: AbortSignal): Promise<boolean> {
     return new Promise((resolve) => {
-      const end = (hasPlace: boolean) => {
+      const end = (hasSlot: boolean) => {
         waiter.end = undefined;
         cancel();
         forget();
-        resolve(hasPlace);
+        resolve(hasSlot);
       };
       const waiter: Waiter = { until, end };
       const cancel = timeoutAt(until, () => end(false));
@@ -68,7 +68,7 @@ export class Bound {
     });
   }
 
-  /** Ends every wait for this topic, without a place. */
+  /** Ends every wait for this topic, without a slot. */
   dismiss(topic: string): void {
     for (let waiter = this.#lines.get(topic)?.first; waiter; waiter = waiter.next) waiter.end?.(false);
     this.#lines.delete(topic);
@@ -105,7 +105,7 @@ export class Bound {
     this.#freeCount++;
   }
 
-  /** Returns the first of the waiting topics that have the fewest places, with its line. */
+  /** Returns the first of the waiting topics that have the fewest slots, with its line. */
   #nextLine(): [string, Line] | undefined {
     let next: [string, Line] | undefined;
     let fewest = Number.POSITIVE_INFINITY;
