@@ -17,6 +17,7 @@ from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.base import BaseWorker, Middleware, run_workers
 from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.rounds import drain_in_rounds
 from falconq_cluster.client.workers.worker import Worker, stop_signals
 
 Body = TypeVar("Body")
@@ -176,16 +177,9 @@ class Handlers:
     def drain(self, client: AsyncClient) -> Coroutine[Any, Any, int]: ...
     def drain(self, client: Client | AsyncClient) -> int | Coroutine[Any, Any, int]:
         """Runs the handlers until no job is due, and returns how many jobs have succeeded."""
-        draining = _drain(self.workers(client))
+        draining = drain_in_rounds(self.workers(client))
         return draining if isinstance(client, AsyncClient) else asyncio.run(draining)
 
 
 async def _run(workers: Sequence[BaseWorker[Any]], signals: Iterable[signal.Signals]) -> None:
     await run_workers(workers, signals)
-
-
-async def _drain(workers: Sequence[BaseWorker[Any]]) -> int:
-    total = 0
-    while count := sum([await run_workers([each], is_draining=True) for each in workers]):
-        total += count
-    return total

@@ -9,6 +9,7 @@ import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./s
 import { type Outcomes, outcomeOf, outcomesOf } from "./worker/batches.js";
 import { OF_QUEUE } from "./worker/naming.js";
 import { isDeliberate } from "./worker/outcomes.js";
+import { drainInRounds } from "./worker/rounds.js";
 import type {
   BatchHandler,
   BatchHandlerOptions,
@@ -82,14 +83,18 @@ export class Handlers {
 
   /** Returns a new worker for each queue, in the order of their handlers. It throws if there is none. */
   workers(client: Client): Worker[] {
+    return this.#workers(client, (handler) => handler);
+  }
+
+  #workers(client: Client, wrap: (handler: Handler, queue: string) => Handler): Worker[] {
     if (this.#entries.size === 0) {
       throw new Error("there are no handlers; import the modules that register them with handlers.on(...)");
     }
     return Array.from(this.#entries, ([name, { handler, storedResult, options }]) => {
       const { consumer, ...others } = { ...options, [OF_QUEUE]: storedResult };
       return consumer === undefined
-        ? client.worker(name, handler, others)
-        : client.worker(name, consumer, handler, others);
+        ? client.worker(name, wrap(handler, name), others)
+        : client.worker(name, consumer, wrap(handler, name), others);
     });
   }
 
@@ -106,13 +111,12 @@ export class Handlers {
 
   /** Runs the handlers until no job is due, and returns how many jobs have succeeded. */
   async drain(client: Client, { signal }: Pick<RunOptions, "signal"> = {}): Promise<number> {
-    const workers = this.workers(client);
-    let total = 0;
-    for (let before = -1; total > before; ) {
-      before = total;
-      for (const worker of workers) total += await worker.drain({ signal });
-    }
-    return total;
+    const delivered: string[] = [];
+    const workers = this.#workers(client, (handler, queue) => (given) => {
+      for (const { id } of [given].flat()) delivered.push(`${queue}/${id}`);
+      return handler(given);
+    });
+    return await drainInRounds(client, workers, delivered, signal);
   }
 }
 

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
 import { setTimeout } from "node:timers/promises";
-import { Client, Handlers, NoResult, Question, Queue, Unreachable } from "falconq-cluster";
+import { Client, Handlers, NoResult, Question, Queue, RejectMessage, Unreachable } from "falconq-cluster";
 import { z } from "zod";
 
 const [url, token, name] = process.argv.slice(2);
@@ -110,6 +110,27 @@ const cases = {
     await handlers.drain(client);
     assert.deepEqual([(await client.topic("apps")).version, lines], [version, []]);
     assert.equal((await client.consumer("apps")).consumer, "builder");
+  },
+
+  async a_drain_runs_the_jobs_that_a_failed_handler_has_published() {
+    const [notices, seen] = [new Queue("notices"), []];
+    handlers.on(notices, (job) => void seen.push(job.message));
+    handlers.on(BUILDS, async () => {
+      await notices.publish(client, "the build has failed");
+      throw new RejectMessage("it does not compile");
+    });
+    await BUILDS.publish(client, { number: 1 });
+    assert.deepEqual([await handlers.drain(client), seen], [1, ["the build has failed"]]);
+  },
+
+  async a_drain_starts_no_worker_for_a_queue_without_jobs() {
+    await client.putTopic("empty");
+    for (const name of ["empty", "missing", "texts"]) handlers.on(new Queue(name), () => {});
+    await new Queue("texts").publish(client, "text");
+    const paths = [];
+    subscribe("undici:client:sendHeaders", ({ request }) => paths.push(request.path));
+    assert.equal(await handlers.drain(client), 1);
+    assert.deepEqual(paths.filter((path) => /empty|missing/.test(path)), []);
   },
 
   async a_token_with_one_role_creates_the_work_queue() {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Generic, Literal, TypedDict, TypeVar
@@ -15,7 +16,17 @@ import pytest
 from pydantic import BaseModel
 
 from falconq_cluster import outbox
-from falconq_cluster.client import AsyncClient, Client, Handlers, Job, NewMessage, Queue, Unreachable
+from falconq_cluster.client import (
+    AsyncClient,
+    Client,
+    Handlers,
+    Job,
+    NewMessage,
+    Postpone,
+    Queue,
+    RejectMessage,
+    Unreachable,
+)
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.errors import Forbidden
 from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
@@ -103,6 +114,41 @@ def test_a_worker_creates_its_missing_queue(client, consumer, caplog):
     assert handling(BUILDS, print, consumer=consumer).drain(client) == 0
     assert client.topic("apps").settings["workQueue"]
     assert (client.consumer("apps").consumer, complaints(caplog)) == (consumer or "default", [])
+
+
+def test_a_drain_runs_the_jobs_that_a_failed_handler_has_published(client):
+    notices = []
+    handlers = handling(TEXTS, lambda job: notices.append(job.message))
+
+    @handlers.on(BUILDS)
+    def build(_):
+        TEXTS.publish(client, "the build has failed")
+        raise RejectMessage("it does not compile")
+
+    BUILDS.publish(client, Build(number=1))
+    assert (handlers.drain(client), notices) == (1, ["the build has failed"])
+
+
+def test_a_drain_ends_although_postponed_jobs_are_due_again_in_each_round(client):
+    def postpone(_):
+        time.sleep(0.2)
+        raise Postpone(0.1)
+
+    handlers = handling(TEXTS, postpone)
+    handlers.on(WORDS)(postpone)
+    TEXTS.publish(client, "text")
+    WORDS.publish(client, "word")
+    assert handlers.drain(client) == 0
+
+
+def test_a_drain_starts_no_worker_for_a_queue_without_jobs(client):
+    client.put_topic("empty")
+    handlers = handling(TEXTS, print)
+    for name in ("empty", "missing"):
+        handlers.on(Queue(name, int))(print)
+    TEXTS.publish(client, "text")
+    assert handlers.drain(client) == 1
+    assert (client.consumers("empty"), [each.name for each in client.topics()]) == ([], ["empty", "t", "texts"])
 
 
 def test_an_existing_topic_decides_and_stays_as_it_is(client, caplog):
