@@ -4,7 +4,8 @@ Rules:
 - Each lookup is linearizable. A node that is behind could report a new job as unknown, or a job that was just retried
   as dead.
 - An outage never ends a wait before its deadline, and says nothing about the job.
-- A client's waits share a bounded number of connections. Those that get no long poll ask once a second.
+- A client's waits share a bounded number of connections. Those that get no long poll pause for half of the time that
+  they have waited, so a quick job's result comes soon, and a slow job costs one lookup a second.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ INTERVAL_S = 0.2
 LONG_POLLS_MAX, LOOKUPS_MAX = 100, 10
 """At most this many waits of one client have a long poll open, and this many others a lookup that returns at once."""
 CROWDED_INTERVAL_S, TURN_S = 1.0, 0.05
-"""The pause between the lookups of a wait that gets no long poll, and the pause of a wait that gets no connection."""
+"""The longest and the shortest pause of a wait that gets no long poll. One that gets no connection has the latter."""
 NAMES_MAX = 5
 """The text of an error names at most this many consumers."""
 ONE_CONSUMER = "to wait for one alone, pass consumer="
@@ -128,7 +129,8 @@ class Waiting(Generic[T]):
         timeout_s = client_timeout_s if self._own_timeout_s is None else seconds(self._own_timeout_s)
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s must be at least 0, or math.inf for no limit, not {timeout_s}")
-        self._timeout_s, self._deadline = timeout_s, time.monotonic() + timeout_s
+        self._began_at = time.monotonic()
+        self._timeout_s, self._deadline = timeout_s, self._began_at + timeout_s
 
     def next_poll(self, request_timeout_s: float, *, is_long: bool | None = True) -> Poll | None:
         """Returns the next lookup to send, which is a long poll if `is_long`.
@@ -142,7 +144,8 @@ class Waiting(Generic[T]):
                 raise WaitTimeout(text, self._last)
             self._next_at = now + TURN_S
             return None
-        self._next_at = min(now + (INTERVAL_S if is_long else CROWDED_INTERVAL_S), self._deadline)
+        crowded_s = min(max((now - self._began_at) / 2, TURN_S), CROWDED_INTERVAL_S)
+        self._next_at = min(now + (INTERVAL_S if is_long else crowded_s), self._deadline)
         left_s = max(self._deadline - now, 0.0)
         wait_ms = min(left_s * 1000, self._poll_ms if is_long else 0)
         call = self._look_up(self._topic, self._id, **self._options, wait_ms=wait_ms)

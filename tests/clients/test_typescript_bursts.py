@@ -120,6 +120,44 @@ def test_a_call_that_ends_while_it_waits_was_not_sent_and_work_goes_on_beside_it
     assert sorted(stored(client, topic)) == ["first", "handled", "next", "pulled"]
 
 
+def test_a_wait_beyond_the_long_polls_looks_again_within_its_first_second(script):
+    text = """
+    const { id } = await client.publish(topic, 1, KEEP);
+    let lookupCount = 0;
+    const job = await client.job(topic, id);
+    const respond = async (to, init) => {
+      if (to.includes("waitMs")) await once(init.signal, "abort");
+      else if (to.includes("/messages/")) lookupCount++;
+      return Response.json(job, { headers: { "FalconQ-Node": "n1" } });
+    };
+    const crowded = connect(url, { fetch: respond });
+    const polling = new AbortController();
+    const polls = Promise.allSettled(times(100, () => crowded.wait(topic, id, { signal: polling.signal })));
+    await assert.rejects(crowded.wait(topic, id, { timeoutMs: 1000 }), { name: "WaitTimeout" });
+    polling.abort();
+    await polls;
+    assert.ok(lookupCount > 3, `${lookupCount} lookups`);
+    """
+    script(WATCH + text)
+
+
+def test_a_worker_without_a_backlog_sets_no_timer_for_a_result(script):
+    text = """
+    import { createHook } from "node:async_hooks";
+    let timerCount = 0;
+    const init = (_, type, __, timer) => (timerCount += type === "Timeout" && timer._idleTimeout === 20);
+    const worker = client.worker(topic, "c", () => 1, { logger });
+    const running = worker.run();
+    const round = async () => await client.wait(topic, (await client.publish(topic, 0, KEEP)).id);
+    for (let count = 0; count < 10; count++) await round();
+    createHook({ init }).enable();
+    for (let count = 0; count < 30; count++) await round();
+    assert.ok(timerCount < 5, `${timerCount} results have waited for a pull`);
+    await Promise.all([worker.stop(), running]);
+    """
+    script(text)
+
+
 # Shared requests.
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
 
@@ -45,6 +46,22 @@ def test_waits_beyond_the_long_polls_share_a_few_lookups_and_none_outlasts_its_t
     monkeypatch.setattr("falconq_cluster.client.waiting.GRACE_S", -1)
     with pytest.raises(WaitTimeout, match="too many waits"):
         waiting(0).next_poll(30, is_long=None)
+
+
+def test_a_wait_without_a_long_poll_looks_again_soon_and_then_ever_less_often(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr("falconq_cluster.client.waiting.time", clock)
+    now, pauses, connections = 100.0, [], Connections()
+    with ExitStack() as stack:
+        for _ in range(100):
+            stack.enter_context(connections.take())
+        polls = wait("t", "1.0").polls(math.inf, connections)
+        next(polls)
+        for _ in range(15):
+            next(polls)
+            pauses.append(polls.send(JobInfo(id="1.0", status="waiting", ended=False)).seconds)
+            now += pauses[-1]
+    assert (pauses[:4], pauses[-1]) == (pytest.approx([0.05, 0.05, 0.05, 0.075]), pytest.approx(1))
 
 
 def test_each_poll_is_bounded_and_sees_all_that_was_acknowledged():
