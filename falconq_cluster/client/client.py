@@ -7,8 +7,10 @@ Rules:
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Callable, Generator
+from functools import cached_property
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
@@ -23,8 +25,10 @@ from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.jobs import JobPage
 from falconq_cluster.client.calls.only_consumer import consumer_of_stream, only_consumer
+from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.driving import drive
 from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
@@ -109,12 +113,10 @@ def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client,
     def worker(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Worker[Body]:
         given = build(*args, **kwargs)
         return Worker(
-            [node.url for node in self._transport.nodes.all],
+            self._worker_transport,
             given.topic,
             given.consumer,
             given.options,
-            self._transport.credentials,
-            direct=self._transport.homes is not None,
             timeout_s=self._timeout_s,
             handling=Handling(given.message_type, takes_batches=given.options.batching is not None),
         )
@@ -127,6 +129,13 @@ class Client(BaseClient[Transport]):
     """A client for a whole cluster, through any of its nodes. `with` calls `close` at the end."""
 
     _transport_class = Transport
+
+    @cached_property
+    def _worker_transport(self) -> AsyncTransport:
+        """The client's workers share this, so they share their idle connections and the probes of silent nodes."""
+        own = self._transport
+        nodes = Nodes([node.url for node in own.nodes.all], now=time.monotonic, chance=random.SystemRandom().random)
+        return AsyncTransport(nodes, own.credentials, direct=own.homes is not None)
 
     def __enter__(self) -> Self:
         return self

@@ -141,8 +141,9 @@ class Handlers:
         if not self._entries:
             raise ValueError("there are no handlers; import the modules that register them with @handlers.on(...)")
         workers: list[Any] = []
+        defaults: dict[str, Any] = {"wait_ms": round(of_workers.WAIT_MS * of_workers.slowdown(len(self._entries)))}
         for queue, handler, options in self._entries.values():
-            worker = client.worker(queue.name, message_type=queue.message_type, **options)
+            worker = client.worker(queue.name, message_type=queue.message_type, **(defaults | options))
             worker._plan = replace(worker._plan, is_of_queue=True)  # noqa: SLF001
             worker._plan.handling.results = queue._results  # noqa: SLF001
             worker.handler(handler)

@@ -74,11 +74,14 @@ class Dispatcher:
         self.done_count = 0
         """The number of messages whose handlers have succeeded."""
         self.stopped = asyncio.Event()
+        self._may_need_watch = asyncio.Event()
+        """This wakes `watch_handlers`, which rests while the worker is idle."""
 
     def stop(self) -> None:
         """Starts no further handler. Any thread may call it."""
         self.runner.is_stopped = True
         self._state.call_soon(self.stopped.set)
+        self._state.call_soon(self._may_need_watch.set)
 
     @property
     def is_busy(self) -> bool:
@@ -120,6 +123,7 @@ class Dispatcher:
         if not jobs:
             return
         now = time.monotonic()
+        self._may_need_watch.set()
         self._unfinished.update(dict.fromkeys([job.lease.id for job in jobs], now))
         if self._state.is_draining and self._refused and not (jobs := self._without_refused(jobs)):
             return
@@ -239,6 +243,10 @@ class Dispatcher:
 
     async def watch_handlers(self) -> None:
         while True:
+            has_remains = self.watch.given_up or self.runner.leftovers or self._sweeper.is_due
+            if not (self._unfinished or has_remains or self.runner.is_stopped):
+                self._may_need_watch.clear()
+                await self._may_need_watch.wait()
             await asyncio.sleep(self.watch.interval_s)
             self._sweeper.sweep()
             if due := self.watch.take_ended():

@@ -16,10 +16,17 @@ LEASE_MS = 30_000
 """The default lease duration of topics. A worker uses it until it has read its consumer's or topic's setting."""
 WAIT_MS = 1_000
 """The long poll is short, because a stopping worker waits for it to end."""
+QUEUES_AT_FULL_PACE, SLOWDOWN_MAX = 50, 5
+"""A process with more queues than this polls proportionally longer and reports less often, up to this factor."""
 STOP_S = 25.0
 """Kubernetes, ECS and Heroku kill a process 30 s after SIGTERM, and its jobs must be released before that."""
 WARN_AFTER_S = 60.0
 FILL_MS = 100
+
+
+def slowdown(queue_count: int) -> float:
+    """Returns the factor for the intervals of a process's routine work, so that many idle queues cost little."""
+    return min(max(queue_count / QUEUES_AT_FULL_PACE, 1), SLOWDOWN_MAX)
 
 
 @dataclass(frozen=True, slots=True)

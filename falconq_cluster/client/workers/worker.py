@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import signal
 import threading
-import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
-from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
-from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.client.workers.job import Body
@@ -26,22 +22,17 @@ class Worker(BaseWorker[Body]):
 
     def __init__(
         self,
-        urls: Sequence[str],
+        transport: AsyncTransport,
         topic: str | Spread,
         consumer: str | None,
         options: WorkerOptions,
-        credentials: Credentials,
         *,
-        direct: bool = True,
         timeout_s: float = TIMEOUT_S,
         handling: Handling | None = None,
     ) -> None:
-        nodes = Nodes(urls, now=time.monotonic, chance=random.SystemRandom().random)
-        transport = AsyncTransport(nodes, credentials, direct=direct)
-        handling = handling or Handling()
-        super().__init__(
-            Plan(transport.ask, nodes.names, topic, consumer, options, timeout_s, TIMEOUT_S, handling, transport)
-        )
+        names, handling = transport.nodes.names, handling or Handling()
+        plan = Plan(transport.ask, names, topic, consumer, options, timeout_s, TIMEOUT_S, handling, transport)
+        super().__init__(plan)
 
     def stop(self, *, wait: bool = False) -> None:
         """Ends `run` or `drain` once the running handlers finish. Any thread may call it, also before `run`.

@@ -151,6 +151,16 @@ def test_a_drain_starts_no_worker_for_a_queue_without_jobs(client):
     assert (client.consumers("empty"), [each.name for each in client.topics()]) == ([], ["empty", "t", "texts"])
 
 
+@pytest.mark.parametrize(("queue_count", "wait_ms"), [(2, 1000), (100, 2000), (1000, 5000)])
+def test_many_queues_share_their_connections_and_poll_longer_unless_they_have_a_wait(client, queue_count, wait_ms):
+    handlers = handling(TEXTS, print, wait_ms=70)
+    for number in range(1, queue_count):
+        handlers.on(Queue(f"q{number}", int))(print)
+    own, *others = (each._plan for each in handlers.workers(client))
+    assert (own.options.wait_ms, {each.options.wait_ms for each in others}) == (70, {wait_ms})
+    assert {each.transport for each in others} == {own.transport}
+
+
 def test_an_existing_topic_decides_and_stays_as_it_is(client, caplog):
     before = client.put_topic("apps", {"keepOutcomeMs": 5000})
     ids = [BUILDS.publish(client, Build(number=1), keep_outcome_ms=each).id for each in (None, "7s")]

@@ -18,6 +18,7 @@ import type {
   WorkerOptions,
 } from "./types.js";
 
+export const WAIT_MS = 1000;
 const LEASE_MS_MAX = 43_200_000;
 const NAME_CHARS_MAX = 64;
 /** The standard output belongs to the program. */
@@ -48,7 +49,7 @@ export class Worker<T = unknown> {
   ) {
     if (typeof handler !== "function")
       throw new TypeError("worker needs the handler function after the topic, or after the consumer's name");
-    const { concurrency = 10, leaseMs = 30_000, waitMs = 1000, stopTimeoutMs = 25_000, timeLimitMs } = options;
+    const { concurrency = 10, leaseMs = 30_000, waitMs = WAIT_MS, stopTimeoutMs = 25_000, timeLimitMs } = options;
     const { warnAfterMs = 60_000, leaseAhead = true, logger = STANDARD_ERROR } = options;
     if (typeof leaseAhead !== "boolean") throw new TypeError("leaseAhead must be true or false");
     if (options.name !== undefined && !(typeof options.name === "string" && options.name.length <= NAME_CHARS_MAX)) {
