@@ -8,6 +8,7 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE
+from falconq_cluster.client import Client
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN
 from tests.unit.jobs.test_questions import HOUR_MS, answer, answers_seen, ask
@@ -112,3 +113,16 @@ def test_an_export_sets_a_final_job_aside_and_names_its_flow(album, run, steps, 
     assert lines(out / "messages.jsonl") == lines(out / "delayed.jsonl") == []
     assert [(each["message"], each.get("dueAt")) for each in lines(out / "final.jsonl")] == [("zip", None)]
     assert [(each["id"], each["keepOutcomeMs"]) for each in lines(out / "flows.jsonl")] == [(steps[0].id, HOUR_MS)]
+
+
+def test_an_export_looks_up_only_the_jobs_that_do_not_wait(url, client, tmp_path, monkeypatch):
+    client.publish_batch("t", list(range(1200)))
+    settled, _running = client.pull("t", "c", count=2)
+    settled.ack()
+    targets, ask_node = [], Client.ask
+    monkeypatch.setattr(Client, "ask", lambda self, call: targets.append(call.target) or ask_node(self, call))
+    done = CliRunner().invoke(app, ["topic", "export", "t", str(tmp_path / "t"), "--unsettled-by", "c", "--url", url])
+    assert done.exit_code == 0, done.output
+    lines = (tmp_path / "t/messages.jsonl").read_text().splitlines()
+    assert [json.loads(each)["message"] for each in lines] == list(range(1, 1200))
+    assert sum("/messages/" in each for each in targets) == 2
