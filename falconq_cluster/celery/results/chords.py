@@ -42,7 +42,7 @@ from celery.exceptions import ChordError
 from celery.result import ResultSet
 
 from falconq_cluster.celery.differences import send_body
-from falconq_cluster.celery.results.store import WRITE_S, Store, map_concurrently
+from falconq_cluster.celery.results.store import WRITE_S, Entry, Store, map_concurrently
 from falconq_cluster.celery.writer import in_celerys_thread
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge
@@ -62,7 +62,7 @@ START_TRIES_MAX = 3
 It tries again if its requests took so long that little of that lifetime is left. With a short expiry and a slow
 cluster that happens every time, so without a limit the task would never end.
 """
-READ_COUNT_MAX = 256
+READ_COUNT_MIN, READ_COUNT_MAX = 4, 256
 KNOWN_RUNS_MAX = 16
 RENEWAL_S_MAX = 3600.0
 """The longest renewal interval.
@@ -122,17 +122,17 @@ class Chord:
         run, keep_s = uuid4().hex, self._backend.chord_keep_s
         if is_queued := bool(ids and keep_s and keep_s < QUEUED_S):
             keep_s = QUEUED_S
+        entries = [Entry(self._header, members, keep_s), Entry(self._run, run, keep_s)]
         if keep_s:
-            self._store.set(self._fresh, "yes", self._backend.chord_renewal_s)
-        try:
-            self._store.set(self._header, members, keep_s)
-        except BodyTooLarge as error:
-            raise ChordError(f"the ids of the header's {len(ids)} tasks exceed the nodes' body_bytes_max") from error
-        self._store.set(self._run, run, keep_s)
+            entries.append(Entry(self._fresh, "yes", self._backend.chord_renewal_s))
         if is_queued:
-            self._store.set(self._queued + run, "yes", keep_s)
+            entries.append(Entry(self._queued + run, "yes", keep_s))
         if ids:
-            self._set(self._missing, ids[-1])
+            entries.append(Entry(self._missing, ids[-1], self._backend.chord_keep_s))
+        try:
+            self._store.set_many(entries)
+        except BodyTooLarge as error:
+            raise ChordError(f"the ids of the header's {len(ids)} tasks exceed the nodes' batch_bytes_max") from error
 
     def note_end(self, task_id: str, state: str, result: Any, body: Any, place: Place = NO_PLACE) -> None:
         """Stores the task's part, and sends or fails the body if it was the last one."""
@@ -144,9 +144,11 @@ class Chord:
 
     def _report(self, task_id: str, place: Place, end: Meta | None, body: Any, *, is_abandoned: bool) -> None:
         run = self._store.get(self._run, WRITE_S) or ""
-        if run and self._backend.chord_keep_s:
-            self._start_expiry(run)
-        member = self._member_for(run, task_id, place) if run else task_id
+        member: str | None = task_id
+        # A process knows the members of a run only once that is no longer queued.
+        is_known = task_id in self._backend.known_members.get(run, ())
+        if run and not is_known and (members := self._start(run)) is not None:
+            member = self._member_for(run, members, task_id, place)
         if member is None:
             if self._take_claim(run, task_id, is_abandoned=is_abandoned):
                 reason = f"The task {task_id} is not in the header of chord {self._id}; let a replacement keep the id"
@@ -157,32 +159,31 @@ class Chord:
             self._backend.write_part(self._part(run, member), end["status"], end["result"])
         self._join(run, member, body, is_abandoned=is_abandoned)
 
-    def _start_expiry(self, run: str) -> None:
-        """Gives a queued chord its ordinary lifetime. Several tasks may do that at once."""
+    def _start(self, run: str) -> Members | None:
+        """Returns the header, and gives a queued chord its ordinary lifetime. Several tasks may do that at once."""
+        members: Members | None = None
         for _ in range(START_TRIES_MAX):
             began = time.monotonic()
-            if not self._store.get(self._queued + run, WRITE_S):
-                return
-            if (members := self._store.get(self._header, WRITE_S)) is not None:
+            is_queued, members, latest = self._store.get_many([self._queued + run, self._header, self._run], WRITE_S)
+            if not (is_queued and self._backend.chord_keep_s):
+                return members
+            if members is not None and latest == run:  # Otherwise the chord has begun again, or has expired.
                 self._keep_header(run, members, since=began)
             # After a longer wait for the cluster, too little of that lifetime is left, or it was not even written.
             if time.monotonic() - began < self._backend.chord_renewal_s:
                 break
         self._store.delete(self._queued + run)
+        return members
 
-    def _keep_header(self, run: str, members: Members, *, since: float) -> bool:
-        """Makes the header expire before any part that is stored after `since`. Returns False if the run is over."""
-        if self._store.get(self._run, WRITE_S) != run:
-            return False  # The chord has begun again meanwhile, or has expired.
-        for name, value in (self._header, members), (self._run, run):
-            self._store.set(name, value, self._backend.chord_keep_s, since=since, unless=partial(operator.ne, value))
-        return True
+    def _keep_header(self, run: str, members: Members, *, since: float) -> None:
+        """Makes the header expire before any part that is stored after `since`."""
+        keep_s = self._backend.chord_keep_s
+        entries = [Entry(self._header, members, keep_s), Entry(self._run, run, keep_s)]
+        self._store.set_many(entries, since=since, is_renewal=True)
 
-    def _member_for(self, run: str, task_id: str, place: Place) -> str | None:
+    def _member_for(self, run: str, members: Members, task_id: str, place: Place) -> str | None:
         """Returns the id in the header for which the task reports. An index is ambiguous if groups are nested."""
         known = self._backend.known_members
-        if task_id in known.get(run, ()) or (members := self._store.get(self._header, WRITE_S)) is None:
-            return task_id
         if len(known) >= KNOWN_RUNS_MAX:
             known.clear()
         known[run] = ids = frozenset(_ids_in(members))
@@ -204,11 +205,16 @@ class Chord:
             is_sender = self._store.get(self._sender + run, WRITE_S) == task_id
             self._end(run, self._header_ids() if is_sender else [task_id])
             return
-        if run and missing not in (None, task_id) and not self._read_parts(run, [missing]):
-            self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
-            return
-        members = self._store.get(self._header, WRITE_S) if run else None
-        if self._has_ended("" if members is None else run):
+        if run and missing not in (None, task_id):
+            part, is_fresh = self._store.get_many([self._part(run, missing), self._fresh], WRITE_S)
+            if part is None:
+                if not is_fresh:
+                    self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
+                return
+        members = None
+        if run:
+            members, ended = self._store.get_many([self._header, self._ended], WRITE_S)
+        if ended is not None and (members is None or ended == run):
             return
         body = maybe_signature(body, app=self._backend.app)
         if members is None:
@@ -255,7 +261,8 @@ class Chord:
         if (members := self._store.get(self._header, WRITE_S)) is None:
             return
         map_concurrently(self._renew_part, [self._part(run, each) for each in _ids_in(members)])
-        if self._keep_header(run, members, since=began):
+        if self._store.get(self._run, WRITE_S) == run:  # Otherwise the chord has begun again, or has expired.
+            self._keep_header(run, members, since=began)
             self._store.set(self._fresh, "yes", renewal_s, since=began)
 
     def _renew_part(self, name: str) -> None:
@@ -268,7 +275,7 @@ class Chord:
         unread = ids[start:] + ids[:start]
         metas: Metas = {}
         while unread:
-            count = min(len(metas) + 2, READ_COUNT_MAX)
+            count = min(len(metas) + READ_COUNT_MIN, READ_COUNT_MAX)
             unread, batch = unread[:-count], unread[-count:]
             metas |= self._read_parts(run, batch)
             if unready := [each for each in batch if each not in metas]:

@@ -10,6 +10,7 @@ import multiprocessing
 import pickle
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -28,6 +29,7 @@ from kombu import pools
 
 from falconq_cluster.celery.results import chords
 from falconq_cluster.celery.results.backend import ResultTooLarge
+from falconq_cluster.celery.results.store import Entry
 from falconq_cluster.celery.worker.requests import RequestMixin
 from falconq_cluster.celery.writer import SETTLEMENTS, writer
 from falconq_cluster.client import Client
@@ -295,6 +297,59 @@ def begin_chord(app: Any, count: int) -> list[Callable[[], None]]:
         return lambda: app.backend.mark_as_done(request.id, number, request)
 
     return [end(number) for number in range(count)]
+
+
+def test_a_chord_begins_with_one_request_and_its_tasks_need_few(make_app: MakeApp, monkeypatch) -> None:
+    app, real, calls = make_app(), Transport.ask, []
+    for end in begin_chord(app, 1):  # This creates the topics.
+        end()
+
+    def ask(self, call, timeout_s):
+        if app.backend.store.topic in call.target and "consumers" not in call.target:
+            calls.append(call)
+        return real(self, call, timeout_s)
+
+    monkeypatch.setattr(Transport, "ask", ask)
+    counts = []
+    for step in [lambda: None, *begin_chord(app, 3)]:
+        step()
+        counts.append(len(calls))
+        calls.clear()
+    assert counts == [1, 7, 5, 11]
+
+
+def test_a_renewal_that_has_waited_spares_newer_values(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = make_app().backend.store
+    entries = [Entry("header", "old", 600), Entry("run", "old", 600)]
+    store.set_many(entries)
+    interrupt_write(monkeypatch, b"old", lambda: store.set("run", "new", 600))
+    with accepted.processing(accepted.AcceptedTask("task")):
+        store.set_many(entries, is_renewal=True)
+    assert store.get_many(["header", "run"]) == ["old", "new"]
+
+
+def test_a_repeated_write_of_several_values_stores_those_that_are_missing(make_app: MakeApp, monkeypatch) -> None:
+    store, real = make_app().backend.store, Client.publish_batch
+
+    def store_the_first(self, topic, messages, **options):
+        monkeypatch.setattr(Client, "publish_batch", real)
+        real(self, topic, messages[:1], **options)
+        raise DiskLow("no room")
+
+    monkeypatch.setattr(Client, "publish_batch", store_the_first)
+    with accepted.processing(accepted.AcceptedTask("task")):
+        store.set_many([Entry("header", 1, 600), Entry("run", 2, 600)], since=time.monotonic())
+    assert store.get_many(["header", "run"]) == [1, 2]
+
+
+def test_a_header_that_is_too_large_is_refused_with_the_name_of_its_limit(make_app: MakeApp) -> None:
+    app = make_app()
+    members = [app.AsyncResult(f"{number:01000}") for number in range(5000)]
+    with pytest.raises(exceptions.ChordError, match="batch_bytes_max"):
+        app.backend.apply_chord(("group", members), app.signature("body"))
+    app.backend.apply_chord(("group", members[:3000]), app.signature("body"))
+    app.backend.mark_as_done(members[0].id, 0, Context(id=members[0].id, group="group", chord=app.signature("body")))
+    assert len(app.backend.store.get(app.backend.get_key_for_chord("group", ".header"))) == 3000
 
 
 def test_tasks_that_end_together_and_repeatedly_send_one_body(make_app: MakeApp, client: Client, host: str) -> None:

@@ -62,6 +62,10 @@ class World:
         if (ends_at := (self.now if since is None else since) + keep_s) > self.now:
             self.values[name] = value, ends_at
 
+    def set_many(self, entries, since=None, **_):
+        for entry in entries:
+            self.set(*entry, since=since)
+
     def delete(self, name):
         self._call()
         self.values.pop(name, None)
