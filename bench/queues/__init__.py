@@ -3,11 +3,12 @@
 Every server syncs each write before it answers, and only our three nodes replicate. `--against` adds the nodes of
 another revision, with that revision's clients.
 
-- FalconQ has work queues. Its clients have their default settings, and the addresses of all nodes.
+- FalconQ has work queues. Its programs use a typed `Queue` and `Handlers`, as the README does, on Python's default
+  event loop. Its clients have their default settings, and the addresses of all nodes.
 - BullMQ runs on Redis with `appendfsync always`, and removes each job that has completed. It needs `redis-server`, and
   `npm install --prefix bench/queues`.
 - PGQueuer runs on PostgreSQL with that server's default settings. It uses asyncpg, with a connection for each
-  concurrent publish. Both Python libraries run on uvloop, as PGQueuer's own command does.
+  concurrent publish. It runs on uvloop, as its own command does.
 
 Each side has a publisher and a worker, which are separate processes, and stay up like the servers. A job has 200 bytes,
 and its handler only notes the time. A worker runs ten handlers at a time, except that PGQueuer takes its default
@@ -17,11 +18,13 @@ its ten. The sides take turns in random order, as `compare.py` describes.
 - On an idle queue, 20 jobs a second arrive at uneven intervals. A job's delay lasts from the call of its publish to the
   start of its handler, and the percentiles are those of all jobs of all turns. The servers' CPU time includes the
   acknowledgement, and whatever else they do during the turn.
+- For a result, the publisher pauses likewise, and the clock stops when it has the result. PGQueuer has none.
 - A backlog is published in batches beforehand. It is timed from the start of a new worker to its last handler.
   Each side gets as many jobs as last it for two seconds, or for four turns of another length.
 - Publishes are single calls, which each wait for their answer, to a queue without a worker. Only our Python
   client on one node has the gathered ones, and those with keys and kept outcomes.
 
+Dramatiq's and Taskiq's backlogs, and Celery's chords, then run on one node beside Redis (see `task_program.py`).
 `starts.py` then measures how soon a developer's node is ready.
 """
 
@@ -33,17 +36,21 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
-from bench.compare import FAILED, TURNS_MIN, Results, noting_failure, table
+from bench.compare import FAILED, TURNS_MIN, Results, in_turns, noting_failure, table
 from bench.falconq import FalconQ
 from bench.queues import starts
-from bench.queues.sides import BULLMQ, PGQUEUER, Side, name_of, start_sides, typescript_name_of
+from bench.queues.sides import BULLMQ, PGQUEUER, Side, name_of, start_sides, start_task_sides, typescript_name_of
 from bench.servers import SEQUENTIAL, Figures, Load
 
 ROUNDS, TURN_S = 8, 0.5
 IDLE, BACKLOG, CONCURRENT = "a job on an idle queue", "a backlog", "32 publishes at a time"
 REAL, GATHERED = "32 publishes at a time with keys and kept outcomes", "10,000 gathered publishes"
+RESULT = "publish and wait for the result"
+TASK_BACKLOGS = {"Dramatiq's backlog": "dramatiq", "Taskiq's backlog": "taskiq"}
+CHORD = "a Celery chord of three"
 IDLE_RATE, IDLE_LONGER = 20, 5
 """The idle queue's turns are this many times longer, so that a default run has 400 jobs for the percentiles."""
 BACKLOG_LONGER, BACKLOG_SPARE, BACKLOG_MIN = 4, 1.25, 200
@@ -56,9 +63,17 @@ ROWS = (
     ("from publish to handler on an idle queue, median ms", IDLE, "p50"),
     ("its p99", IDLE, "p99"),
     ("the servers' CPU time for such a job, µs", IDLE, "cost"),
+    (f"{RESULT}, median ms", RESULT, "p50"),
+    ("its p99", RESULT, "p99"),
     *((f"{work}, jobs/s", work, "rate") for work in (BACKLOG, SEQUENTIAL, CONCURRENT, REAL)),
     (f"{GATHERED}, ms", GATHERED, "pause"),
     *((f"{work}, the client's CPU time for each, µs", work, "load_cost") for work in (BACKLOG, SEQUENTIAL, CONCURRENT)),
+)
+TASK_ROWS = (
+    *((f"{work}, tasks/s", work, "rate") for work in TASK_BACKLOGS),
+    (f"{CHORD}, median ms", CHORD, "p50"),
+    *((f"{work}, the server's CPU time for each, µs", work, "cost") for work in (*TASK_BACKLOGS, CHORD)),
+    *((f"{work}, the worker's CPU time for each, µs", work, "load_cost") for work in TASK_BACKLOGS),
 )
 
 
@@ -76,6 +91,27 @@ def idle(side: Side, seconds: float) -> Figures:
     figures = side.measure(work, seconds)
     side.worker.call("stop")
     return figures | {"delays_ms": delays_ms}
+
+
+def calls(side: Side, seconds: float) -> Figures:
+    """Times single calls, each until the caller has its result. The side's worker must be running."""
+    count, delays_ms = max(round(IDLE_RATE * IDLE_LONGER * seconds), 1), []
+
+    def work(_: float) -> Load:
+        pauses_s = [random.uniform(0.5, 1.5) / IDLE_RATE for _ in range(count)]
+        delays_ms.extend(side.publisher.call("call", "results", pauses_s))
+        return Load(count, IDLE_LONGER * seconds, 0, 0)
+
+    side.publisher.call("call", "results", [0] * count)  # This waits for the worker, and warms up both programs.
+    return side.measure(work, seconds) | {"delays_ms": delays_ms}
+
+
+def result(side: Side, seconds: float) -> Figures:
+    side.publisher.call("fill", "results", 1)  # A worker would wait for the queue to be created.
+    side.worker.call("start", "results")
+    figures = calls(side, seconds)
+    side.worker.call("stop")
+    return figures
 
 
 def backlog(side: Side, seconds: float) -> Figures:
@@ -114,6 +150,7 @@ def gathered(side: Side, seconds: float) -> Figures:
 
 WORKS = {
     IDLE: idle,
+    RESULT: result,
     BACKLOG: backlog,
     SEQUENTIAL: publishes(1),
     CONCURRENT: publishes(32),
@@ -133,10 +170,34 @@ def measure(trees: Mapping[str, Path], rounds: int, seconds: float, only: str) -
         for names in (*groups, [*map(typescript_name_of, trees), BULLMQ]):
             if names[0] in sides:
                 yield table("job queues", {sides[name].title: results[name] for name in names if name in sides}, ROWS)
+    if tasks := measure_tasks(trees, rounds, seconds, only):
+        yield table("task libraries", tasks, TASK_ROWS)
     yield from starts.measure(trees, max(rounds // 2, 2), only)
 
 
+def measure_tasks(trees: Mapping[str, Path], rounds: int, seconds: float, only: str) -> Results:
+    """Measures each task library on servers of its own, so that no other's worker is running."""
+    results: Results = defaultdict(dict)
+    for title, library in (TASK_BACKLOGS | {CHORD: "celery"}).items():
+        if not re.search(only, title):
+            continue
+        print(title, file=sys.stderr, flush=True)
+        with ExitStack() as stack:
+            sides, work = start_task_sides(stack, library, trees), calls if title == CHORD else backlog
+            for side in sides.values():
+                if title == CHORD:
+                    side.worker.call("start", "results")
+                    stack.callback(side.worker.call, "stop")
+                work(side, seconds / 4)  # This creates the queue and the connections.
+            turns = in_turns({name: partial(work, side, seconds) for name, side in sides.items()}, rounds)
+        for name, figures in turns.items():
+            results[name][title] = figures
+    return results
+
+
 def _takes_part(side: Side, title: str) -> bool:
+    if title == RESULT:
+        return not side.title.startswith(PGQUEUER)
     if title not in (REAL, GATHERED):
         return True
     is_one_node = isinstance(side.servers, FalconQ) and len(side.servers.processes) == 1

@@ -10,18 +10,23 @@ const now = () => Number(process.hrtime.bigint()) / 1e9;
 const job = () =>
   String(process.hrtime.bigint()).padStart(TIME_DIGITS, "0") + randomBytes((JOB_BYTES - TIME_DIGITS) / 2).toString("hex");
 
+const RESULTS = "results";
+
 // Each library opens a queue, whose `work` starts a worker and returns what stops it.
 const libraries = {
   async falconq() {
-    const client = new (await import("falconq-cluster")).Client(address);
+    const { Client, Handlers, Queue } = await import("falconq-cluster");
+    const client = new Client(address);
     return async (name) => {
-      await client.putTopic(name, { workQueue: true });
+      const queue = new Queue(name, name === RESULTS ? { keepOutcomeMs: "1d" } : {});
       return {
-        publish: (text) => client.publish(name, text),
-        publishBatch: (texts) => client.publishBatch(name, texts.map((message) => ({ message }))),
+        publish: (text) => queue.publish(client, { text }),
+        publishBatch: (texts) => queue.publishBatch(client, texts.map((text) => ({ text }))),
+        call: async (text) => (await queue.wait(client, (await queue.publish(client, { text })).id)).result,
         work(handle) {
-          const logger = { warn: console.warn, error: console.error };
-          const worker = client.worker(name, "workers", async ({ message }) => handle(message), { logger });
+          const handlers = new Handlers({ logger: { warn: console.warn, error: console.error } });
+          handlers.on(queue, async ({ message }) => handle(message.text));
+          const [worker] = handlers.workers(client);
           const running = worker.run();
           return () => Promise.all([worker.stop(), running]);
         },
@@ -29,17 +34,22 @@ const libraries = {
     };
   },
   async bullmq() {
-    const { Queue, Worker } = await import("bullmq");
+    const { Queue, QueueEvents, Worker } = await import("bullmq");
     const { hostname: host, port } = new URL(address);
     const connection = { host, port: Number(port) };
     return async (name) => {
-      const queue = new Queue(name, { connection, defaultJobOptions: { removeOnComplete: true } });
+      const queue = new Queue(name, { connection, defaultJobOptions: { removeOnComplete: name !== RESULTS } });
       await queue.waitUntilReady();
+      let events;
       return {
-        publish: (text) => queue.add("job", text),
-        publishBatch: (texts) => queue.addBulk(texts.map((data) => ({ name: "job", data }))),
+        publish: (text) => queue.add("job", { text }),
+        publishBatch: (texts) => queue.addBulk(texts.map((text) => ({ name: "job", data: { text } }))),
+        async call(text) {
+          await (events ??= new QueueEvents(name, { connection })).waitUntilReady();
+          return (await queue.add("job", { text })).waitUntilFinished(events);
+        },
         work(handle) {
-          const worker = new Worker(name, async ({ data }) => handle(data), { connection, concurrency: CONCURRENCY });
+          const worker = new Worker(name, async ({ data }) => handle(data.text), { connection, concurrency: CONCURRENCY });
           return () => worker.close();
         },
       };
@@ -79,6 +89,17 @@ const commands = {
       await queue.publish(job());
     }
   },
+  async call(name, pausesS) {
+    const queue = await queueOf(name);
+    const waitsMs = [];
+    for (const pauseS of pausesS) {
+      await sleep(1000 * pauseS);
+      const first = now();
+      if (!(await queue.call(job()))) throw new Error("The job has no result.");
+      waitsMs.push(1000 * (now() - first));
+    }
+    return waitsMs;
+  },
   async fill(name, count) {
     const queue = await queueOf(name);
     for (let first = 0; first < count; first += BATCH) {
@@ -88,7 +109,7 @@ const commands = {
   async start(name) {
     const queue = await queueOf(name);
     began = now();
-    stop = queue.work(handle);
+    stop = queue.work(name === RESULTS ? (text) => text.length : handle);
   },
   async handled(count) {
     wanted = count;

@@ -6,22 +6,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import random
 import resource
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
+from dataclasses import dataclass
 from typing import Any
 
-import uvloop
-
-KIND, ADDRESS = sys.argv[1:]
 JOB_BYTES, TIME_DIGITS, BATCH = 200, 20, 500
 USUAL_FILES_MAX = 1024
-REAL, KEY_COUNT = "real", 100
-REAL_SETTINGS = {"fairness": "key", "keepOutcomeMs": 3_600_000}
+REAL, RESULTS, KEY_COUNT = "real", "results", 100
+REAL_SETTINGS = {"workQueue": True, "fairness": "key", "keepOutcomeMs": 3_600_000}
 
 Publish = Callable[[str], Awaitable[object]]
 Handle = Callable[[str | bytes], None]
@@ -31,44 +29,63 @@ def job() -> str:
     return f"{time.monotonic_ns():0{TIME_DIGITS}}{os.urandom((JOB_BYTES - TIME_DIGITS) // 2).hex()}"
 
 
-class FalconQ:
-    """All lanes share one client."""
+@dataclass
+class Note:
+    text: str
 
-    def __init__(self) -> None:
+
+class FalconQ:
+    """It uses typed queues and `Handlers`, as the README does. All lanes share one client."""
+
+    def __init__(self, address: str) -> None:
         from falconq_cluster.client import AsyncClient
 
-        self._client, self._queues = AsyncClient(ADDRESS), set()
+        self._client = AsyncClient(address)
 
-    async def _declare(self, queue: str) -> None:
-        if queue not in self._queues:
-            await self._client.put_topic(queue, {"workQueue": True} | (REAL_SETTINGS if queue == REAL else {}))
-            self._queues.add(queue)
+    async def _queue(self, name: str) -> Any:
+        from falconq_cluster.client import Queue
 
-    async def publisher(self, queue: str, _lane: int) -> Publish:
-        await self._declare(queue)
-        if queue == REAL:
-            return lambda text: self._client.publish(queue, text, partition_key=str(random.randrange(KEY_COUNT)))
-        return partial(self._client.publish, queue)
+        if name == REAL:
+            await self._client.put_topic(name, REAL_SETTINGS)
+            return Queue(name, Note, partition_key=lambda _: str(random.randrange(KEY_COUNT)))
+        return Queue(name, Note, int if name == RESULTS else None)
 
-    async def publish_batch(self, queue: str, jobs: list[str]) -> None:
-        await self._declare(queue)
-        await self._client.publish_batch(queue, jobs)
+    async def publisher(self, name: str, _lane: int) -> Publish:
+        queue = await self._queue(name)
+        return lambda text: queue.publish(self._client, Note(text))
 
-    async def worker(self, queue: str, handle: Handle) -> tuple[Awaitable[object], Callable[[], object]]:
-        await self._declare(queue)
-        worker = self._client.worker(queue, "workers")
+    async def caller(self, name: str) -> Publish:
+        queue = await self._queue(name)
 
-        @worker.handler
-        async def handler(job: Any) -> None:
-            handle(job.message)
+        async def call(text: str) -> object:
+            published = await queue.publish(self._client, Note(text))
+            return (await queue.wait(self._client, published.id)).result
 
+        return call
+
+    async def publish_batch(self, name: str, jobs: list[str]) -> None:
+        await (await self._queue(name)).publish_batch(self._client, list(map(Note, jobs)))
+
+    async def worker(self, name: str, handle: Handle) -> tuple[Awaitable[object], Callable[[], object]]:
+        from falconq_cluster.client import Handlers
+
+        handlers = Handlers()
+
+        @handlers.on(await self._queue(name))
+        async def handler(job: Any) -> int | None:
+            if name == RESULTS:
+                return len(job.message.text)
+            return handle(job.message.text)
+
+        [worker] = handlers.workers(self._client)
         return worker.run(), worker.stop
 
 
 class PGQueuer:
     """Each lane has a connection, because a connection runs one query at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, address: str) -> None:
+        self._address = address
         self._connections: dict[int, Any] = {}
 
     async def _driver(self, lane: int) -> Any:
@@ -76,7 +93,7 @@ class PGQueuer:
         from pgqueuer import AsyncpgDriver
 
         if lane not in self._connections:
-            self._connections[lane] = await asyncpg.connect(ADDRESS)
+            self._connections[lane] = await asyncpg.connect(self._address)
         return AsyncpgDriver(self._connections[lane])
 
     async def publisher(self, queue: str, lane: int) -> Publish:
@@ -109,10 +126,10 @@ class PGQueuer:
 class Commands:
     """Each method is a command."""
 
-    def __init__(self) -> None:
-        self._library = {"falconq": FalconQ, "pgqueuer": PGQueuer}[KIND]()
+    def __init__(self, library: Any) -> None:
+        self._library, self._loop = library, asyncio.get_running_loop()
         self._delays_ms: list[float] = []
-        self._wanted, self._has_all = 0, asyncio.Event()
+        self._wanted, self._has_all = math.inf, asyncio.Event()
 
     async def publish(self, queue: str, lanes: int, seconds: float) -> dict[str, float]:
         async def lane(publish: Publish) -> int:
@@ -141,15 +158,26 @@ class Commands:
             await asyncio.sleep(due - time.monotonic())
             await publish(job())
 
+    async def call(self, queue: str, pauses_s: list[float]) -> list[float]:
+        call, delays_ms = await self._library.caller(queue), []
+        for pause_s in pauses_s:
+            await asyncio.sleep(pause_s)
+            began = time.monotonic()
+            if not await call(job()):
+                raise ValueError("The job has no result.")
+            delays_ms.append(1000 * (time.monotonic() - began))
+        return delays_ms
+
     async def fill(self, queue: str, count: int) -> None:
         for first in range(0, count, BATCH):
             await self._library.publish_batch(queue, [job() for _ in range(min(BATCH, count - first))])
 
     def _handle(self, text: str | bytes) -> None:
+        """Dramatiq calls this from several threads."""
         self._last_ns = time.monotonic_ns()
         self._delays_ms.append((self._last_ns - int(text[:TIME_DIGITS])) / 1e6)
-        if len(self._delays_ms) == self._wanted:
-            self._has_all.set()
+        if len(self._delays_ms) >= self._wanted:
+            self._loop.call_soon_threadsafe(self._has_all.set)
 
     async def start(self, queue: str) -> None:
         run, self._stop = await self._library.worker(queue, self._handle)
@@ -159,7 +187,7 @@ class Commands:
         self._wanted, self._has_all = count, asyncio.Event()
         if len(self._delays_ms) < count:
             await self._has_all.wait()
-        delays_ms, self._delays_ms = self._delays_ms, []
+        delays_ms, self._delays_ms, self._wanted = self._delays_ms, [], math.inf
         return {"delaysMs": delays_ms, "seconds": (self._last_ns - self._began_ns) / 1e9}
 
     async def stop(self) -> None:
@@ -167,11 +195,18 @@ class Commands:
         await self._running
 
 
-async def main() -> None:
-    commands = Commands()
+async def serve(library: object) -> None:
+    commands = Commands(library)
     while line := await asyncio.to_thread(sys.stdin.readline):
         name, *arguments = json.loads(line)
         print(json.dumps(await getattr(commands, name)(*arguments)), flush=True)
 
 
-uvloop.run(main())
+if __name__ == "__main__":
+    kind, address = sys.argv[1:]
+    if kind == "pgqueuer":
+        import uvloop
+
+        uvloop.run(serve(PGQueuer(address)))
+    else:
+        asyncio.run(serve(FalconQ(address)))

@@ -1,18 +1,21 @@
 """Starts the servers of each job queue, with a publisher and a worker.
 
-Both are the same program, `program.py` or `program.mjs`, whose arguments are its library and the servers' address. It
-reads a command from each line, as a JSON array, answers with a line of JSON, and ends with its input.
+Both are the same program, `program.py`, `program.mjs` or `task_program.py`, whose arguments are its library and the
+servers' address. It reads a command from each line, as a JSON array, answers with a line of JSON, and ends with its
+input.
 
 | command | what it does |
 |---|---|
 | `publish QUEUE LANES SECONDS` | Publishes so many single jobs at a time. It answers with `count` and `seconds`. |
 | `gather QUEUE COUNT` | Python only: publishes so many at once, with 1,024 open files, and answers alike. |
 | `pace QUEUE PAUSES` | Publishes one job after each of these pauses, in seconds. |
+| `call QUEUE PAUSES` | After each pause, publishes a job and gets its result. It answers with the times in ms. |
 | `fill QUEUE COUNT` | Publishes in batches. |
 | `start QUEUE`, `stop` | Starts a worker, or stops it once it has acknowledged its jobs. |
 | `handled COUNT` | Waits for so many further jobs. It answers with their `delaysMs`, and `seconds` since `start`. |
 
-In FalconQ, the queue `real` is fair and keeps outcomes, and its jobs have one of 100 keys.
+In FalconQ, the queue `real` is fair and keeps outcomes, and its jobs have one of 100 keys. In all libraries, the jobs
+of the queue `results` have a result, and `handled` does not count them.
 
 A job begins with the time of its publish, in nanoseconds of the monotonic clock that all processes share.
 """
@@ -32,6 +35,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +114,31 @@ def _typescript_project(stack: ExitStack, revision: str, tree: Path) -> Path:
     return typescript.install(directory, root / TYPESCRIPT_PATH)
 
 
+def has(name: str, needs: str, *, is_there: object) -> bool:
+    if not is_there:
+        print(f"{name} is left out, because it needs {needs}.", file=sys.stderr)
+    return bool(is_there)
+
+
+def start_task_sides(stack: ExitStack, library: str, trees: Mapping[str, Path]) -> dict[str, Side]:
+    """Returns a task library on one node of each tree, and on Redis if that is installed."""
+    sides: dict[str, Side] = {}
+
+    def add(name: str, servers: Servers, address: str, tree: Path) -> None:
+        command = sys.executable, HERE / "task_program.py", library, address
+        sides[name] = Side(name, servers, Program(stack, command, tree), Program(stack, command, tree))
+
+    for name, tree in trees.items():
+        node = stack.enter_context(running(partial(FalconQ, tree=tree, node_count=1)))
+        add(name_of(name, 1), node, node.urls, tree)
+    package = "taskiq-redis" if library == "taskiq" else "redis"
+    has_redis = shutil.which(SyncingRedis.program) and find_spec(package.replace("-", "_"))
+    if has(f"{library} on Redis", f"redis-server and the package {package}", is_there=has_redis):
+        redis = stack.enter_context(running(SyncingRedis))
+        add(f"Redis {redis.release()}", redis, redis.url, ROOT)
+    return sides
+
+
 def start_sides(stack: ExitStack, trees: Mapping[str, Path]) -> dict[str, Side]:
     """Returns the sides that are installed, and says what the others need."""
     sides: dict[str, Side] = {}
@@ -121,11 +150,6 @@ def start_sides(stack: ExitStack, trees: Mapping[str, Path]) -> dict[str, Side]:
     def add(name: str, servers: Servers, *command: str | Path, tree: Path = ROOT, detail: str = "") -> None:
         publisher, worker = Program(stack, command, tree), Program(stack, command, tree)
         sides[name] = Side(name + detail, servers, publisher, worker, is_node_js=command[0] == "node")
-
-    def has(name: str, needs: str, *, is_there: object) -> bool:
-        if not is_there:
-            print(f"{name} is left out, because it needs {needs}.", file=sys.stderr)
-        return bool(is_there)
 
     for name, tree in trees.items():
         for count in (1, 3):

@@ -1,10 +1,12 @@
-"""The benchmark of job queues can run each of its works with the Python client."""
+"""The benchmark of job queues can run each of its works with the Python client, and those of the task libraries."""
 
 from __future__ import annotations
 
 import sys
 from contextlib import ExitStack
 from functools import partial
+
+import pytest
 
 from bench import queues
 from bench.compare import running
@@ -21,6 +23,14 @@ def test_each_work_moves_its_jobs_through_a_real_node():
     assert all(each["rate"] > 0 and each["cost"] > 0 and each["load_cost"] > 0 for each in figures.values())
     assert len(figures[queues.IDLE]["delays_ms"]) == 5
     assert min(figures[queues.IDLE]["delays_ms"]) > 0
+    assert len(figures[queues.RESULT]["delays_ms"]) == 5
+
+
+@pytest.mark.parametrize("title", [*queues.TASK_BACKLOGS, queues.CHORD])
+def test_each_task_library_runs_its_tasks_through_a_real_node(title):
+    results = queues.measure_tasks({"ours": ROOT}, 1, 0.02, title)
+    assert "ours, 1 node" in results
+    assert all(works[title][0]["rate"] > 0 and works[title][0]["cost"] > 0 for works in results.values())
 
 
 def test_each_start_ends_with_a_node_that_is_ready():
