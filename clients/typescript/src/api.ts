@@ -952,6 +952,12 @@ export interface components {
             question?: string | null;
             /** @description The `uniqueKey` of its publish. */
             uniqueKey?: string | null;
+            /** @description How long its outcome is kept, unless it is `dead`. */
+            keepOutcomeMs?: number | null;
+            /** @description The job of which this kept one is a step. */
+            forwardedBy?: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description The first job of that step's flow. */
+            firstJob?: components["schemas"]["JobAddressAnswer"] | null;
             /**
              * Format: date-time
              * @description When it was `acked`.

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.machine.delivery.taken import TakenBits
 from falconq_cluster.machine.format import keys
+from falconq_cluster.machine.format.job_rows import PAGE_BITS, FactsRow, JobsRow
 from falconq_cluster.machine.format.keys import RecordBatch
 from falconq_cluster.machine.format.records import BATCH_HEADER_BYTES, iter_records, read_batch_header, skip_records
 from falconq_cluster.machine.format.rows import InFlightRow, decode_row
@@ -58,6 +59,8 @@ class ListedJob(msgspec.Struct, frozen=True, gc=False):
     facts: JobFacts = JobFacts()
     """The stored facts of a kept job. Only the list of jobs that have succeeded fills them all in."""
     has_message: bool = True
+    keep_ms: int = 0
+    """This is 0 if the outcome is not kept."""
 
 
 class _Batch:
@@ -104,6 +107,7 @@ class JobListScan:
         self._status, self._wanted = status, wanted
         self._key = None if wanted.key is None else wanted.key.encode()
         self._cost = 0
+        self._kept_pages: dict[tuple[int, int], tuple[JobsRow, FactsRow]] = {}
         self.jobs: list[ListedJob] = []
         self.scanned_count = self.size_bytes = 0
 
@@ -136,7 +140,7 @@ class JobListScan:
             if self._wanted.key in (None, message.key):
                 self._cost += BATCH_COST if self._topic.has_flow_jobs else 0
                 state = self._views.of_delayed(self._topic, self._consumer.name, view)
-                self._add(ListedJob(message, state, JobFacts(state.awaiting_since_ms)))
+                self._add(self._listed(message, state))
             first, _, second = message.id.partition(".")
             yield int(first), int(second) + 1
 
@@ -181,9 +185,32 @@ class JobListScan:
         self._cost += 2
         if self._key is None or (self._key in record and next(iter_records(record)).key == self._wanted.key):
             message = batch.message(*position, record)
-            self._add(
-                ListedJob(message, self._undelivered_state(message) if state is None else replace(state, id=message.id))
+            state = self._undelivered_state(message) if state is None else replace(state, id=message.id)
+            self._add(self._listed(message, state))
+
+    def _listed(self, message: DeliveredMessage, state: JobState) -> ListedJob:
+        """Returns the job, with its keep time and its flow if its outcome is kept."""
+        facts = JobFacts(state.awaiting_since_ms)
+        if not self._topic.outcomes.message_count:
+            return ListedJob(message, state, facts)
+        log_index, number = map(int, message.id.split("."))
+        jobs, row = self._kept_page((log_index, number >> PAGE_BITS))
+        if (run := jobs.job(number)) is None:
+            return ListedJob(message, state, facts)
+        flow = row.flow_of(number)
+        facts = replace(facts, forwarded_by=row.source_of(number), first=None if flow is None else flow.first)
+        return ListedJob(message, state, facts, keep_ms=run.keep_ms)
+
+    def _kept_page(self, page: tuple[int, int]) -> tuple[JobsRow, FactsRow]:
+        if page not in self._kept_pages:
+            self._cost += 2 * BATCH_COST + JOB_COST
+            jobs = self._reader.get(keys.job_key(keys.JOBS, self._topic.number, *page))
+            facts = self._reader.get(keys.job_key(keys.JOB_FACTS, self._topic.number, *page))
+            self._kept_pages[page] = (
+                JobsRow() if jobs is None else decode_row(jobs, JobsRow),
+                FactsRow() if facts is None else decode_row(facts, FactsRow),
             )
+        return self._kept_pages[page]
 
     def _add(self, job: ListedJob) -> None:
         self.jobs.append(job)

@@ -85,4 +85,4 @@ class SucceededJobsStep(JobListScan):
         at, facts = job.last_position, job.facts
         message = stored or DeliveredMessage(job.together.id, b"null", at.level, -1, at.partition, 0, None, facts.key)
         if self._wanted.key in (None, message.key):
-            self._add(ListedJob(message, job.together, facts, has_message=stored is not None))
+            self._add(ListedJob(message, job.together, facts, stored is not None, job.keep_ms))

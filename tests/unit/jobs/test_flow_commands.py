@@ -126,3 +126,20 @@ def test_an_export_looks_up_only_the_jobs_that_do_not_wait(url, client, tmp_path
     lines = (tmp_path / "t/messages.jsonl").read_text().splitlines()
     assert [json.loads(each)["message"] for each in lines] == list(range(1, 1200))
     assert sum("/messages/" in each for each in targets) == 2
+
+
+def test_an_export_takes_the_keep_times_from_a_list_of_jobs(url, client, tmp_path, monkeypatch):
+    client.put_consumer("t", "c")
+    client.publish("t", "unkept")
+    client.publish("t", "kept", keep_outcome_ms=HOUR_MS)
+    client.publish("t", "later", keep_outcome_ms=2 * HOUR_MS, delay_ms=HOUR_MS)
+    targets, ask_node = [], Client.ask
+    monkeypatch.setattr(Client, "ask", lambda self, call: targets.append(call.target) or ask_node(self, call))
+    done = CliRunner().invoke(app, ["topic", "export", "t", str(tmp_path / "t"), "--url", url])
+    assert done.exit_code == 0, done.output
+    lines = [
+        line for name in ("messages", "delayed") for line in (tmp_path / f"t/{name}.jsonl").read_text().splitlines()
+    ]
+    found = {each["message"]: each.get("keepOutcomeMs") for each in map(json.loads, lines)}
+    assert found == {"unkept": None, "kept": HOUR_MS, "later": 2 * HOUR_MS}
+    assert not any("/messages/" in each for each in targets)

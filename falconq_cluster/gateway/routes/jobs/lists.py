@@ -9,6 +9,7 @@ from typing import Annotated, Literal, cast, get_args
 import msgspec
 from msgspec.structs import replace
 
+from falconq_cluster.auth.caller import Caller
 from falconq_cluster.auth.roles import Role
 from falconq_cluster.broker.api.dead_letters import DeadLetter, DeadLetterPage
 from falconq_cluster.broker.api.job_lists import SELECTION_MAX, JobPage, JobsRequest
@@ -35,7 +36,14 @@ from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.page_tokens import read_token, token_of
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.rendering.flows import FlowSummaryAnswer, flow_fields
-from falconq_cluster.gateway.rendering.jobs import ShownAwaits, ShownQuestion, duration_ms, shown_time
+from falconq_cluster.gateway.rendering.jobs import (
+    JobAddressAnswer,
+    ShownAwaits,
+    ShownQuestion,
+    duration_ms,
+    shown_address,
+    shown_time,
+)
 from falconq_cluster.gateway.rendering.shapes import Headers
 from falconq_cluster.gateway.rendering.workers import RunningJobAnswer, WorkerAnswer, shown_running_job, shown_worker
 from falconq_cluster.gateway.routes.base import READ, Routes, next_page
@@ -105,6 +113,9 @@ class ListedJobAnswer(msgspec.Struct, frozen=True, kw_only=True, rename="camel")
     awaits: ShownAwaits = None
     question: ShownQuestion = None
     unique_key: Annotated[str | None, describe("The `uniqueKey` of its publish.")] = None
+    keep_outcome_ms: Annotated[int | None, describe("How long its outcome is kept, unless it is `dead`.")] = None
+    forwarded_by: Annotated[JobAddressAnswer | None, describe("The job of which this kept one is a step.")] = None
+    first_job: Annotated[JobAddressAnswer | None, describe("The first job of that step's flow.")] = None
     ended_at: Annotated[str | None, describe("When it was `acked`.", format="date-time")] = None
     duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")] = None
     cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")] = False
@@ -263,7 +274,7 @@ class JobRoutes(Routes):
             end = end or self._service.list_end()
             page = await self._service.jobs.page(replace(asked, end=end))
             following = None if page.following is None else token_of("_".join(map(str, page.following)), end)
-            jobs = [self._shown(asked, page, each) for each in page.jobs]
+            jobs = [self._shown(request.caller, asked, page, each) for each in page.jobs]
             if query.choice(FLOWS) != "true":
                 return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
         for at, each in enumerate(page.jobs):  # A count may wait for its turn, so it must not hold up other reads.
@@ -288,22 +299,25 @@ class JobRoutes(Routes):
             shown = JobPageAnswer(jobs, page_token(page, end), page.scanned_count)
             return _page_response(request, limit, shown, page.index)
 
-    def _shown(self, asked: JobsRequest, page: JobPage, job: ListedJob) -> ListedJobAnswer:
-        message, state = job.message, job.state
+    def _shown(self, caller: Caller, asked: JobsRequest, page: JobPage, job: ListedJob) -> ListedJobAnswer:
+        message, state, facts = job.message, job.state, job.facts
         worker = state.worker or self._service.workers.of_nonce(asked.topic, asked.consumer, state.nonce)
         return ListedJobAnswer(
             id=message.id,
-            job_id=job.facts.job_id or job_id_of(message.id, message.headers),
+            job_id=facts.job_id or job_id_of(message.id, message.headers),
             status=asked.status,
             partition_key=message.key,
             priority=page.levels[message.level],
-            published_at=shown_time(job.facts.published_ms or message.timestamp_ms),
+            published_at=shown_time(facts.published_ms or message.timestamp_ms),
             tries=state.tries,
             error=state.error or state.earlier_error or None,
             reason=state.reason or None,
             awaits=state.awaits,
             question=state.question,
-            unique_key=read_headers(message.headers).get(UNIQUE_KEY, job.facts.unique_key),
+            unique_key=read_headers(message.headers).get(UNIQUE_KEY, facts.unique_key),
+            keep_outcome_ms=job.keep_ms or None,
+            forwarded_by=None if facts.forwarded_by is None else shown_address(caller, *facts.forwarded_by),
+            first_job=None if facts.first is None else shown_address(caller, facts.first.topic, facts.first.id),
             next_try_at=shown_time(state.due_ms),
             started_at=shown_time(state.started_ms),
             running_ms=state.running_ms,
