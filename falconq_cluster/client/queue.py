@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, Ty
 
 from msgspec.structs import replace
 
+from falconq_cluster.client import outbox_rows
 from falconq_cluster.client.answers import KeyLimit, Published
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls import messages as of_messages
@@ -339,15 +340,11 @@ class Queue(Generic[Body, Result]):
         self, message: Body, *, schema: str | None = "falconq", **options: Unpack[MessageOptions]
     ) -> Insert:
         """Returns the SQLAlchemy statement that adds the message to the outbox, as `outbox.insert` does."""
-        from falconq_cluster import outbox  # noqa: PLC0415 (it imports the client)
-
-        return outbox.insert(self.name, self._new(message, options), schema=schema)
+        return outbox_rows.insert(self.name, self._new(message, options), schema=schema)
 
     def outbox_row(self, message: Body, **options: Unpack[MessageOptions]) -> tuple[str, str]:
         """Like `outbox_insert`, but returns the columns `topic` and `body` for any cursor, as `outbox.row` does."""
-        from falconq_cluster import outbox  # noqa: PLC0415
-
-        return outbox.row(self.name, self._new(message, options))
+        return outbox_rows.row(self.name, self._new(message, options))
 
     def outbox_cancel(
         self, unique_key: Key, *, partition_key: Key | None = None, schema: str | None = "falconq"
@@ -356,9 +353,7 @@ class Queue(Generic[Body, Result]):
 
         The relay first publishes the key's earlier rows, and ignores an unknown flow. Its token needs the role `track`.
         """
-        from falconq_cluster.outbox.statement import insert_row  # noqa: PLC0415 (SQLAlchemy is optional)
-
-        return insert_row(schema, *self.outbox_cancel_row(unique_key, partition_key=partition_key))
+        return outbox_rows.statement(schema, *self.outbox_cancel_row(unique_key, partition_key=partition_key))
 
     def outbox_cancel_row(self, unique_key: Key, *, partition_key: Key | None = None) -> tuple[str, str]:
         """Like `outbox_cancel`, but returns the columns `topic` and `body` for any cursor."""

@@ -6,18 +6,9 @@ application's side. It opens no connection, and so needs no driver.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Unpack
-
-from falconq_cluster.client.calls.messages import Beside, encode_message, in_trace, new_message
-from falconq_cluster.client.tracing import trace_headers
-
-if TYPE_CHECKING:
-    from sqlalchemy import Insert
+from falconq_cluster.client.outbox_rows import SCHEMA, TABLE, insert, row
 
 __all__ = ("CREATE_SCHEMA", "CREATE_TABLE", "INSERT", "insert", "row")
-
-SCHEMA = "falconq"
-TABLE = "falconq_outbox"
 
 # Applications have created this table in their own migrations, so every later relay must work with it as it is.
 _COLUMNS = """(
@@ -43,22 +34,3 @@ CREATE_TABLE = _create_table(TABLE)
 
 INSERT = "INSERT INTO falconq_outbox (topic, body) VALUES (%s, %s)"
 """The statement that adds a message to the table of `CREATE_TABLE`. `row` returns its parameters."""
-
-
-def insert(topic: str, message: Any, *, schema: str | None = SCHEMA, **options: Unpack[Beside]) -> Insert:
-    """Returns the SQLAlchemy statement that adds a message, with the options of `Client.publish`.
-
-    A session that executes it flushes its pending changes first, even if its `autoflush` is off. `schema` is that of
-    the table, and None stands for the `search_path`. Raises: TypeError or ValueError if JSON can't hold the message.
-    """
-    from falconq_cluster.outbox.statement import insert_row  # noqa: PLC0415 (SQLAlchemy is optional)
-
-    return insert_row(schema, *row(topic, message, **options))
-
-
-def row(topic: str, message: Any, **options: Unpack[Beside]) -> tuple[str, str]:
-    """Returns the columns `topic` and `body` for a message, with the options of `Client.publish`.
-
-    The message continues the current trace. Raises: TypeError or ValueError if JSON can't hold the message.
-    """
-    return topic, encode_message(in_trace(new_message(message, **options), trace_headers())).decode()

@@ -82,12 +82,8 @@ IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "outbox", "testing
 """These packages run in a user's program."""
 IN_NODES = ("storage", "machine", "raft", "broker", "shards", "auth", "gateway", "sqs", "node", "assembly", "app")
 """These run in a node. All other parts are either commands, or helpers that both sides use."""
-LOADED_ON_USE = {
-    ("client/declaring", "declarations/applying"),
-    ("client/queue", "outbox"),
-    ("client/queue", "outbox/statement"),
-}
-"""`Client.apply` validates with a node's own code, and a `Queue` makes outbox rows. Both are loaded on use."""
+LOADED_ON_USE = {("client/declaring", "declarations/applying")}
+"""`Client.apply` validates with a node's own code, which it loads on use."""
 ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
     "aiohttp": ("gateway",),
@@ -104,7 +100,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "uvloop": ("app", "cli/bench/load"),
     "yaml": ("declarations/yaml_documents",),
     "psycopg": ("outbox/address", "outbox/table"),
-    "sqlalchemy": ("outbox/__init__", "outbox/statement", "client/queue"),
+    "sqlalchemy": ("client/outbox_rows", "client/outbox_statement", "client/queue"),
     "watchfiles": ("supervisor/supervisor",),
     "cronsim": ("broker/schedules/cron",),
     "cryptography": ("cli/certificate_authority", "tls"),

@@ -1,4 +1,4 @@
-"""The statement of `outbox.insert`. Only that function imports this module, so only its callers need SQLAlchemy.
+"""The statement of `outbox.insert`. It is imported on use, so only those who ask for one need SQLAlchemy.
 
 A job must get its id after the transaction has locked the rows that it changes, or the jobs of two transactions can
 have another order than their changes. A session sends its changes late, and its autoflush is no remedy: version 2.0
@@ -12,19 +12,17 @@ from functools import lru_cache
 from sqlalchemy import Column, Insert, MetaData, Table, Text, event
 from sqlalchemy.orm import ORMExecuteState, Session
 
-from falconq_cluster.outbox import TABLE
-
 _FLUSHES = "falconq_flushes"
 
 
-def insert_row(schema: str | None, topic: str, body: str) -> Insert:
-    return _table(schema).insert().values(topic=topic, body=body).execution_options(**{_FLUSHES: True})
+def insert_row(schema: str | None, table: str, topic: str, body: str) -> Insert:
+    return _table(schema, table).insert().values(topic=topic, body=body).execution_options(**{_FLUSHES: True})
 
 
 @lru_cache(maxsize=256)
-def _table(schema: str | None) -> Table:
+def _table(schema: str | None, name: str) -> Table:
     """It has no primary key, because SQLAlchemy would fetch that, and so need the privilege `SELECT`."""
-    return Table(TABLE, MetaData(), Column("topic", Text), Column("body", Text), schema=schema)
+    return Table(name, MetaData(), Column("topic", Text), Column("body", Text), schema=schema)
 
 
 @event.listens_for(Session, "do_orm_execute")
