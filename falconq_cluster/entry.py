@@ -16,7 +16,7 @@ import signal
 import sys
 
 from falconq_cluster import __version__, exit_codes, installation
-from falconq_cluster.config.platform import why_no_node
+from falconq_cluster.node_requirements import why_no_node
 
 COMMAND_GC_THRESHOLD = 100_000
 """A command collects garbage after this many more objects were created than freed."""

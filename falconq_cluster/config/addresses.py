@@ -1,4 +1,4 @@
-"""Parses the names and addresses of nodes. Every error quotes the refused value."""
+"""Parses names and network addresses. Every error quotes the refused value."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ from dataclasses import dataclass
 NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,199}", re.ASCII)
 """Names of topics, consumers and nodes match this pattern."""
 NAME_RULE = "use 1 to 200 of A-Z a-z 0-9 . _ - and do not start with . or -"
-MEMBER_COUNT_MAX = 7
-"""Each acknowledgement waits for a majority, so more members cost speed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,27 +48,6 @@ class Address:
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-
-def parse_peers(text: str) -> dict[str, Address]:
-    """Reads `n1=HOST:PORT,n2=HOST:PORT`. Raises ValueError."""
-    peers: dict[str, Address] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
-        name, equals, address = part.partition("=")
-        if not equals:
-            raise ValueError(f"'{part}' is not NAME=HOST:PORT")
-        name = check_name(name.strip())
-        if name in peers:
-            raise ValueError(f"'{name}' is listed twice")
-        peers[name] = Address.parse(address)
-        if peers[name].port == 0:
-            raise ValueError(f"'{part}' has port 0, which others can't connect to")
-        twin = next((other for other in peers if other != name and peers[other] == peers[name]), None)
-        if twin is not None:
-            raise ValueError(f"'{twin}' and '{name}' have the same address, {peers[name]}: give each member its own")
-    if len(peers) > MEMBER_COUNT_MAX:
-        raise ValueError(f"there are {len(peers)} members, but at most {MEMBER_COUNT_MAX} are supported")
-    return peers
 
 
 def check_name(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Everything in which a node depends on its operating system and processor.
+"""Everything in which a running node depends on its operating system.
 
 Linux is the only system for production. A node also runs on macOS, for development. The client and most commands also
 work on Windows.
@@ -16,20 +16,12 @@ import platform
 import select
 import socket
 import struct
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from importlib.util import find_spec
 from typing import Any
 
-from falconq_cluster.installation import is_client_alone
-
 _IS_LINUX = platform.system() == "Linux"
-_HAS_OFFICIAL_WHEELS = _IS_LINUX and platform.machine() != "aarch64"
-LEVELDB = "plyvel_next" if sys.version_info >= ((3, 13) if _HAS_OFFICIAL_WHEELS else (3, 12)) else "plyvel"
-"""The module that pyproject.toml chooses for this interpreter and machine, because it has a wheel for them."""
-_LEVELDB_PACKAGE = "plyvel-next" if LEVELDB == "plyvel_next" else "plyvel" if _HAS_OFFICIAL_WHEELS else "plyvel-ci"
 
 NOT_FOR_PRODUCTION = (
     None if _IS_LINUX else "only Linux is supported for production; here a power loss may lose acknowledged messages"
@@ -42,26 +34,6 @@ _LAST_DATA_RECEIVED = struct.Struct("52xI")
 """The field `tcpi_last_data_recv` of Linux's `struct tcp_info`."""
 _TCP_OPTIONS = {"TCP_NOTSENT_LOWAT": 25} if _IS_LINUX else {}
 """The numbers of options whose names are missing in builds of Python for old Linux systems, such as conda-forge's."""
-
-
-def is_unix() -> bool:
-    """Returns whether the system has the calls that every node needs, which Windows does not."""
-    return hasattr(os, "statvfs")
-
-
-def why_no_node() -> str | None:
-    """Returns what this machine lacks to run a node or open its data, or None if it lacks nothing."""
-    if not is_unix():
-        return (
-            "a node runs only on Linux and macOS; start one in Docker, WSL or a virtual machine, and set FALCONQ_URL "
-            "to its address to use it from here"
-        )
-    if is_client_alone():
-        return "only the client is installed; a node needs the distribution falconq-cluster"
-    packages = {LEVELDB: _LEVELDB_PACKAGE, "uvloop": "uvloop"}
-    if missing := " ".join(package for module, package in packages.items() if find_spec(module) is None):
-        return f"a node needs packages that are not installed; use Python 3.11 to 3.14, and run: pip install {missing}"
-    return None
 
 
 def sync_data(descriptor: int) -> None:

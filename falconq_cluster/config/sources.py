@@ -18,9 +18,10 @@ from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource
 from pydantic_settings.sources import InitSettingsSource
 
 from falconq_cluster import environment
-from falconq_cluster.config.addresses import Address, check_name, parse_peers
+from falconq_cluster.config.addresses import Address, check_name
 from falconq_cluster.config.hosts import read_hosts, read_origins
 from falconq_cluster.config.jwt import ClaimRule, read_rules
+from falconq_cluster.config.peers import parse_peers
 from falconq_cluster.config.problems import describe_problems
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.text import EncodingError, read_text

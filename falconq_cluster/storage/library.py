@@ -4,7 +4,7 @@ Rules:
 - Both packages have the same API, and read each other's files.
 """
 
-from falconq_cluster.config.platform import LEVELDB
+from falconq_cluster.node_requirements import LEVELDB
 
 if LEVELDB == "plyvel_next":
     import plyvel_next as plyvel

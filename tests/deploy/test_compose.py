@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from falconq_cluster.config.addresses import parse_peers
+from falconq_cluster.config.peers import parse_peers
 from falconq_cluster.declarations.topic_file import read_topic_file
 from tests.cluster.support.clients import Http
 from tests.cluster.support.processes import free_ports

@@ -28,6 +28,7 @@ LAYERS = (
     "times",
     "environment",
     "installation",
+    "node_requirements",
     "units",
     "only_consumer",
     "sockets",

@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.assembly import capacity_from
-from falconq_cluster.config.addresses import Address, parse_peers
+from falconq_cluster.config.addresses import Address
 from falconq_cluster.config.jwt import ClaimRule, read_rules
+from falconq_cluster.config.peers import parse_peers
 from falconq_cluster.config.settings import Settings, load_settings
 from falconq_cluster.errors import ConfigurationError
 from falconq_cluster.machine.commands.capacity import Capacity, limits_within
