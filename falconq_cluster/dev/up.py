@@ -22,8 +22,9 @@ from rich.table import Table
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.config.problems import doubts_of_size
-from falconq_cluster.dev.cluster import POLL_SECONDS, LocalCluster, client_of
+from falconq_cluster.dev.cluster import LocalCluster, client_of
 from falconq_cluster.environment import PREFIX
+from falconq_cluster.local_node import POLL_SECONDS
 
 FINAL_CODES = frozenset({70, 78})
 """After these exit codes (a bug, or an invalid configuration), a restart would fail again."""

@@ -32,6 +32,7 @@ LAYERS = (
     "units",
     "only_consumer",
     "sockets",
+    "local_node",
     "client",
     "clock",
     "stalls",
