@@ -127,6 +127,15 @@ def test_an_earlier_release_is_built_by_its_number_and_an_unknown_one_is_refused
     assert "dist/0.1.0/falconq_cluster-0.1.0-py3-none-any.whl" in make(clone, "dist", "REV=0.1.0").stdout
 
 
+def test_a_release_that_its_own_commit_cannot_list_is_built_by_its_tag(clone: Path) -> None:
+    git(clone, "tag", "v0.1.0", RELEASES["0.1.0"])
+    tool_file = clone / "tools/release.py"
+    tool_file.write_text(tool_file.read_text().replace(f'"0.1.0": "{RELEASES["0.1.0"]}",', ""))
+    assert "0.1.0" not in tool_file.read_text()
+    done = make(clone, "dist", "REV=0.1.0")
+    assert "dist/0.1.0/falconq_cluster-0.1.0-py3-none-any.whl" in done.stdout, done.stderr
+
+
 def test_the_missing_tags_are_created_unless_a_tag_is_at_another_commit(clone: Path) -> None:
     git(clone, "tag", "v0.3.0")
     refused = make(clone, "tags")

@@ -58,6 +58,14 @@ def commit_of(revision: str) -> str:
         raise ReleaseError(f"This clone has no commit {revision}. Check the name, or fetch the history.") from None
 
 
+def revision_of(name: str) -> str:
+    """A commit can't hold its own hash, so in a checkout of a release only the tag leads from its number to it."""
+    if name in RELEASES:
+        return RELEASES[name]
+    is_tagged = f"v{name}" in run("git", "tag", "--list").split()
+    return f"refs/tags/v{name}" if is_tagged else name
+
+
 def version_of(commit: str) -> str:
     source = run("git", "show", f"{commit}:falconq_cluster/__init__.py")
     return re.findall(r'^__version__ = "(.+)"', source, re.MULTILINE)[0]
@@ -65,7 +73,7 @@ def version_of(commit: str) -> str:
 
 def build(revision: str) -> None:
     """Replaces dist/VERSION with the packages of a release's number or of a Git revision, once all are built."""
-    commit = commit_of(RELEASES.get(revision, revision))
+    commit = commit_of(revision_of(revision))
     target = ROOT / "dist" / version_of(commit)
     with TemporaryDirectory() as directory:
         source, tools, built = (Path(directory, name) for name in ("source", "tools", "built"))
