@@ -7,7 +7,21 @@ const program = ts.createProgram([index], { strict: true, module: ts.ModuleKind.
 const checker = program.getTypeChecker();
 const FIRST = ["Queue", "QueueOptions", "Question", "QuestionOptions", "Handlers", "Client", "ClientOptions", "Worker", "WorkerOptions", "RunOptions", "Job", "Delivery"];
 const SCHEMA = /(?:components\["schemas"\]|Schemas)\["(\w+)"\](?!\[)/g;
+const SCHEMA_ARRAY = /components\["schemas"\]\["(\w+)"\]\[\]/g;
 const LINE_CHARS_MAX = 110;
+/** These types have fields in common with another, which is not their base. Only that one explains them. */
+const ALIKE = {
+  ConsumerStateAnswer: "JobInfo",
+  JobStep: "JobInfo",
+  ListedJob: "JobInfo",
+  FlowSummaryAnswer: "FlowProgress",
+  OutboxOptions: "MessageOptions",
+  QueueMessageOptions: "MessageOptions",
+  QueueOptions: "MessageOptions",
+  WorkerAnswer: "ConnectedWorker",
+};
+/** These results show the settings that another type explains. */
+const SETTINGS = { Consumer: "ConsumerSettings", Schedule: "ScheduleOptions", Topic: "TopicSettings" };
 
 const exportsOf = (path) => checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(path)));
 const exported = new Map(exportsOf(index).map((each) => [each.name, each.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(each) : each]));
@@ -30,13 +44,29 @@ function comment(documented) {
 function typeText(node) {
   const text = node.getText().replace(/\/\*\*.*?\*\//gs, "");
   if (/Schemas\["\w+"\]\[|JobFilter\[/.test(text)) return checker.typeToString(checker.getTypeFromTypeNode(node), undefined, ts.TypeFormatFlags.NoTruncation);
-  return oneLine(text).replace(SCHEMA, (_, name) => (named.add(name), name));
+  return oneLine(text).replace(SCHEMA, (_, name) => (named.add(name), name)).replace(SCHEMA_ARRAY, "$1[]");
+}
+
+const propertiesOf = (name) => checker.getDeclaredTypeOfSymbol(exported.get(name)).getProperties();
+const fieldType = (field) => (field.declarations[0].type ? typeText(field.declarations[0].type) : checker.typeToString(checker.getTypeOfSymbol(field)));
+const alternatives = (text) => text.split(" | ").sort().join();
+const JOB_STATUS = alternatives(typeText(exported.get("JobStatus").declarations[0].type));
+
+/** Returns the text of a type's fields. Those that another section explains are only named. */
+function fields(name, properties) {
+  const other = ALIKE[name] ?? SETTINGS[name];
+  const isExplained = (field) => {
+    const twin = other && propertiesOf(other).find((each) => each.name === field.name);
+    // A setting whose type has its own section keeps its row, which names that section.
+    return twin && (name in SETTINGS ? !named.has(fieldType(field).split(" ")[0]) : comment(field) && comment(field) === comment(twin));
+  };
+  const shared = properties.filter(isExplained).map((each) => `\`${each.name}\``);
+  return [shared.length ? `These fields mean the same as in ${link(other)}: ${shared.join(", ")}.` : "", table(properties.filter((each) => !isExplained(each)))];
 }
 
 function table(properties) {
   const rows = properties.map((each) => {
-    const [node] = each.declarations;
-    const type = node.type ? typeText(node.type) : checker.typeToString(checker.getTypeOfSymbol(each));
+    const type = alternatives(fieldType(each)) === JOB_STATUS ? "JobStatus" : fieldType(each);
     const name = each.name + (each.flags & ts.SymbolFlags.Optional ? "?" : "");
     return `| \`${name}\` | \`${type.replaceAll(" | ", " or ")}\` | ${oneLine(comment(each)).replaceAll("|", "\\|")} |`;
   });
@@ -65,6 +95,8 @@ function callable(name, nodes) {
 function section(name, symbol, type) {
   const [node] = symbol.declarations;
   const parts = [`## ${name}`, comment(symbol)];
+  if (ts.isFunctionDeclaration(node)) return [`## ${name}`, ...callable(name, symbol.declarations)];
+  if (ts.isVariableDeclaration(node)) return parts;
   const isObject = type.flags & (ts.TypeFlags.Object | ts.TypeFlags.Intersection) && !type.getCallSignatures().length;
   if (!isObject || (ts.isTypeAliasDeclaration(node) && node.typeParameters)) {
     const generics = node.typeParameters ? `<${node.typeParameters.map((each) => each.getText()).join(", ")}>` : "";
@@ -78,7 +110,7 @@ function section(name, symbol, type) {
   const constructors = ts.isClassDeclaration(node) ? node.members.filter(ts.isConstructorDeclaration) : [];
   if (constructors.length && (["Client", "Queue", "Question", "Handlers"].includes(name) || node.getSourceFile().fileName.endsWith("outcomes.ts")))
     parts.push(...callable(`new ${name}`, constructors));
-  parts.push(table(own.filter((each) => !(each.flags & ts.SymbolFlags.Method))));
+  parts.push(...fields(name, own.filter((each) => !(each.flags & ts.SymbolFlags.Method))));
   for (const method of own.filter((each) => each.flags & ts.SymbolFlags.Method))
     parts.push(`### ${name}.${method.name}`, ...callable(method.name, method.declarations));
   return parts;
