@@ -1,6 +1,6 @@
 """Drains several queues, whose handlers may publish to each other. `rounds.ts` in TypeScript has the same rules.
 
-- Each round lists the topics, and drains only the queues that store a job.
+- Each round lists the queues by their names, and drains only those that store a job.
 - The drain ends after a round without a delivery. Postponed jobs could return for ever, so it also ends after
   `STALE_ROUNDS_MAX` rounds in a row in which no job was new or has succeeded.
 - If there is no job at all, it visits the queues that the list lacks. That shows a wrong token or a missing topic.
@@ -19,7 +19,8 @@ from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leases import Source
 
 STALE_ROUNDS_MAX = 2
-PAGE_COUNT = 1000
+NAMES_MAX = 32
+"""So many of the longest names fit into a request line."""
 
 
 class _RecordingHost(Host[Engine]):
@@ -52,11 +53,10 @@ async def drain_in_rounds(workers: Sequence[BaseWorker[Any]]) -> int:
 
 
 async def _job_counts(workers: Sequence[BaseWorker[Any]]) -> dict[str, int]:
-    """Returns how many messages each topic stores."""
-    plan, counts, after = workers[0]._plan, dict[str, int](), None  # noqa: SLF001
-    while True:
-        page = await plan.ask(topics.topics(after=after, count=PAGE_COUNT, fresh=True), plan.timeout_s)
+    """Returns how many messages each worker's topic stores, unless it is missing or the token may not see it."""
+    plan, counts = workers[0]._plan, dict[str, int]()  # noqa: SLF001
+    for first in range(0, len(workers), NAMES_MAX):
+        names = [each.topic for each in workers[first : first + NAMES_MAX]]
+        page = await plan.ask(topics.topics(names=names, count=NAMES_MAX, fresh=True), plan.timeout_s)
         counts.update((each.name, each.stored_count + each.delayed_count) for each in page)
-        if len(page) < PAGE_COUNT:
-            return counts
-        after = page[-1].name
+    return counts

@@ -18,7 +18,7 @@ from falconq_cluster.gateway.relay.sending import POSITION, Sending, Variant, mo
 from falconq_cluster.gateway.rendering.answers import encode
 from falconq_cluster.gateway.routes.base import next_page
 from falconq_cluster.gateway.routes.basic import TopicNamesAnswer
-from falconq_cluster.gateway.routes.topics import LIST, MAX
+from falconq_cluster.gateway.routes.topics import LIST, MAX, NAMES, listed_names
 from falconq_cluster.machine.commands.directory import Shard
 from falconq_cluster.machine.operations.homes import WRONG_SHARD
 from falconq_cluster.machine.state.sqs_queues import topic_of
@@ -41,7 +41,7 @@ class _Named(msgspec.Struct):
 
 
 class Lists:
-    """Requests a list from every shard, and merges the responses by name."""
+    """Requests a list from every shard that may add to it, and merges the responses by name."""
 
     def __init__(self, local: LocalShard, peers: Peers, sending: Sending, work: WorkBudget) -> None:
         self._local = local
@@ -55,7 +55,12 @@ class Lists:
         Raises: wrong_shard if topics moved meanwhile and may be missing from the list, and other FalconQErrors.
         """
         position, start = self._local.position, request.query + "&" if request.query else ""
-        budget = self._peers.responses
+        budget, shards = self._peers.responses, self._peers.serving()
+        names = listed_names(request) if request.operation is LIST else None
+        if names is not None:
+            directory = self._local.directory
+            homes = {directory.shards[directory.shard_of(name)] for name in names}
+            shards = [each for each in shards if each in homes]
 
         async def list_of(shard: Shard) -> Response:
             part = Variant(request, query=f"{start}{SHARD.name}={shard.name}")
@@ -66,7 +71,7 @@ class Lists:
             return response
 
         with ExitStack() as held:
-            results = await asyncio.gather(*map(list_of, self._peers.serving()), return_exceptions=True)
+            results = await asyncio.gather(*map(list_of, shards), return_exceptions=True)
         responses = []
         for result in results:
             if isinstance(result, BaseException):
@@ -74,8 +79,10 @@ class Lists:
             if result.status != HTTPStatus.OK:
                 return result
             responses.append(result)
-        if any(moved_position_of(response, self._local) > position for response in responses):
-            latest = max((each.position for each in responses if isinstance(each, Relayed)), default=0)
+        latest = max((each.position for each in responses if isinstance(each, Relayed)), default=0)
+        # A newer directory may give one of the names a home that was not asked.
+        may_lack_a_home = names is not None and max(latest, self._local.position) > position
+        if may_lack_a_home or any(moved_position_of(response, self._local) > position for response in responses):
             raise _changed(latest)
         bodies = [response.body for response in responses]
         return _merged_page(request, bodies) if request.operation is LIST else _merged_names(bodies)
@@ -127,5 +134,5 @@ def _merged_page(request: Request, bodies: list[bytes]) -> Response:
     names = sorted(topics)[:limit]
     if len(topics) <= limit and all(page.next is None for page in pages):
         return Response(encode(_Page([topics[name] for name in names], None)))
-    link = next_page(request, limit, names[-1])
+    link = next_page(request, limit, names[-1], NAMES)
     return Response(encode(_Page([topics[name] for name in names], names[-1])), headers=link)

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Annotated
 
@@ -30,6 +31,7 @@ from falconq_cluster.gateway.declarations import (
     HttpReply,
     Name,
     Scope,
+    Text,
     describe,
     page_size,
 )
@@ -37,7 +39,7 @@ from falconq_cluster.gateway.http.access import forbidden
 from falconq_cluster.gateway.http.moves import check_may_move
 from falconq_cluster.gateway.http.routing import Request, Route
 from falconq_cluster.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
-from falconq_cluster.gateway.parsing.fields import check_content_type
+from falconq_cluster.gateway.parsing.fields import check_content_type, read_name
 from falconq_cluster.gateway.parsing.topic_settings import (
     OF_WORK_QUEUE,
     SETTINGS_SCHEMA,
@@ -154,6 +156,9 @@ class TopicPurgedAnswer(msgspec.Struct, frozen=True):
 
 MAX = page_size("topics", most=1000, default=100)
 AFTER = Name(name="after", text="Last name on the previous page.")
+NAMES = Text(
+    name="names", text="Only the topics with these names, separated by commas. Only their shards need to be up."
+)
 SETTINGS_EXAMPLE = {"partitions": 4, "levels": ["low", "normal", "high"]}
 PROBLEMS_OF_CHANGES = ("precondition_failed", "other_shard", *PROBLEMS_OF_WRITES)
 
@@ -164,7 +169,7 @@ LIST = HttpOperation(
     tag="Topics",
     role=Role.ANY,
     has_large_responses=True,
-    parameters=(MAX, AFTER, CONSISTENCY),
+    parameters=(MAX, AFTER, NAMES, CONSISTENCY),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=TopicPageAnswer, headers=("Link",)),),
     problems=PROBLEMS_OF_READS,
@@ -272,13 +277,16 @@ class TopicRoutes(Routes):
         query = request.parameters
         limit = query.number_or_default(MAX)
         after = query.name(AFTER)
+        sees: Callable[[str], bool] = request.caller.sees
+        if (names := listed_names(request)) is not None:
+            sees = frozenset(filter(sees, names)).__contains__
         async with self._large_read(request, limit):
             # One extra topic shows whether there is a next page.
-            found = self._service.topics_after(after or "", limit + 1, request.caller.sees)
+            found = self._service.topics_after(after or "", limit + 1, sees)
             page = found[:limit]
             following = page[-1].topic if len(found) > limit else None
             body = encode(TopicPageAnswer([shown_topic(topic) for topic in page], following))
-        return Response(body, headers=next_page(request, limit, following))
+        return Response(body, headers=next_page(request, limit, following, NAMES))
 
     async def topic(self, request: Request) -> Response:
         """Reads, creates, updates or deletes one topic, by method."""
@@ -384,6 +392,12 @@ class TopicRoutes(Routes):
         await self._wait_min_index(request)
         index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=request.deadline_ms)
         return Response(encode(TopicDeletedAnswer(DELETED, topic)), index=index)
+
+
+def listed_names(request: Request) -> list[str] | None:
+    """Returns the names to which a list of topics is limited, or None for all topics. Raises: bad_request."""
+    text = request.parameters.text(NAMES)
+    return None if text is None else [read_name(each, NAMES.name) for each in text.split(",")]
 
 
 def _shown(topic: TopicInfo, warnings: list[str] | None = None) -> Response:

@@ -130,7 +130,10 @@ const cases = {
     const paths = [];
     subscribe("undici:client:sendHeaders", ({ request }) => paths.push(request.path));
     assert.equal(await handlers.drain(client), 1);
-    assert.deepEqual(paths.filter((path) => /empty|missing/.test(path)), []);
+    assert.deepEqual(paths.filter((path) => /topics\/(empty|missing)/.test(path)), []);
+    const lists = paths.filter((path) => path.startsWith("/v1/topics?"));
+    const names = lists.map((path) => new URL(path, url).searchParams.get("names"));
+    assert.deepEqual(names, ["empty,missing,texts", "empty,missing,texts"]);
   },
 
   async a_token_with_one_role_creates_the_work_queue() {

@@ -11,7 +11,8 @@ import pytest_asyncio
 from celery import Celery
 from kombu import pools
 
-from falconq_cluster.client import AsyncClient, Client, Spread
+from falconq_cluster.client import AsyncClient, Client, Handlers, Spread
+from falconq_cluster.client import Queue as TypedQueue
 from falconq_cluster.client.workers.leases import Source, lease_of
 from falconq_cluster.tasks.leases import LeaseKeeper
 from tests.cluster.support.clients import Http
@@ -165,3 +166,17 @@ async def test_celery_workers_start_and_run_tasks_while_their_events_commands_an
             await run(queue, f"{queue} is back")
         await until("both workers take commands", both_reply)
     assert "Trying to re-establish" not in (tmp_path / "celery.out").read_text()
+
+
+async def test_a_drain_needs_only_the_shards_of_its_queues(cluster, client):
+    await cluster.place(near="shard-0", nearer="shard-1", far="shard-2")
+    handlers = Handlers()
+    for name in ("near", "nearer"):
+        handlers.on(queue := TypedQueue(name, int))(print)
+        await queue.publish(client, 1)
+    await client.publish("far", 1)
+    cluster["shard-2"].kill_all()
+    assert await handlers.drain(client) == 2
+    page = await cluster.call(cluster.node("shard-1"), "GET", "/v1/topics?names=near,nearer&max=1")
+    assert page.headers["Link"] == '</v1/topics?names=near%2Cnearer&max=1&after=near>; rel="next"'
+    assert (await cluster.call(cluster.node("shard-1"), "GET", "/v1/topics?names=near,far")).status == 503

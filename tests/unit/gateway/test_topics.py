@@ -114,7 +114,9 @@ async def test_the_list_comes_in_pages(rig: Rig) -> None:
     assert headers["Link"] == '</v1/topics?max=2&after=b>; rel="next"'
     status, shown, headers = await ask(rig, "GET", "/v1/topics?max=2&after=b")
     assert (shown["topics"], shown["next"], "Link" in headers) == ([SHOWN], None, False)
-    for query in ("max=0", "max=1001", "after=-", "page=2"):
+    _, shown, _ = await ask(rig, "GET", "/v1/topics?names=orders,missing,a")
+    assert [topic["topic"] for topic in shown["topics"]] == ["a", "orders"]
+    for query in ("max=0", "max=1001", "after=-", "page=2", "names=", "names=a,-"):
         status, _, _ = await ask(rig, "GET", f"/v1/topics?{query}")
         assert status == 400, query
 

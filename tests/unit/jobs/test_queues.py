@@ -151,6 +151,15 @@ def test_a_drain_starts_no_worker_for_a_queue_without_jobs(client):
     assert (client.consumers("empty"), [each.name for each in client.topics()]) == ([], ["empty", "t", "texts"])
 
 
+def test_a_drain_finds_the_jobs_of_many_queues_with_the_longest_names(client):
+    handlers, queues = Handlers(), [Queue(f"{number:0200}", int) for number in range(70)]
+    for queue in queues:
+        handlers.on(queue)(print)
+    for queue in queues[31], queues[32], queues[69]:
+        queue.publish(client, 1)
+    assert handlers.drain(client) == 3
+
+
 @pytest.mark.parametrize(("queue_count", "wait_ms"), [(2, 1000), (100, 2000), (1000, 5000)])
 def test_many_queues_share_their_connections_and_poll_longer_unless_they_have_a_wait(client, queue_count, wait_ms):
     handlers = handling(TEXTS, print, wait_ms=70)
@@ -187,6 +196,8 @@ def test_a_token_with_one_role_creates_the_work_queue(caplog, first):
             with pytest.raises(Forbidden):
                 handling(TEXTS, print).drain(builder)
             assert [each.name for each in admin.topics()] == ["apps"]
+            admin.put_topic("foreign")
+            assert [each.name for each in builder.topics(names=["apps", "foreign"])] == ["apps"]
 
 
 @pytest.mark.parametrize("consumer", [None, "builder"])
