@@ -42,7 +42,6 @@ from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Body
-from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import Assignment
 
 P = ParamSpec("P")
@@ -114,17 +113,7 @@ def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[AsyncCl
 
     @described_as(build, returns=AsyncWorker[Body])
     def worker(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncWorker[Body]:
-        given = build(*args, **kwargs)
-        return AsyncWorker(
-            self._transport.ask,
-            given.topic,
-            given.consumer,
-            given.options,
-            timeout_s=self._timeout_s,
-            handling=Handling(given.message_type, takes_batches=given.options.batching is not None),
-            cluster=self._transport.nodes.names,
-            transport=self._transport,
-        )
+        return self._new_worker(build(*args, **kwargs))
 
     return worker
 
@@ -168,6 +157,18 @@ class AsyncClient(BaseClient[AsyncTransport]):
         """
         return cls._from_env(
             timeout_s=timeout_s, direct=direct, max_connections=max_connections, share_requests=share_requests
+        )
+
+    def _new_worker(self, given: Assignment[Body]) -> AsyncWorker[Body]:
+        return AsyncWorker(
+            self._transport.ask,
+            given.topic,
+            given.consumer,
+            given.options,
+            timeout_s=self._timeout_s,
+            handling=given.new_handling(),
+            cluster=self._transport.nodes.names,
+            transport=self._transport,
         )
 
     async def __aenter__(self) -> Self:

@@ -43,7 +43,6 @@ from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.job import Body
-from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import Assignment
 from falconq_cluster.client.workers.worker import Worker
 
@@ -111,15 +110,7 @@ def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client,
 
     @described_as(build, returns=Worker[Body])
     def worker(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Worker[Body]:
-        given = build(*args, **kwargs)
-        return Worker(
-            self._worker_transport,
-            given.topic,
-            given.consumer,
-            given.options,
-            timeout_s=self._timeout_s,
-            handling=Handling(given.message_type, takes_batches=given.options.batching is not None),
-        )
+        return self._new_worker(build(*args, **kwargs))
 
     return worker
 
@@ -136,6 +127,16 @@ class Client(BaseClient[Transport]):
         own = self._transport
         nodes = Nodes([node.url for node in own.nodes.all], now=time.monotonic, chance=random.SystemRandom().random)
         return AsyncTransport(nodes, own.credentials, direct=own.homes is not None)
+
+    def _new_worker(self, given: Assignment[Body]) -> Worker[Body]:
+        return Worker(
+            self._worker_transport,
+            given.topic,
+            given.consumer,
+            given.options,
+            timeout_s=self._timeout_s,
+            handling=given.new_handling(),
+        )
 
     def __enter__(self) -> Self:
         return self

@@ -143,9 +143,8 @@ class Handlers:
         workers: list[Any] = []
         defaults: dict[str, Any] = {"wait_ms": round(of_workers.WAIT_MS * of_workers.slowdown(len(self._entries)))}
         for queue, handler, options in self._entries.values():
-            worker = client.worker(queue.name, message_type=queue.message_type, **(defaults | options))
-            worker._plan = replace(worker._plan, is_of_queue=True)  # noqa: SLF001
-            worker._plan.handling.results = queue._results  # noqa: SLF001
+            given = of_workers.worker(queue.name, message_type=queue.message_type, **(defaults | options))
+            worker = client._new_worker(replace(given, is_of_queue=True, results=queue._results))  # noqa: SLF001
             worker.handler(handler)
             for each in self._middleware:
                 worker.middleware(each)

@@ -15,7 +15,7 @@ from falconq_cluster.client.typed.decoders import Misfit, decoder_of
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, Key, milliseconds
-from falconq_cluster.client.workers.job import Job
+from falconq_cluster.client.workers.job import Job, mark_as_question
 
 Answer = TypeVar("Answer")
 
@@ -76,7 +76,7 @@ class Question(Generic[Body, Answer, Result]):
         """
         delay_ms = self._timeout_ms if timeout_ms is None else _checked_timeout(timeout_ms)
         self._queue.forward(job, [message], delay_ms=delay_ms, keep_key=keep_key, keep_priority=keep_priority)
-        job.__dict__.setdefault("questions", []).append(name)
+        mark_as_question(job, name)
 
     def answer_of(self, job: Job[Body]) -> Answer | None:
         """Returns the answer with which the job runs, or None after its timeout. Raises: ValueError for a misfit."""

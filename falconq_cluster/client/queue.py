@@ -22,7 +22,7 @@ from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, Key, Moment, key_text
-from falconq_cluster.client.workers.job import FinalJob, Job
+from falconq_cluster.client.workers.job import FinalJob, Job, show_final_job_as, show_steps_as
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -197,8 +197,7 @@ class Queue(Generic[Body, Result]):
         given = listed(messages, "messages", of_messages=True)
         steps = [self._new(each, options, is_forwarded=True) for each in given]
         job.forward(self.name, steps, keep_key=keep_key, keep_priority=keep_priority)
-        if given and job.forwarded is not None:
-            job.forwarded.messages[-len(given) :] = given  # A handler's test sees what the handler has passed.
+        show_steps_as(job, given)
 
     def set_final_job(
         self,
@@ -217,7 +216,7 @@ class Queue(Generic[Body, Result]):
         job.set_final_job(
             self.name, final, despite_failures=despite_failures, keep_key=keep_key, keep_priority=keep_priority
         )
-        job.__dict__["final_job"] = FinalJob(self.name, message)
+        show_final_job_as(job, FinalJob(self.name, message))
 
     @overload
     def wait(

@@ -325,6 +325,22 @@ def job_of(message: Message, worker: WorkerLink) -> Job:
     return job
 
 
+def show_steps_as(job: Job, given: Sequence[Any]) -> None:
+    """Shows the last forwarded messages as a handler has passed them to a `Queue`, which is what its test expects."""
+    if given and job.forwarded is not None:
+        job.forwarded.messages[-len(given) :] = given
+
+
+def show_final_job_as(job: Job, given: FinalJob) -> None:
+    """Like `show_steps_as`, for the final job."""
+    job.__dict__["final_job"] = given
+
+
+def mark_as_question(job: Job, name: str) -> None:
+    """Makes the message that was forwarded last a question with this name."""
+    job.__dict__.setdefault("questions", []).append(name)
+
+
 def needs_only_ack(job: Job) -> bool:
     """Returns whether a plain acknowledgement settles this job, whose handler has returned."""
     state = job.__dict__

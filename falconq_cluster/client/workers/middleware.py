@@ -44,14 +44,23 @@ _PLAIN = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict)
 class Handling:
     """What a worker does with each job: it decodes the message, and calls the middleware and the handler."""
 
-    def __init__(self, message_type: Any = None, *, takes_batches: bool = False) -> None:
+    def __init__(
+        self,
+        message_type: Any = None,
+        *,
+        takes_batches: bool = False,
+        is_of_queue: bool = False,
+        results: RoundTrip | None = None,
+    ) -> None:
         """Raises: TypeError if messages can't be decoded into this type."""
         self._message_type = message_type
         self._decode = None if message_type is None else job_decoder(message_type)
         self._handlers: dict[type | None, Callable[[Any], Any]] = {}
         """The handler for each class of a union `message_type`. The one under the key None gets all other messages."""
         self.is_typed = message_type is not None
-        self.results: RoundTrip | None = None
+        self.is_of_queue = is_of_queue
+        """Whether the jobs are those of a `Queue`, so that each pull asks the node to create a missing topic."""
+        self.results = results
         """The round trip of a queue's result type, or None if results have no type."""
         self.takes_batches = takes_batches
         self.middleware: list[Around] = []

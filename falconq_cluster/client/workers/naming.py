@@ -64,7 +64,7 @@ async def _consumer(state: RunState, *, was_missing: bool) -> str | None:
         state.is_connected = not errors
         if any(found) or (found and not errors and not looks_left):
             return state.plan.consumer or choose(name, set[str]().union(*found))
-        if state.plan.is_of_queue and not (errors or was_missing):
+        if state.plan.handling.is_of_queue and not (errors or was_missing):
             return DEFAULT
         if not errors:
             looks_left = looks_left - 1 if found else LOOKS_FOR_CONSUMER

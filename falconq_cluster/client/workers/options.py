@@ -8,8 +8,10 @@ from typing import Any, Generic
 
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.spread import Spread
+from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.workers.job import Body
+from falconq_cluster.client.workers.middleware import Handling
 
 CONCURRENCY = 10
 LEASE_MS = 30_000
@@ -71,12 +73,21 @@ class WorkerOptions:
 
 @dataclass(frozen=True, slots=True)
 class Assignment(Generic[Body]):
-    """The checked arguments of `Client.worker`."""
+    """The checked arguments of `Client.worker`, and what a `Queue` adds to them. `Handling` describes the latter."""
 
     topic: str | Spread
     consumer: str | None
     options: WorkerOptions
     message_type: Any
+    is_of_queue: bool = False
+    results: RoundTrip | None = None
+
+    def new_handling(self) -> Handling:
+        """Raises: TypeError if messages can't be decoded into the `message_type`."""
+        takes_batches = self.options.batching is not None
+        return Handling(
+            self.message_type, takes_batches=takes_batches, is_of_queue=self.is_of_queue, results=self.results
+        )
 
 
 def worker(

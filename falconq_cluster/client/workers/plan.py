@@ -47,8 +47,6 @@ class Plan:
     handling: Handling
     transport: AsyncTransport | None = None
     """The transport of `ask`, from which a supervisor learns how to reach the cluster."""
-    is_of_queue: bool = False
-    """Whether the topic is that of a `Queue`, so that each pull asks the node to create it if it is missing."""
 
 
 class RunState:

@@ -76,7 +76,7 @@ class Pulls:
             topics = [each.topic for each in self._state.sources]
             call = next_of_topics(topics, source.consumer, headers, ack={}, fair=True, **limits)
         else:
-            headers, is_of_queue = headers | {"Prefer": "compact"}, self._state.plan.is_of_queue
+            headers, is_of_queue = headers | {"Prefer": "compact"}, self._state.plan.handling.is_of_queue
             call = next_batch(source.topic, source.consumer, headers, ack=ack, work_queue=is_of_queue, **limits)
         sent_at = time.monotonic()
         pulled = await self._state.ask(self._reading(call), self._state.timeout_s)
