@@ -134,8 +134,8 @@ class Broker:
         self.jobs = JobLists(engine, self._waits)
         self.dead_letters = partial(dead_letter_page, engine, self._waits)
         self.selections = Selections(engine, self._waits, self.confirm_read)
-        self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_topic)
-        self.key_limits = KeyLimits(engine, self._waits, self._create_topic)
+        self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_missing)
+        self.key_limits = KeyLimits(engine, self._waits, self._create_missing)
         self._is_ending = False
 
     @property
@@ -440,6 +440,17 @@ class Broker:
     async def _create_topic(self, topic: str, deadline_ms: int) -> None:
         """Creates the topic as a publish would. One that exists stays as it is."""
         await self.set_topic(TopicRequest(topic=topic, is_change=False, given=TopicSettings(), deadline_ms=deadline_ms))
+
+    async def _create_missing(self, topic: str, deadline_ms: int, *, wants_work_queue: bool) -> None:
+        """Creates the topic of a schedule or of a key's limits, as a publish with `workQueue` or without it would."""
+        engine = self._engine
+        if (creation := engine.creation(topic, wants_work_queue=wants_work_queue)) is None:
+            await self._create_topic(topic, deadline_ms)
+            return
+        await engine.homes.place(topic, "", deadline_ms)
+        result = await self._waits.propose(creation, deadline_ms)
+        if (error := engine.creation_error(topic, result)) is not None:
+            raise copied(error)
 
     async def _create_work_queue(self, topic: str, deadline_ms: int) -> None:
         """Creates a pull's missing topic, in the shard that a publish would choose.

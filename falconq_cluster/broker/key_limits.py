@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 from falconq_cluster.broker.async_engine import AsyncEngine
 from falconq_cluster.broker.delivery.results import known_topic
 from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.errors import copied
+from falconq_cluster.broker.topic_defaults import CreateTopic
 from falconq_cluster.machine.commands.base import NO_DEADLINE
 from falconq_cluster.machine.commands.key_limits import LimitKey
 from falconq_cluster.machine.delivery.key_limits import key_limit
@@ -20,23 +18,15 @@ from falconq_cluster.machine.views.keys import key_limits
 class KeyLimits:
     """Serves the requests about keys' own limits on one node. Each method raises FalconQError."""
 
-    def __init__(
-        self, engine: BrokerEngine, waits: AsyncEngine, create_topic: Callable[[str, int], Awaitable[None]]
-    ) -> None:
+    def __init__(self, engine: BrokerEngine, waits: AsyncEngine, create_topic: CreateTopic) -> None:
         self._engine = engine
         self._waits = waits
         self._create_topic = create_topic
 
     async def put(self, topic: str, limit: KeyLimitRow, *, wants_work_queue: bool, deadline_ms: int) -> int:
         """Replaces the key's limits, and returns the log index of that. A missing topic is created as by a publish."""
-        engine = self._engine
-        if (creation := engine.creation(topic, wants_work_queue=wants_work_queue)) is not None:
-            await engine.homes.place(topic, "", deadline_ms)
-            result = await self._waits.propose(creation, deadline_ms)
-            if (error := engine.creation_error(topic, result)) is not None:
-                raise copied(error)
-        elif engine.would_create(topic):
-            await self._create_topic(topic, deadline_ms)
+        if self._engine.would_create(topic):
+            await self._create_topic(topic, deadline_ms, wants_work_queue=wants_work_queue)
         operation = LimitKey(NO_DEADLINE, topic, limit.key, limit.in_flight_max, limit.rate)
         return await self._waits.apply(operation, deadline_ms)
 

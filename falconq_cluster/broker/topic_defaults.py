@@ -8,7 +8,7 @@ request that asks for a work queue.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import asdict, replace
 
@@ -58,6 +58,12 @@ class TopicDefaults:
         later = own_later.updated(later)
         is_work_queue = later.is_work_queue and suits_work_queue(with_settings(NEW_TOPIC, filled))
         return filled, replace(later, is_work_queue=is_work_queue)
+
+
+class CreateTopic(Protocol):
+    """Creates a missing topic with the node's defaults. One that exists stays as it is."""
+
+    async def __call__(self, topic: str, deadline_ms: int, *, wants_work_queue: bool) -> None: ...
 
 
 def work_queue_defaults(defaults: TopicDefaults | None) -> TopicDefaults:

@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from types import GenericAlias, UnionType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
 from falconq_cluster.client import outbox_rows
-from falconq_cluster.client.answers import KeyLimit, Published
+from falconq_cluster.client.answers import Changed, KeyLimit, Published, Schedule
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls import messages as of_messages
+from falconq_cluster.client.calls import schedules as of_schedules
 from falconq_cluster.client.calls.building import body, listed, path
 from falconq_cluster.client.calls.key_limits import set_limits
 from falconq_cluster.client.calls.messages import NewMessage, encode_message
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.job_info import FlowProgress, JobInfo
+from falconq_cluster.client.job_info import FlowProgress, JobInfo, ListedJob
 from falconq_cluster.client.typed.decoders import Misfit
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
@@ -62,6 +63,26 @@ class MessageOptions(QueueOptions, total=False):
     expires_at: Moment | None
 
 
+class Timing(TypedDict, total=False):
+    """The options that say when a schedule runs."""
+
+    cron: str | None
+    time_zone: str | None
+    every_ms: Duration | None
+    missed: Literal["once", "skip"]
+    skip_if_unsettled: bool
+
+
+class ScheduleOptions(Timing, total=False):
+    """The options of a schedule: its timing, and those that its message may have."""
+
+    priority: str | int | None
+    partition_key: Key | None
+    headers: dict[str, str] | None
+    ttl_ms: Duration | None
+    keep_outcome_ms: Duration | None
+
+
 class HasResult(Protocol[T_co]):
     """A `Queue` or a `Question`."""
 
@@ -72,8 +93,9 @@ class HasResult(Protocol[T_co]):
 class Queue(Generic[Body, Result]):
     """A kind of job: the name of its topic, the types of its messages and results, and its default options.
 
-    It has no connection, so any module may import it. Each of its publishes, forwards, outbox rows and pulls tells the
-    node to create a missing topic as a work queue. A method that takes a client is awaited if that is an `AsyncClient`.
+    It has no connection, so any module may import it. Each of its publishes, forwards, schedules, outbox rows and
+    pulls tells the node to create a missing topic as a work queue. A method that takes a client is awaited if that is
+    an `AsyncClient`.
     """
 
     name: str
@@ -258,6 +280,97 @@ class Queue(Generic[Body, Result]):
         )
 
     @overload
+    def job(
+        self,
+        client: Client,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+        consumer: str | None = None,
+        wait_ms: Duration = 0,
+    ) -> JobInfo[Result]: ...
+    @overload
+    def job(
+        self,
+        client: AsyncClient,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+        consumer: str | None = None,
+        wait_ms: Duration = 0,
+    ) -> Coroutine[Any, Any, JobInfo[Result]]: ...
+    def job(
+        self,
+        client: Client | AsyncClient,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+        consumer: str | None = None,
+        wait_ms: Duration = 0,
+    ) -> JobInfo[Result] | Coroutine[Any, Any, JobInfo[Result]]:
+        """Works like `Client.job`, with the queue's result type. A `unique_key` names that key's latest job."""
+        options: dict[str, Any] = {"consumer": consumer, "partition_key": partition_key, "wait_ms": wait_ms}
+        if job_id is not None and unique_key is None:
+            return _checked_client(client).job(self.name, job_id, result_type=self.result_type, **options)
+        if unique_key is not None and job_id is None:
+            return _checked_client(client).unique_job(self.name, unique_key, result_type=self.result_type, **options)
+        raise TypeError("name the job by either its id or its unique_key")
+
+    @overload
+    def jobs(
+        self,
+        client: Client,
+        *,
+        status: str,
+        partition_key: Key | None = None,
+        error: str | None = None,
+        consumer: str | None = None,
+    ) -> Iterator[ListedJob]: ...
+    @overload
+    def jobs(
+        self,
+        client: AsyncClient,
+        *,
+        status: str,
+        partition_key: Key | None = None,
+        error: str | None = None,
+        consumer: str | None = None,
+    ) -> AsyncIterator[ListedJob]: ...
+    def jobs(
+        self,
+        client: Client | AsyncClient,
+        *,
+        status: str,
+        partition_key: Key | None = None,
+        error: str | None = None,
+        consumer: str | None = None,
+    ) -> Iterator[ListedJob] | AsyncIterator[ListedJob]:
+        """Works like `Client.jobs`. With an `AsyncClient`, iterate with `async for`."""
+        return _checked_client(client).jobs(self.name, consumer, status, partition_key=partition_key, error=error)
+
+    @overload
+    def retry_jobs(
+        self, client: Client, ids: Iterable[str], *, status: str | None = None, consumer: str | None = None
+    ) -> Changed: ...
+    @overload
+    def retry_jobs(
+        self, client: AsyncClient, ids: Iterable[str], *, status: str | None = None, consumer: str | None = None
+    ) -> Coroutine[Any, Any, Changed]: ...
+    def retry_jobs(
+        self,
+        client: Client | AsyncClient,
+        ids: Iterable[str],
+        *,
+        status: str | None = None,
+        consumer: str | None = None,
+    ) -> Changed | Coroutine[Any, Any, Changed]:
+        """Works like `Client.retry_jobs`."""
+        return _checked_client(client).retry_jobs(self.name, consumer, ids, status=status)
+
+    @overload
     def flow_progress(
         self,
         client: Client,
@@ -305,6 +418,106 @@ class Queue(Generic[Body, Result]):
             result_type=None if final_queue is None else final_queue.result_type,
             wait_ms=wait_ms,
         )
+
+    @overload
+    def cancel_flow(
+        self,
+        client: Client,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+    ) -> FlowProgress: ...
+    @overload
+    def cancel_flow(
+        self,
+        client: AsyncClient,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+    ) -> Coroutine[Any, Any, FlowProgress]: ...
+    def cancel_flow(
+        self,
+        client: Client | AsyncClient,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+    ) -> FlowProgress | Coroutine[Any, Any, FlowProgress]:
+        """Works like `Client.cancel_flow`, for a job of this queue with its steps, if it has any."""
+        return _checked_client(client).cancel_flow(
+            self.name, job_id, unique_key=unique_key, partition_key=partition_key
+        )
+
+    @overload
+    def retry_flow(
+        self,
+        client: Client,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+    ) -> Changed: ...
+    @overload
+    def retry_flow(
+        self,
+        client: AsyncClient,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+    ) -> Coroutine[Any, Any, Changed]: ...
+    def retry_flow(
+        self,
+        client: Client | AsyncClient,
+        job_id: str | None = None,
+        *,
+        unique_key: Key | None = None,
+        partition_key: Key | None = None,
+    ) -> Changed | Coroutine[Any, Any, Changed]:
+        """Works like `Client.retry_flow`, for a job of this queue with its steps, if it has any."""
+        return _checked_client(client).retry_flow(self.name, job_id, unique_key=unique_key, partition_key=partition_key)
+
+    @overload
+    def put_schedule(
+        self, client: Client, name: str, message: Body, **options: Unpack[ScheduleOptions]
+    ) -> Schedule: ...
+    @overload
+    def put_schedule(
+        self, client: AsyncClient, name: str, message: Body, **options: Unpack[ScheduleOptions]
+    ) -> Coroutine[Any, Any, Schedule]: ...
+    def put_schedule(
+        self, client: Client | AsyncClient, name: str, message: Body, **options: Unpack[ScheduleOptions]
+    ) -> Schedule | Coroutine[Any, Any, Schedule]:
+        """Works like `Client.put_schedule`, with the queue's partition key and default options, except for its delay.
+
+        A run's outcome is kept only if the call, the queue or the topic names a time.
+        Raises: ValueError if the queue derives a unique key from the message, because a schedule can't have one.
+        """
+
+        def call() -> Call[Schedule]:
+            given = _given(options, ScheduleOptions)
+            timing = {option: given.pop(option) for option in Timing.__optional_keys__ if option in given}
+            new = self._new(message, given)
+            if new.unique_key is not None:
+                raise ValueError(f"queue {self.name} gives this message a unique key, which a schedule can't have")
+            template = replace(new, delay_ms=None, keep_outcome=None, keep_outcome_ms=new.keep_outcome_ms or None)
+            return of_schedules.put_schedule(self.name, name, template, **timing)
+
+        return send(client, call)
+
+    @overload
+    def run_schedule(self, client: Client, name: str, *, idempotency_key: Key | None = None) -> Schedule: ...
+    @overload
+    def run_schedule(
+        self, client: AsyncClient, name: str, *, idempotency_key: Key | None = None
+    ) -> Coroutine[Any, Any, Schedule]: ...
+    def run_schedule(
+        self, client: Client | AsyncClient, name: str, *, idempotency_key: Key | None = None
+    ) -> Schedule | Coroutine[Any, Any, Schedule]:
+        """Works like `Client.run_schedule`."""
+        return _checked_client(client).run_schedule(self.name, name, idempotency_key=idempotency_key)
 
     @overload
     def limit_key(

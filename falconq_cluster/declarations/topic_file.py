@@ -209,6 +209,8 @@ def _schedule(topic: str, name: str, typed: object, set_name: str | None) -> Wan
     settings = as_mapping(typed, what, "{cron: '30 2 * * *', message: report}")
     try:
         check_name(name)
+        if "workQueue" in settings:
+            raise ValueError("'workQueue' is a setting of the topic; move it there")
         if set_name is not None:
             settings["headers"] = as_mapping(settings.get("headers"), "'headers'") | {SET_HEADER: set_name}
         settings |= converted({field: value for field, value in settings.items() if field in _CONVERTED_OF_SCHEDULES})

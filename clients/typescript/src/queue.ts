@@ -9,14 +9,21 @@ import { roundTrip } from "./round-trip.js";
 import { atOnce, awaiting, type Checking, isSchema, Misfit, readStored, type StandardSchema } from "./schema.js";
 import type {
   BatchOptions,
+  Changed,
   FlowName,
   FlowProgress,
+  JobFilter,
   JobInfo,
   JobOptions,
   KeyLimit,
   KeyLimitOptions,
+  ListedJob,
   NewMessage,
   Published,
+  RetryOptions,
+  RunScheduleOptions,
+  Schedule,
+  ScheduleOptions,
 } from "./types.js";
 import type { FinalJobOptions, ForwardOptions, Job } from "./worker/types.js";
 
@@ -44,9 +51,9 @@ type OptionsWithoutResultSchema<Message, Result> = [Result] extends [void]
 /**
  * A kind of job: the name of its topic, the types of its messages and results, and its default options.
  *
- * It has no connection, so any module may import it. Each of its publishes, forwards, outbox rows and pulls tells the
- * node to create a missing topic as a work queue. `MessageInput` and `ResultInput` are what publishers and the handler
- * give to schemas that convert their input.
+ * It has no connection, so any module may import it. Each of its publishes, forwards, schedules, outbox rows and pulls
+ * tells the node to create a missing topic as a work queue. `MessageInput` and `ResultInput` are what publishers and
+ * the handler give to schemas that convert their input.
  */
 export class Queue<in out Message, in out Result = void, in out MessageInput = Message, in out ResultInput = Result> {
   /** The name of the topic, for the calls that take a name. */
@@ -142,9 +149,36 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
 
   /** Works like `Client.wait`, with the queue's result type. A job that forwards has no result of its own. */
   async wait(client: Client, id: string, options?: WithUnits<JobOptions>): Promise<JobInfo<Result>> {
-    const job = await client.wait<Result>(this.name, id, options);
-    for (const each of [job, ...job.consumers]) if (each.hasResult) await parseResult(each, this.resultSchema, job);
-    return job;
+    return await this.#withResults(await client.wait<Result>(this.name, id, options));
+  }
+
+  /** Works like `Client.job`, with the queue's result type. `{ uniqueKey }` names that key's latest job. */
+  async job(client: Client, id: FlowName, options?: WithUnits<JobOptions>): Promise<JobInfo<Result>> {
+    const lookup =
+      typeof id === "string"
+        ? checkedClient(client).job<Result>(this.name, id, options)
+        : checkedClient(client).uniqueJob<Result>(this.name, keyText("uniqueKey", id?.uniqueKey), options);
+    return await this.#withResults(await lookup);
+  }
+
+  /** Works like `Client.jobs`. */
+  jobs(
+    client: Client,
+    { consumer, ...filter }: WithUnits<JobFilter & Pick<JobOptions, "consumer">>,
+  ): AsyncIterable<ListedJob> {
+    checkedClient(client);
+    return consumer === undefined ? client.jobs(this.name, filter) : client.jobs(this.name, consumer, filter);
+  }
+
+  /** Works like `Client.retryJobs`. */
+  async retryJobs(
+    client: Client,
+    ids: readonly string[],
+    { consumer, ...options }: WithUnits<RetryOptions & Pick<JobOptions, "consumer">> = {},
+  ): Promise<Changed> {
+    checkedClient(client);
+    if (consumer === undefined) return await client.retryJobs(this.name, ids, options);
+    return await client.retryJobs(this.name, consumer, ids, options);
   }
 
   /**
@@ -162,6 +196,45 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     const progress = await client.flowProgress<FinalResult>(this.name, flow, options);
     if ("result" in progress) await parseResult(progress, finalQueue?.resultSchema, null);
     return progress;
+  }
+
+  /** Works like `Client.cancelFlow`, for a job of this queue with its steps, if it has any. */
+  async cancelFlow(
+    client: Client,
+    flow: FlowName,
+    options?: WithUnits<Omit<JobOptions, "consumer">>,
+  ): Promise<FlowProgress> {
+    return await checkedClient(client).cancelFlow(this.name, flow, options);
+  }
+
+  /** Works like `Client.retryFlow`, for a job of this queue with its steps, if it has any. */
+  async retryFlow(client: Client, flow: FlowName, options?: WithUnits<Omit<JobOptions, "consumer">>): Promise<Changed> {
+    return await checkedClient(client).retryFlow(this.name, flow, options);
+  }
+
+  /**
+   * Works like `Client.putSchedule`, with the queue's partition key and default options, except for its delay.
+   * A run's outcome is kept only if the call, the queue or the topic names a time. It throws a `TypeError` if the
+   * queue derives a unique key from the message, because a schedule can't have one.
+   */
+  async putSchedule(
+    client: Client,
+    name: string,
+    message: MessageInput,
+    options: WithUnits<Omit<ScheduleOptions, "workQueue">>,
+  ): Promise<Schedule> {
+    const checked = await awaiting(this.#checked(message, options as QueueMessageOptions));
+    const { message: copy, uniqueKey, delayMs: _, keepOutcomeMs, ...fields } = checked;
+    if (uniqueKey !== undefined) {
+      throw new TypeError(`queue ${this.name} gives this message a unique key, which a schedule can't have`);
+    }
+    const settings = { ...fields, keepOutcomeMs: keepOutcomeMs || undefined } as ScheduleOptions;
+    return await checkedClient(client).putSchedule(this.name, name, copy, settings);
+  }
+
+  /** Works like `Client.runSchedule`. */
+  async runSchedule(client: Client, name: string, options?: WithUnits<RunScheduleOptions>): Promise<Schedule> {
+    return await checkedClient(client).runSchedule(this.name, name, options);
   }
 
   /** Works like `Client.limitKey`, also before the queue has had its first job. */
@@ -193,6 +266,12 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
       partitionKey: partitionKey == null ? undefined : keyText("partitionKey", partitionKey),
     };
     return { topic: this.name, body: JSON.stringify(fields) };
+  }
+
+  /** Returns the job with its results as the queue's schema reads them. */
+  async #withResults(job: JobInfo<Result>): Promise<JobInfo<Result>> {
+    for (const each of [job, ...job.consumers]) if (each.hasResult) await parseResult(each, this.resultSchema, job);
+    return job;
   }
 
   /** Returns what to send so that the handler gets this message, and throws a `TypeError` if it would get another. */

@@ -78,6 +78,8 @@ class ScheduleSettings(msgspec.Struct, frozen=True, gc=False):
     options: ScheduleOptions
     message: MessageTemplate
     keep_ms: int = 0
+    wants_work_queue: bool = False
+    """Whether a missing topic is created as a work queue. This is not stored with the schedule."""
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -289,6 +289,46 @@ const cases = {
     assert.equal(lines.filter((line) => line.includes("does not start, because it was stopped")).length, 2);
   },
 
+  async a_job_is_found_by_its_id_or_its_key_with_its_parsed_result() {
+    handlers.on(BUILDS, () => new Date(0));
+    const { id } = await BUILDS.publish(client, { number: 17 }, { uniqueKey: 17 });
+    assert.equal((await BUILDS.job(client, id)).status, "waiting");
+    await handlers.drain(client);
+    for (const name of [id, { uniqueKey: 17 }]) {
+      assert.deepEqual((await BUILDS.job(client, name, { partitionKey: "17" })).result, new Date(0));
+      await assert.rejects(BUILDS.job(client, name, { partitionKey: "18" }), { code: "message_not_found" });
+    }
+  },
+
+  async jobs_are_listed_retried_and_cancelled() {
+    handlers.on(UPLOADS, () => Promise.reject(new RejectMessage("it is empty")));
+    await UPLOADS.publishBatch(client, ["a", "b", "c"]);
+    const cancelled = await UPLOADS.cancelFlow(client, { uniqueKey: "c" }, { partitionKey: "acme" });
+    assert.equal(cancelled.flowStatus, "cancelled");
+    await handlers.drain(client);
+    assert.equal((await UPLOADS.retryFlow(client, { uniqueKey: "a" })).count, 1);
+    for (const consumer of [undefined, "default"]) {
+      const dead = [];
+      for await (const job of UPLOADS.jobs(client, { status: "dead", consumer })) dead.push(job);
+      assert.deepEqual([dead.length, dead[0].message], [1, "b"]);
+      const status = consumer ? "dead" : "retrying";
+      assert.equal((await UPLOADS.retryJobs(client, [dead[0].id], { status, consumer })).count, consumer ? 1 : 0);
+    }
+  },
+
+  async a_schedule_creates_a_work_queue_and_has_the_options_of_its_queue() {
+    const options = { partitionKey: (build) => build.number, priority: "high", delayMs: "1h", keepOutcomeMs: 0 };
+    const queue = new Queue("apps", Build, options);
+    await assert.rejects(queue.putSchedule(client, "nightly", { number: "x" }, { cron: "@daily" }), /does not fit/);
+    await assert.rejects(UPLOADS.putSchedule(client, "nightly", "a", { cron: "@daily" }), /unique key/);
+    const made = await queue.putSchedule(client, "nightly", { number: 17 }, { everyMs: "1d", timeoutMs: "1m" });
+    assert.deepEqual([made.priority, made.partitionKey, made.message], ["high", "17", { number: 17, branch: "main" }]);
+    assert.equal((await client.topic("apps")).workQueue, true);
+    await queue.runSchedule(client, "nightly");
+    handlers.on(queue, () => {});
+    assert.equal(await handlers.drain(client), 1);
+  },
+
   async many_workers_share_one_listener() {
     for (let at = 0; at < 12; at++) handlers.on(new Queue(`apps${at}`), () => {});
     const running = handlers.run(client, { signals: ["SIGTERM"] });

@@ -16,6 +16,9 @@ async def mistakes(client: AsyncClient, job: Job[s.Import]) -> None:
     s.handlers.on(s.WELCOME)(s.reindex)  # A handler on the wrong queue.
     s.handlers.on(s.IMPORTS)(s.summarize)  # A handler with the wrong result.
     print((await s.THUMBNAILS.wait(client, "1.0")).result + 1)  # The wrong type of result.
+    print((await s.THUMBNAILS.job(client, "1.0")).result + 1)  # The wrong type of a looked-up result.
+    await s.WELCOME.put_schedule(client, "a", s.Reindex(document_id=1))  # Another queue's message in a schedule.
+    await s.WELCOME.put_schedule(client, "a", s.Welcome(user_id=1), delay_ms=1)  # An option that no schedule has.
     s.REVIEWS.ask(job, s.Welcome(user_id=1))  # Another queue's message in a question.
     await s.REVIEWS.answer(client, "yes", to=s.IMPORTS, unique_key=7)  # The wrong type of answer.
     print(s.REVIEWS.answer_of(job) + 1)  # A forgotten timeout.

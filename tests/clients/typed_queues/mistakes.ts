@@ -13,6 +13,8 @@ export async function mistakes(client: Client, job: Job<s.Import>, other: s.Rein
   s.handlers.on(s.WELCOME, s.reindex); // A handler on the wrong queue.
   s.handlers.on(s.IMPORTS, s.summarize); // A handler with the wrong result.
   Math.abs((await s.THUMBNAILS.wait(client, "1.0")).result); // The wrong type of result.
+  Math.abs((await s.THUMBNAILS.job(client, "1.0")).result); // The wrong type of a looked-up result.
+  await s.WELCOME.putSchedule(client, "a", other, { cron: "@daily" }); // Another queue's message in a schedule.
   new Queue<string, string>("results"); // Results that nothing would keep.
   s.REVIEWS.ask(job, other); // Another queue's message in a question.
   await s.REVIEWS.answer(client, "yes", { to: s.IMPORTS, flow: "1.0" }); // The wrong type of answer.
