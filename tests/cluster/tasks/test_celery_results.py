@@ -767,9 +767,8 @@ def test_an_expiry_may_be_text_from_the_environment(make_app: MakeApp) -> None:
     assert (app.backend.expires, app.AsyncResult("task").get(timeout=0)) == (3600, 1)
 
 
-def test_addresses_with_a_semicolon_keep_their_topic_and_cause_a_warning(node: Node, caplog: Any) -> None:
+def test_addresses_with_a_semicolon_are_refused_without_showing_their_tokens(node: Node) -> None:
     address = node.url.replace("http://", f"falconq://:{ADMIN}@") + "/shop;falconq://:secret@other/shop"
-    with Celery(backend=address, set_as_current=False) as app, app.backend.client as client:
+    with Celery(backend=address, set_as_current=False) as app, pytest.raises(ValueError, match="commas") as refusal:
         app.backend.mark_as_done("task", 1)
-        assert client.topic("shop_falconq____secret_other_shop-e6992316.celery.results").stored_count == 1
-    assert ("Put commas" in caplog.text, ADMIN in caplog.text) == (True, False)
+    assert (ADMIN in str(refusal.value), "secret" in str(refusal.value)) == (False, False)
