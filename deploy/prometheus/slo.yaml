@@ -1,5 +1,6 @@
 # Objectives for publishes, over 30 days: 99.9 % don't fail (5xx), and 99 % are answered within 0.25 s. To change them, change
 # 0.001, 0.01 and le="0.25". k8s/chart/files/alerts/prometheusrule.yaml has the same groups.
+# The critical alerts fire at 14.4 and 6 times the allowed share, which use up 30 days' allowance in about two and five days.
 groups:
   - name: falconq-publishes
     rules:

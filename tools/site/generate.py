@@ -19,11 +19,10 @@ PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n.*?^<!-- end -->\n", re.MULTI
 def pages() -> dict[Path, str]:
     """Returns the text that each page with generated parts should have."""
     parts = {
-        "reference/configuration.md": tables.settings() | {"limits": tables.fixed_limits(of_requests=True)},
+        "reference/configuration.md": tables.settings() | {"limits": tables.fixed_limits()},
         "reference/errors.md": {"errors": tables.errors()},
         "reference/metrics.md": {"metrics": tables.metrics()},
         "reference/http.md": {"routes": tables.routes(), "original routes": tables.original_routes()},
-        "internals/protocol.md": {"budgets": tables.fixed_limits(of_requests=False)},
         "operate/alerts.md": {"alerts": copy_alerts.sections()},
     }
     filled = {DOCS / name: with_parts((DOCS / name).read_text(), texts) for name, texts in parts.items()}

@@ -94,13 +94,14 @@ def shown_value(name: str, value: object) -> str:
 
 def settings() -> dict[str, str]:
     """Returns the table of each group of settings, by the group's comment, and that of the tuning values."""
-    groups: dict[str, list[str]] = {"tuning": list(Tuning.model_fields)}
+    groups: dict[str, list[str]] = {}
     for group, name in GROUP_OR_SETTING.findall(inspect.getsource(Settings)):
         if group:
             names = groups[group] = []
         else:
             names.append(name)
-    return {group: table(("setting", "default", "meaning"), map(_setting, names)) for group, names in groups.items()}
+    tables = {group: table(("setting", "default", "meaning"), map(_setting, names)) for group, names in groups.items()}
+    return tables | {"tuning": table(("setting", "default"), (_setting(name)[:2] for name in Tuning.model_fields))}
 
 
 def _setting(name: str) -> tuple[str, ...]:
@@ -109,8 +110,8 @@ def _setting(name: str) -> tuple[str, ...]:
     return f"`{name}`", shown_value(name, default), str(field.description)
 
 
-def fixed_limits(*, of_requests: bool) -> str:
-    """Each limit that is no setting, with the first line of its docstring, which only the source has."""
+def fixed_limits() -> str:
+    """Each limit of requests that is no setting, with the first line of its docstring, which only the source has."""
     [declared] = ast.parse(inspect.getsource(MachineLimits)).body
     texts = {
         ast.unparse(node.target): after.value.value.splitlines()[0]
@@ -121,7 +122,7 @@ def fixed_limits(*, of_requests: bool) -> str:
     rows = (
         (f"`{name}`", shown_value(name, getattr(limits, name)), texts[name])
         for name in MachineLimits.__dataclass_fields__
-        if name not in Settings.model_fields and (name in LIMITS_OF_REQUESTS) == of_requests
+        if name in LIMITS_OF_REQUESTS
     )
     return table(("limit", "value", "meaning"), rows)
 

@@ -14,7 +14,6 @@ const ALIKE = {
   ConsumerStateAnswer: "JobInfo",
   JobStep: "JobInfo",
   ListedJob: "JobInfo",
-  FlowSummaryAnswer: "FlowProgress",
   OutboxOptions: "MessageOptions",
   QueueMessageOptions: "MessageOptions",
   QueueOptions: "MessageOptions",
@@ -22,6 +21,8 @@ const ALIKE = {
 };
 /** These results show the settings that another type explains. */
 const SETTINGS = { Consumer: "ConsumerSettings", Schedule: "ScheduleOptions", Topic: "TopicSettings" };
+/** These schemas get no section, because they repeat a setting's own type, or belong to features that this client does not offer. */
+const LEFT_OUT = ["PlaceAnswer", "SchedulerAnswer", "RetryAnswer", "RetentionAnswer", "TopicQuotas", "CrashesAnswer", "FlowSummaryAnswer", "RemovalAnswer", "QueueSummaryAnswer"];
 
 const exportsOf = (path) => checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(path)));
 const exported = new Map(exportsOf(index).map((each) => [each.name, each.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(each) : each]));
@@ -57,8 +58,8 @@ function fields(name, properties) {
   const other = ALIKE[name] ?? SETTINGS[name];
   const isExplained = (field) => {
     const twin = other && propertiesOf(other).find((each) => each.name === field.name);
-    // A setting whose type has its own section keeps its row, which names that section.
-    return twin && (name in SETTINGS ? !named.has(fieldType(field).split(" ")[0]) : comment(field) && comment(field) === comment(twin));
+    // A rate is given as a text, but is shown as an object.
+    return twin && (name in SETTINGS ? !fieldType(field).startsWith("RateBody") : comment(field) && comment(field) === comment(twin));
   };
   const shared = properties.filter(isExplained).map((each) => `\`${each.name}\``);
   return [shared.length ? `These fields mean the same as in ${link(other)}: ${shared.join(", ")}.` : "", table(properties.filter((each) => !isExplained(each)))];
@@ -85,11 +86,16 @@ function signature(name, node) {
   return line.length > LINE_CHARS_MAX ? `${head}\n${parameters.map((each) => `  ${each},\n`).join("")}${tail}` : line;
 }
 
-/** A function with overloads shows those, and not its implementation. */
+/** A function with overloads shows those, and not its implementation. Two that differ only in a consumer's name are shown as one. */
 function callable(name, nodes) {
   const shown = nodes.length > 1 ? nodes.filter((each) => !each.body) : nodes;
   const texts = new Set(shown.map((each) => comment(checker.getSignatureFromDeclaration(each))));
-  return [`\`\`\`typescript\n${shown.map((each) => signature(name, each)).join("\n")}\n\`\`\``, ...texts];
+  const withoutConsumer = (node) => node.parameters.map((each) => each.getText()).filter((text) => text !== "consumer: string").join();
+  const twinOf = (node) => shown.find((each) => each !== node && withoutConsumer(each) === withoutConsumer(node));
+  const signatures = shown
+    .filter((each) => !twinOf(each) || twinOf(each).parameters.length < each.parameters.length)
+    .map((each) => (twinOf(each) ? signature(name, each).replace("consumer: string", "[consumer: string]") : signature(name, each)));
+  return [`\`\`\`typescript\n${signatures.join("\n")}\n\`\`\``, ...texts];
 }
 
 function section(name, symbol, type) {
@@ -120,5 +126,5 @@ const parts = [...new Set([...FIRST, ...[...exported.keys()].sort()])].flatMap((
   section(name, exported.get(name), checker.getDeclaredTypeOfSymbol(exported.get(name))),
 );
 for (const name of named)
-  if (!exported.has(name)) parts.push(...section(name, schemas.getProperty(name), checker.getTypeOfSymbol(schemas.getProperty(name))));
+  if (!exported.has(name) && !LEFT_OUT.includes(name)) parts.push(...section(name, schemas.getProperty(name), checker.getTypeOfSymbol(schemas.getProperty(name))));
 console.log(parts.filter(Boolean).join("\n\n"));

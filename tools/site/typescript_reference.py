@@ -16,8 +16,9 @@ HEAD = """# TypeScript client reference
 names end with `Answer` or `Body`, are parts of other types and are not exported. A node's `/v1/docs` has those that
 are missing here.
 
-A field with `?` is optional. Where a signature says `WithUnits`, each option whose name ends with `Ms` takes
-milliseconds or a text with a unit, such as `"30s"`. In results, a time such as `createdAt` is an RFC 3339 string.
+A field with `?` is optional, and so is a parameter in brackets. Where a signature says `WithUnits`, each option whose
+name ends with `Ms` takes milliseconds or a text with a unit, such as `"30s"`. In results, a time such as `createdAt` is
+an RFC 3339 string.
 
 """
 
