@@ -143,7 +143,8 @@ class Chord:
         self._report(task_id, place, end, body, is_abandoned=True)
 
     def _report(self, task_id: str, place: Place, end: Meta | None, body: Any, *, is_abandoned: bool) -> None:
-        run = self._store.get(self._run, WRITE_S) or ""
+        run, missing = self._store.get_many([self._run, self._missing], WRITE_S)
+        run = run or ""
         member: str | None = task_id
         # A process knows the members of a run only once that is no longer queued.
         is_known = task_id in self._backend.known_members.get(run, ())
@@ -157,7 +158,7 @@ class Chord:
             return
         if run and end:
             self._backend.write_part(self._part(run, member), end["status"], end["result"])
-        self._join(run, member, body, is_abandoned=is_abandoned)
+        self._join(run, member, body, missing, is_abandoned=is_abandoned)
 
     def _start(self, run: str) -> Members | None:
         """Returns the header, and gives a queued chord its ordinary lifetime. Several tasks may do that at once."""
@@ -198,21 +199,21 @@ class Chord:
         # An unknown id that has not run belongs to a group that was never sent, whose tasks are reported separately.
         return None if place.has_run else task_id
 
-    def _join(self, run: str, task_id: str, body: Any, *, is_abandoned: bool) -> None:
-        missing, ended = self._store.get_many([self._missing, self._ended], WRITE_S)
+    def _join(self, run: str, task_id: str, body: Any, missing: str | None, *, is_abandoned: bool) -> None:
+        """Ends the chord if it lacks no part. `missing` may be out of date, since it only says where to look first."""
+        awaited = self._part(run, missing) if run and missing and missing != task_id else None
+        ended, is_fresh, found = self._store.get_many([self._ended, self._fresh, awaited or self._header], WRITE_S)
         if run and ended == run:
             # A repeated task has stored its part again. If it is the sender, it may have died among the deletions.
             is_sender = self._store.get(self._sender + run, WRITE_S) == task_id
             self._end(run, self._header_ids() if is_sender else [task_id])
             return
-        if run and missing not in (None, task_id):
-            part, is_fresh = self._store.get_many([self._part(run, missing), self._fresh], WRITE_S)
-            if part is None:
-                if not is_fresh:
-                    self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
-                return
-        members = None
-        if run:
+        if awaited and found is None:
+            if not is_fresh:
+                self._leave_to_others(run, task_id, body, is_abandoned=is_abandoned)
+            return
+        members = found if run else None
+        if awaited:
             members, ended = self._store.get_many([self._header, self._ended], WRITE_S)
         if ended is not None and (members is None or ended == run):
             return
@@ -235,7 +236,7 @@ class Chord:
         if self._backend.chord_keep_s and not self._store.get(self._fresh, WRITE_S):
             self._renew(run, task_id)
             if self._store.get(self._run, WRITE_S) is None:
-                self._join("", task_id, body, is_abandoned=is_abandoned)
+                self._join("", task_id, body, None, is_abandoned=is_abandoned)
 
     def _header_ids(self) -> list[str]:
         return list(_ids_in(self._store.get(self._header, WRITE_S) or []))

@@ -315,7 +315,7 @@ def test_a_chord_begins_with_one_request_and_its_tasks_need_few(make_app: MakeAp
         step()
         counts.append(len(calls))
         calls.clear()
-    assert counts == [1, 7, 5, 11]
+    assert counts == [1, 6, 4, 10]
 
 
 def test_a_renewal_that_has_waited_spares_newer_values(make_app: MakeApp, monkeypatch: pytest.MonkeyPatch) -> None:
