@@ -135,17 +135,17 @@ from queueing import publish_after_commit
 
 def test_only_what_is_committed_is_published(falconq_client):
     with pytest.raises(ValueError), transaction.atomic():
-        publish_after_commit("orders", "rolled back")
+        publish_after_commit(16)
         raise ValueError
     with transaction.atomic():
-        publish_after_commit("orders", "committed")
+        publish_after_commit(17)
         assert falconq_client.topics(fresh=True) == []
-    assert [each.message for each in falconq_client.replay("orders").messages] == ["committed"]
+    assert [each.message for each in falconq_client.replay("orders").messages] == [17]
 
 def test_each_change_of_a_row_is_published(falconq_client):
-    for message in ({"id": 17}, {"id": 17}, {"id": 17, "state": "sent"}):
+    for _ in range(3):
         with transaction.atomic():
-            publish_after_commit("orders", message)
+            publish_after_commit(17)
     assert len(falconq_client.replay("orders").messages) == 3
 """
 

@@ -45,7 +45,7 @@ async def show_order(job_id: str, customer: Customer, client: SharedClient) -> d
 
 @app.delete("/jobs/{job_id}")
 async def cancel_order(job_id: str, customer: Customer, client: SharedClient) -> dict[str, str]:
-    return {"status": (await client.cancel_flow(ORDERS.name, job_id, partition_key=customer)).flow_status}
+    return {"status": (await ORDERS.cancel_flow(client, job_id, partition_key=customer)).flow_status}
 
 
 @app.exception_handler(ProblemError)

@@ -36,12 +36,11 @@ def blocks(page: str, cluster: Cluster) -> list[str]:
 
 
 async def follow_client(cluster: Cluster, _: Path) -> None:
-    publish, typed, work, gather, produce, fail = (
+    publish, typed, work, produce, fail = (
         text for _, text in fenced("clients/python.md", cluster) if "http://" in text
     )
     for program, printed in (
         (publish, "published "),
-        (gather, "1000 are stored\n"),
         (produce, "all are stored\n"),
         (fail, "refused: priority 'no such level'"),
     ):
@@ -59,7 +58,7 @@ async def follow_client(cluster: Cluster, _: Path) -> None:
         async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
             (consumer,) = await client.consumers("jobs")
             if program is work:
-                await client.publish("jobs", {"build": 17})  # It is for the second worker.
+                await client.publish("jobs", 17)  # It is for the second worker.
         assert (consumer.lag_count, consumer.in_flight) == (0, 0)
 
 

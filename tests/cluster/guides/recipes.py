@@ -29,13 +29,12 @@ until curl -s "$NODE/v1/topics/videos/messages/$id" | grep '"leaseExpiresAt":"' 
 
 
 async def follow_recipes(cluster: Cluster, tmp_path: Path) -> None:
-    long_job, large = (text for _, text in fenced("guides/recipes.md", cluster))
+    (long_job,) = (text for _, text in fenced("guides/recipes.md", cluster))
     [trigger] = [text for language, text in fenced("reference/formats.md", cluster) if language == "yaml"]
     source = example("python/knative_source.py", cluster)
     (tmp_path / "nodes.py").write_text(example("python/nodes.py", cluster))
     async with AsyncClient([node.url for node in cluster.nodes.values()]) as client:
         await a_long_job_keeps_its_lease(long_job, client, cluster, tmp_path)
-        await a_large_message_is_a_file(large, cluster, tmp_path)
         await an_event_passes_through_a_topic_unchanged(trigger, source, client, tmp_path)
 
 
@@ -57,14 +56,6 @@ async def a_long_job_keeps_its_lease(script: str, client: AsyncClient, cluster: 
     await run("bash", "-c", f"export NODE={node.url}\n{quick}true", folder=folder, cluster=cluster)
     assert '"message":"holiday.mp4"' in (folder / "encoded.json").read_text()
     assert is_done(await client.consumer("videos"))
-
-
-async def a_large_message_is_a_file(program: str, cluster: Cluster, folder: Path) -> None:
-    share = folder / "share"
-    share.mkdir()
-    (folder / "holiday.mp4").write_bytes(bytes(2**21))
-    written = await run(sys.executable, "-c", program.replace("/srv/films", str(share)), folder=folder, cluster=cluster)
-    assert written == "holiday has 2097152 bytes\n"
 
 
 async def an_event_passes_through_a_topic_unchanged(

@@ -9,15 +9,16 @@ import asyncio
 import os
 import re
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from falconq_cluster.client import Client, Worker
+from falconq_cluster.client import Client
 from tests.cluster.support.nginx import nginx
 from tests.cluster.support.pages import DOCS, FENCED, fenced, run
 from tests.cluster.support.processes import node_environment
@@ -28,21 +29,26 @@ from tests.cluster.walk.monitoring import QUEUE, RULES, Monitoring
 ROOT = DOCS.parent
 README = (ROOT / "README.md").read_text()
 GUIDES = "publishing", "results", "unique-jobs", "tenants"
-"""Each opens with a whole program about one queue. The last one leaves a rate behind."""
-TOPIC = re.compile(r'\.(?:publish|worker)\("([\w.-]+)"')
+"""Each opens with a whole example about one queue, up to its first output. The last one leaves a rate behind."""
+TOPIC = re.compile(r'Queue\("([\w.-]+)"')
 TLS_TO_NODES = "proxy_pass https://falconq; proxy_ssl_verify on; proxy_ssl_name queue.example;"
 
 pytestmark = pytest.mark.needs("promtool")
 
 
-def execute(program, variables):
-    """Runs a page's program in this process. A worker ends once it finds no job, as if its reader had stopped it."""
+@contextmanager
+def program():
+    """Yields the module in which a page's Python blocks run, and closes its client at the end."""
     sys.modules["example"] = module = ModuleType("example")  # Annotations are resolved through this entry.
-    with mock.patch.dict(os.environ, variables), mock.patch.object(Worker, "run", Worker.drain):
-        try:
-            exec(compile(program, "<example>", "exec", dont_inherit=True), vars(module))
-        finally:
-            module.client.close()
+    try:
+        yield module
+    finally:
+        module.client.close()
+
+
+def execute(text, module, variables):
+    with mock.patch.dict(os.environ, variables):
+        exec(compile(text, "<example>", "exec", dont_inherit=True), vars(module))
 
 
 @dataclass
@@ -80,7 +86,6 @@ class Walk:
 
     async def readme(self):
         publish = block(README, "falconq publish").splitlines()[1]
-        variables = [f"{name}={value}" for name, value in self.variables("web").items()]
         async with self.readme_worker():
             with self.client("web") as client:
 
@@ -88,15 +93,28 @@ class Walk:
                     return QUEUE in [each.name for each in client.topics()]
 
                 await until("the queue is declared", has_queue)
-            result = await run("env", *variables, "bash", "-ec", publish, folder=self.folder, cluster=self.cluster)
+            result = await self.shell(publish, "web")
         assert f"`{result.strip()}`" in README
+
+    async def shell(self, script, token):
+        variables = [f"{name}={value}" for name, value in self.variables(token).items()]
+        return await run("env", *variables, "bash", "-ec", script, folder=self.folder, cluster=self.cluster)
+
+    async def first_example(self, guide):
+        example = list(takewhile(lambda each: each[0] != "text", fenced(f"guides/{guide}.md", self.cluster)))
+        (topic,) = TOPIC.findall(example[0][1])
+        with program() as module:
+            for language, text in example:
+                if language == "sh":
+                    await self.shell(text.replace(f" {topic} ", f" {QUEUE} "), "guides")
+                else:
+                    renamed = text.replace(f'"{topic}"', f'"{QUEUE}"')
+                    await asyncio.to_thread(execute, renamed, module, self.variables("guides"))
 
     async def guides(self):
         """Runs each guide's first example. The README's way to make a worker then gets only what that has left."""
         for guide in GUIDES:
-            example = next(text for kind, text in fenced(f"guides/{guide}.md", self.cluster) if kind == "python")
-            (topic,) = set(TOPIC.findall(example))
-            await asyncio.to_thread(execute, example.replace(f'"{topic}"', f'"{QUEUE}"'), self.variables("guides"))
+            await self.first_example(guide)
             with self.client("builder") as client:
                 worker = client.worker(QUEUE)
                 worker.handler(lambda _: None)
@@ -175,11 +193,9 @@ async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy
         walk = Walk(folder, cluster, Monitoring(url, urls, folder), has_tokens=True)
         await walk.readme()
         async with walk.readme_worker():
-            await asyncio.to_thread(
-                execute,
-                "from falconq_cluster.client import Client\n" + block(page, "client.wait"),
-                walk.variables("web"),
-            )
+            text = "from falconq_cluster.client import Client\n" + block(page, "client.wait")
+            with program() as module:
+                await asyncio.to_thread(execute, text, module, walk.variables("web"))
         with walk.client("deploy") as client:
             assert client.consumer(QUEUE).rate["messages"] == 20
             settings = client.topic(QUEUE).settings
