@@ -122,6 +122,8 @@ class Installation:
         systemctl = f"exec curl -sSf http://127.0.0.1:{systemctl_port}/$MACHINE/$1"
         for name, script in {"ssh": ssh, "systemctl": systemctl, "chgrp": "", "chown": ""}.items():
             put_program(folder / "bin" / name, f"#!/bin/sh -e\n{script}\n")
+        # The installed script names this source's entry point, which the release on the PYTHONPATH may lack.
+        put_program(folder / "bin/falconq", f'#!/bin/sh\nexec {sys.executable} -P -m falconq_cluster "$@"\n')
 
     def localize(self, text):
         text = text.replace("10.0.0.", "127.0.0.")
