@@ -41,7 +41,8 @@ from falconq_cluster.machine.operations.questions import ENDED
 from falconq_cluster.machine.views.jobs import JobView
 from falconq_cluster.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
 
-CANCEL_POLL_MS = 20
+CANCEL_POLL_MS_MIN, CANCEL_POLL_MS_MAX = 2, 20
+"""A cancellation looks again after a quarter of the time that it has waited, since a small flow is done at once."""
 RESPONSE_MS = 100
 """A poll stops counting this long before its deadline, so that its response is in time."""
 _ID_BYTES = 10
@@ -161,10 +162,11 @@ class StepLookups:
             assert start.steps is not None
             named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
             await self._waits.apply(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms)
-        while self._cancellation(first) == "pending" and clock.monotonic_ms() < until_ms:
+        began_ms = clock.monotonic_ms()
+        while self._cancellation(first) == "pending" and (now_ms := clock.monotonic_ms()) < until_ms:
             if self._lookups.is_cut_short(asked):
                 break
-            await self._waits.rest(CANCEL_POLL_MS)
+            await self._waits.rest(min(max((now_ms - began_ms) // 4, CANCEL_POLL_MS_MIN), CANCEL_POLL_MS_MAX))
         return await self._progress(request, start, first)
 
     async def answer(self, request: AnswerRequest, account: Account | None = None) -> int:
