@@ -165,9 +165,7 @@ class Queue(Generic[Body, Result]):
 
         Raises: TypeError if a handler would not get an equal message, as every method that takes a message does.
         """
-        return send(
-            client, lambda: of_messages.publish(self.name, self._new(message, options), idempotency_key=idempotency_key)
-        )
+        return send(client, lambda: of_messages.publish_new(self.name, self._new(message, options), idempotency_key))
 
     @overload
     def publish_batch(
