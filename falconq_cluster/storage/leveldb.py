@@ -21,7 +21,7 @@ import re
 import threading
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import count, takewhile
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -93,6 +93,22 @@ class _Retired:
         raise StoreClosedError(f"{self._path} is retired or closed")
 
 
+def _backward(raw: Any, start: bytes, stop: bytes, *, include_value: bool) -> Iterator[Any]:
+    """Yields a range in reverse, and steps only when it is asked for the next item.
+
+    plyvel's own reversed iterator steps ahead at once. Most callers want only the last key, and that step would take
+    them over all deleted keys before it.
+    """
+    raw.seek(stop)
+    if raw.valid():
+        raw.prev()
+    else:
+        raw.seek_to_last()
+    while raw.valid() and (key := raw.key()) >= start:
+        yield (key, raw.value()) if include_value else key
+        raw.prev()
+
+
 class _LevelReader:
     """The reading half of a store or snapshot. Each read may raise CorruptionError or OSError."""
 
@@ -119,29 +135,24 @@ class _LevelReader:
         return value
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        if self._is_known_empty(start, stop):
-            return iter(())
-        pairs = self._iterator(start, stop, reverse=reverse)
-        return self._to_the_end(pairs, start, takewhile(lambda pair: pair[0] >= start, pairs) if reverse else pairs)
+        return self._scan(start, stop, reverse=reverse, include_value=True)
 
     def scan_keys(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
-        if self._is_known_empty(start, stop):
+        return self._scan(start, stop, reverse=reverse, include_value=False)
+
+    def _scan(self, start: bytes, stop: bytes, *, reverse: bool, include_value: bool) -> Iterator[Any]:
+        if start >= stop or self._empty.cover(start, stop):
             return iter(())
-        found = self._iterator(start, stop, reverse=reverse, include_value=False)
-        return self._to_the_end(found, start, takewhile(lambda key: key >= start, found) if reverse else found)
+        iterator = self._iterator(start, stop, reverse=reverse, include_value=include_value)
+        wanted = _backward(iterator, start, stop, include_value=include_value) if reverse else iterator
+        return self._to_the_end(iterator, start, wanted)
 
-    def _is_known_empty(self, start: bytes, stop: bytes) -> bool:
-        return start >= stop or self._empty.cover(start, stop)
-
-    def _iterator(self, start: bytes, stop: bytes, *, reverse: bool, include_value: bool = True) -> Any:
-        """The library's iterator. A reversed one gets no start: with one, it misses a single key equal to the start."""
-        iterator = self._source.iterator(
-            start=None if reverse else start,
-            stop=stop,
-            reverse=reverse,
-            include_value=include_value,
-            verify_checksums=True,
-        )
+    def _iterator(self, start: bytes, stop: bytes, *, reverse: bool, include_value: bool) -> Any:
+        """The library's iterator, which sees the store as it is now. For a reversed scan, it is a raw one."""
+        if reverse:
+            iterator = self._source.raw_iterator(verify_checksums=True)
+        else:
+            iterator = self._source.iterator(start=start, stop=stop, include_value=include_value, verify_checksums=True)
         self._iterators.add(iterator)
         return iterator
 

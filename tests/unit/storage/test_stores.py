@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from tempfile import TemporaryDirectory
@@ -415,6 +416,19 @@ def test_flush_syncs_the_table_then_the_directory_and_the_manifest(tmp_path: Pat
     manifest = next(at for at, line in enumerate(syncs) if "MANIFEST-" in line)
     assert table < directory < manifest
     assert not [line for line in syncs if "= -1" in line]
+
+
+def test_finding_the_last_key_does_not_step_over_the_deleted_keys_before_it(tmp_path: Path) -> None:
+    def cpu_s(key: bytes) -> float:
+        began_s = time.thread_time()
+        for _ in range(100):
+            assert next(store.scan_keys(b"a", key + b"0", reverse=True)) == key
+        return time.thread_time() - began_s
+
+    store = LevelStore.open(str(tmp_path / "store"))
+    store.write([*((b"a%d" % number, None) for number in range(20_000)), *((key, b"") for key in (b"b", b"c", b"d"))])
+    assert min(cpu_s(b"b") for _ in range(3)) < 20 * cpu_s(b"d")  # Stepping over them takes 1,000 times as long.
+    store.close()
 
 
 def test_empty_scans_step_over_the_deleted_keys_behind_them_once(tmp_path: Path) -> None:
