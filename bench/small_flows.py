@@ -29,6 +29,8 @@ WAVES, WAVE_FLOWS = 10, 50
 """A turn has this many waves of flows. The flows of one wave run side by side, as on a worker with that concurrency."""
 WAITING_FLOWS = 100_000
 SETTLE_S, IDLE_S = 0.5, 20
+COMPACTION_S = 60
+"""After a heavy load, the store goes on compacting in bursts. The idle node is measured only after this long."""
 
 
 class _NodeOfTree(Node):
@@ -107,8 +109,7 @@ async def _waiting(count: int) -> Row:
         for _ in range(count // WAVE_FLOWS):
             await full.begin(WAVE_FLOWS, **question, finalJob=full.final_job)
         start_ms = max([await full.final_job_start_ms() for _ in range(5)])
-        while await _busy_share(full.node, 1) > 0.05:  # The store is still compacting.
-            pass
+        await asyncio.sleep(COMPACTION_S)
         shares = await asyncio.gather(*(_busy_share(each.node, IDLE_S) for each in (full, empty)))
         return f"{count:,}", f"{start_ms:.0f}", f"{shares[0] / shares[1]:.2f}"
 
