@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from datetime import datetime
 from http import HTTPStatus
@@ -47,7 +46,6 @@ OF_ONE_TOPIC = (
 DELAY_MS_MAX = 365 * DAY_MS
 """A node refuses a longer delay."""
 _ONLY_FROM_NODES = frozenset(each.kind for each in (*BAD_MESSAGE, *OF_ONE_TOPIC))
-_EXPIRED = re.compile(r"the message expires at (\d+), before it can be delivered")
 
 
 class _Due(msgspec.Struct, rename="camel"):
@@ -139,5 +137,5 @@ def is_of_one_topic(error: ProblemError) -> bool:
 
 def has_merely_expired(row: Row, refusal: ProblemError) -> bool:
     """Whether the cluster's clock has passed the message's expiry. To expire before one is due is a mistake instead."""
-    expired = _EXPIRED.search(refusal.message)
-    return expired is not None and due_ms(row) < int(expired[1])
+    expires_ms = refusal.details.get("expiresAtMs")
+    return isinstance(expires_ms, int) and due_ms(row) < expires_ms
