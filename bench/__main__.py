@@ -39,7 +39,7 @@ from bench.peers.rabbitmq import Rabbit
 from bench.servers import Servers
 from bench.stalls import run as stalls
 from falconq_cluster.client.connections import wire
-from falconq_cluster.node.open_files import raise_limit
+from falconq_cluster.server.node.open_files import raise_limit
 
 PEERS = {"NATS": Nats, "NATS-syncing": SyncingNats, "RabbitMQ": Rabbit, "moto": Moto}
 TURNS = {"speed": (compare.ROUNDS, compare.TURN_S), "queues": (queues.ROUNDS, queues.TURN_S)}

@@ -19,7 +19,7 @@ from bench.falconq import FalconQ
 from bench.stalls.run import STEP_MS_MAX
 from bench.tables import markdown
 from falconq_cluster.client import Client
-from falconq_cluster.node.data_check import CheckLimits
+from falconq_cluster.server.node.data_check import CheckLimits
 
 SHARE_MAX = 0.05
 MESSAGE_BYTES = 2000

@@ -13,9 +13,9 @@ from itertools import pairwise
 from statistics import median
 from unittest.mock import patch
 
-from falconq_cluster.node.garbage import GarbageCollection
-from tests.unit.gateway.rig import running_gateway
-from tests.unit.watched_machine import Watched
+from falconq_cluster.server.node.garbage import GarbageCollection
+from tests.unit.server.gateway.rig import running_gateway
+from tests.unit.server.node.watched_machine import Watched
 
 TOPICS = 5000
 ROUNDS = 5

@@ -23,8 +23,8 @@ from bench.stalls.node import MeasuredNode
 from bench.stalls.states import HOUR_MS, PULLED, Topic, in_lanes
 from bench.tables import Row, markdown
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.gateway.routes.consuming.forward import MESSAGES_MAX
-from falconq_cluster.machine.commands.flows import FLOW_STEPS_MAX
+from falconq_cluster.server.gateway.routes.consuming.forward import MESSAGES_MAX
+from falconq_cluster.server.machine.commands.flows import FLOW_STEPS_MAX
 
 QUIET_S = 3
 POLLS, ROWS_PER_POLL = 100, 20

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.gateway.http.stalls import STALL_MS
+from falconq_cluster.server.gateway.http.stalls import STALL_MS
 from tests.cluster.support.pages import FENCED, put_program
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import wait_for
@@ -87,7 +87,11 @@ def test_the_image_builds_from_wheels_and_its_node_runs_the_job_of_the_readme_af
 def test_the_stored_data_of_every_release_opens_and_leveldb_keeps_its_promises(python, tmp_path):
     tools = "pytest", "pytest-asyncio", "pytest-xdist", "hypothesis"
     install(tmp_path, "aarch64-manylinux_2_28", IMAGE_PYTHON, *tools)
-    tests = "tests/unit/test_stored_versions.py", "tests/unit/storage/test_stores.py", "tests/unit/test_legacy_data.py"
+    tests = (
+        "tests/unit/server/node/test_stored_versions.py",
+        "tests/unit/server/storage/test_stores.py",
+        "tests/unit/server/node/test_legacy_data.py",
+    )
     environment = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
     print(run(python, "-m", "pytest", "-q", "-m", "not hypothesis and not slow", *tests, **environment))
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trustme
 
-from falconq_cluster.tls import TlsFiles
+from falconq_cluster.server.tls import TlsFiles
 
 
 class Authority:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 
-from falconq_cluster.machine.commands.append import Append, AppendMany
-from falconq_cluster.machine.commands.deliver import AckRanges, LeaseEach, LeasePull, Pull, Settle
-from falconq_cluster.machine.delivery.skipping import Fronts
-from falconq_cluster.machine.views.reading import ReadUnfinishedError
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.append import Append, AppendMany
+from falconq_cluster.server.machine.commands.deliver import AckRanges, LeaseEach, LeasePull, Pull, Settle
+from falconq_cluster.server.machine.delivery.skipping import Fronts
+from falconq_cluster.server.machine.views.reading import ReadUnfinishedError
+from falconq_cluster.server.machine.views.topics import Views
 
 STEP_COST_MAX = 5_000
 """The bound of one read, one step of the leader's scans, or the part of an entry that nobody has asked for."""

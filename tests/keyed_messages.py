@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import astuple
 
-from falconq_cluster.machine.commands.append import (
+from falconq_cluster.server.machine.commands.append import (
     Append,
     AppendDeduped,
     Appended,
@@ -14,7 +14,7 @@ from falconq_cluster.machine.commands.append import (
     Duplicate,
     key_in_batch,
 )
-from falconq_cluster.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.base import Refused
 
 
 def keyed(append: Append, key: str, places: list[int], records: list[bytes]) -> AppendKeyed:

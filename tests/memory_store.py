@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from falconq_cluster.storage.store import Change
+    from falconq_cluster.server.storage.store import Change
 
 _BLOCK_KEYS_MAX = 512
 """Copying this many references takes about a microsecond, so the first write after a scan stays cheap."""

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import asdict
 
-from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch, Unique
-from falconq_cluster.machine.format.records import iter_records
+from falconq_cluster.server.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch, Unique
+from falconq_cluster.server.machine.format.records import iter_records
 
 
 class SentMessage(msgspec.Struct, frozen=True, kw_only=True):

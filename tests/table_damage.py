@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from falconq_cluster.storage import tables
+from falconq_cluster.server.storage import tables
 
 PARTS = ("data", "index", "filter")
 BLOOM_PROBES = 6

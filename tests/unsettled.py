@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import InFlightRow, decode_row
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.rows import InFlightRow, decode_row
 
 
 def all_unsettled(views, topic_name, name):

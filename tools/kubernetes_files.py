@@ -12,9 +12,9 @@ from typing import Any, Literal, get_args, get_origin
 import yaml
 from pydantic.fields import FieldInfo
 
-from falconq_cluster.config.problems import expected_value
-from falconq_cluster.config.settings import Settings
-from falconq_cluster.config.sources import unit_of
+from falconq_cluster.server.config.problems import expected_value
+from falconq_cluster.server.config.settings import Settings
+from falconq_cluster.server.config.sources import unit_of
 from tools.release import need, run
 
 K8S = Path(__file__).parents[1] / "k8s"

@@ -15,15 +15,15 @@ from typing import Any
 
 import uvloop
 
-import falconq_cluster.sqs.endpoint  # noqa: F401 (a node would import it later)
+import falconq_cluster.server.sqs.endpoint  # noqa: F401 (a node would import it later)
 from bench.cost.loads import Connection, Ports, RefusedError
 from bench.cost.paths import PATHS
 from bench.cost.world import HOST, clock, give_turns
 from bench.servers import MEMBERS
-from falconq_cluster.app import _Process
-from falconq_cluster.config.settings import load_settings
-from falconq_cluster.node.open_files import raise_limit
-from falconq_cluster.telemetry import configure_logging
+from falconq_cluster.server.config.settings import load_settings
+from falconq_cluster.server.node.open_files import raise_limit
+from falconq_cluster.server.process import _Process
+from falconq_cluster.server.telemetry import configure_logging
 
 HTTP_PORT, SQS_PORT, RAFT_PORT = 8000, 8100, 8200
 # All times are virtual.

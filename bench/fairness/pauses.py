@@ -18,7 +18,7 @@ from urllib.request import urlopen
 from bench.fairness.scale import BATCH, TURNS, machine_node, private_mb, pull_us
 from bench.tables import markdown
 from falconq_cluster.client import Client, Job, NewMessage, Postpone
-from falconq_cluster.machine.commands.consumers import PauseFor
+from falconq_cluster.server.machine.commands.consumers import PauseFor
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 

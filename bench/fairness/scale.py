@@ -12,19 +12,19 @@ from itertools import islice
 
 from bench.servers import anonymous_bytes
 from bench.tables import markdown
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.cluster import Form, RaiseVersion
-from falconq_cluster.machine.commands.codec import AnyOperation, Command, Result, encode_command, encode_entry
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Expire, Ordering, SetConsumer
-from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeasePull, LeaseRange
-from falconq_cluster.machine.commands.topics import SetFairTopic
-from falconq_cluster.machine.delivery.key_index import has_index_work
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.stored_settings import TopicSettings
-from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.cluster import Form, RaiseVersion
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Command, Result, encode_command, encode_entry
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Expire, Ordering, SetConsumer
+from falconq_cluster.server.machine.commands.deliver import AckRanges, Leased, LeasePull, LeaseRange
+from falconq_cluster.server.machine.commands.topics import SetFairTopic
+from falconq_cluster.server.machine.delivery.key_index import has_index_work
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.stored_settings import TopicSettings
+from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.leveldb import LevelStore
 
 MILLION, BATCH, PULLS, TURNS = 1_000_000, 500, 300, 7
 BODY, NONCE = b'"' + b"x" * 62 + b'"', bytes(16)

@@ -12,7 +12,7 @@ from bench.compare import running
 from bench.falconq import ROOT, FalconQ
 from bench.tables import markdown
 from falconq_cluster.client import Client, NewMessage
-from falconq_cluster.units import format_duration
+from falconq_cluster.common.units import format_duration
 
 FLOOD, FLOOD_COUNT = "acme", 2000
 QUIET, QUIET_ROUNDS, QUIET_PAUSE_S = ("birch", "cedar", "dune"), 20, 0.1

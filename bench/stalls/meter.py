@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TextIO
 
-from falconq_cluster import entry
+from falconq_cluster.cli import entry
 
 TICK_S, SAMPLE_S = 0.001, 0.004
 RECORDED_MS_MIN = 3
@@ -90,7 +90,7 @@ def _names(frame: FrameType | None) -> list[str]:
 
 def main() -> None:
     entry.import_node()
-    from falconq_cluster.node.node import Node  # noqa: PLC0415 (the node imports its libraries in its own way)
+    from falconq_cluster.server.node.node import Node  # noqa: PLC0415 (the node imports its libraries in its own way)
 
     start = Node.start
     with Path(sys.argv[1]).open("a") as output:

@@ -27,7 +27,7 @@ from bench.stalls.node import OTHER_SHARD, MeasuredNode, Period, Request, Respon
 from bench.stalls.snapshots import install_snapshots
 from bench.stalls.states import CONSUMER, STATES, Topic
 from bench.tables import markdown
-from falconq_cluster.sqs.endpoint import SqsEndpoint
+from falconq_cluster.server.sqs.endpoint import SqsEndpoint
 from tests.cluster.support.waiting import until
 
 STEP_MS_MAX = 100

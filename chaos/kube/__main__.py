@@ -16,7 +16,7 @@ from chaos.kube.injection import GROUP, Injection
 from chaos.kube.judging import CHAOS, Judge, judge_of_job, own_judge
 from chaos.kube.kubectl import Kubectl, Resource, RunError, output_of, parse, run
 from chaos.kube.target import FIRST_SHARD, ROLE_LABEL, Target
-from falconq_cluster.units import SECOND_MS, parse_duration_ms
+from falconq_cluster.common.units import SECOND_MS, parse_duration_ms
 
 KILLS = ("container-kill-leader", "pod-kill-leader", "container-kill", "pod-kill")
 STOPPING_ACTIONS = ("container-kill", *WITHOUT_DAEMON)

@@ -18,7 +18,7 @@ from datetime import datetime
 from chaos.kube.aiming import faults_of
 from chaos.kube.kubectl import Resource, RunError
 from chaos.kube.target import POLL_SECONDS, Target
-from falconq_cluster.units import SECOND_MS, parse_duration_ms
+from falconq_cluster.common.units import SECOND_MS, parse_duration_ms
 
 GROUP = "chaos-mesh.org"
 INJECTION_SECONDS = 60

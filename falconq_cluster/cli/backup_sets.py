@@ -13,8 +13,8 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.errors import CorruptionError
+from falconq_cluster.common.errors import CorruptionError
+from falconq_cluster.server.config.shards import FIRST_SHARD
 
 PART = ".part"
 """A file has this suffix until it is complete."""
@@ -74,8 +74,8 @@ def _whole_sets(folder: Path, files: Iterable[BackupFile], count: int) -> list[s
 
 
 def _is_whole(folder: Path, run: list[BackupFile]) -> bool:
-    from falconq_cluster.raft.snapshots.backup import read_directory
-    from falconq_cluster.shards.directory.changes import stale_backups
+    from falconq_cluster.server.raft.snapshots.backup import read_directory
+    from falconq_cluster.server.shards.directory.changes import stale_backups
 
     if any(not file.shard for file in run):
         return True

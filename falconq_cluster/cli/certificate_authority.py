@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from falconq_cluster.text import read_text
+from falconq_cluster.common.text import read_text
 
 AUTHORITY = "ca"
 EARLIER = timedelta(hours=1)

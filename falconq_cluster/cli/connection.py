@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from falconq_cluster import environment
 from falconq_cluster.cli import targets
 from falconq_cluster.cli.options import duration_option, is_typed
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, stop, warn
 from falconq_cluster.cli.targets import Target
-from falconq_cluster.errors import FalconQError, quoted
-from falconq_cluster.exit_codes import exit_code_of
+from falconq_cluster.common import environment
+from falconq_cluster.common.errors import FalconQError, quoted
+from falconq_cluster.common.exit_codes import exit_code_of
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client

@@ -8,7 +8,7 @@ import msgspec
 import typer
 
 from falconq_cluster.cli.output import EXIT_REFUSED, echo, stop, warn
-from falconq_cluster.units import format_duration
+from falconq_cluster.common.units import format_duration
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,19 +11,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, PublishBatch
-from falconq_cluster.broker.publish.partitioner import level_of
 from falconq_cluster.client import Client, NewMessage
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import encode_message, publish_lines
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, Forbidden, TopicNotFound
 from falconq_cluster.client.values import milliseconds
-from falconq_cluster.errors import FalconQError, bad_field
-from falconq_cluster.gateway.parsing.json_bounds import depth_exceeds
-from falconq_cluster.gateway.parsing.publish import read_options, read_publish
-from falconq_cluster.machine.commands.codec import OPERATION_BYTES_MAX
-from falconq_cluster.machine.operations.delayed.waiting import DELAY_MS_MAX
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.common.errors import FalconQError, bad_field
+from falconq_cluster.server.broker.api.publish import NO_OPTIONS, Options, PublishBatch
+from falconq_cluster.server.broker.publish.partitioner import level_of
+from falconq_cluster.server.gateway.parsing.json_bounds import depth_exceeds
+from falconq_cluster.server.gateway.parsing.publish import read_options, read_publish
+from falconq_cluster.server.machine.commands.codec import OPERATION_BYTES_MAX
+from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX
+from falconq_cluster.server.machine.stored_settings import TopicConfig
 
 USUAL_DEPTH_MAX, USUAL_BYTES_MAX = 64, 1024 * 1024
 """The JSON depth and the size that nodes accept by default. For a message beyond them, a node is asked."""

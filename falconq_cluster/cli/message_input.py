@@ -14,8 +14,8 @@ from functools import partial
 
 import msgspec
 
-from falconq_cluster.errors import quoted
-from falconq_cluster.text import decode
+from falconq_cluster.common.errors import quoted
+from falconq_cluster.common.text import decode
 
 CHUNK_BYTES = 1024 * 1024
 INDENTED_BYTES_MAX = 16 * 1024 * 1024

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from falconq_cluster.cli.output import stop
-from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError, CorruptionError
-from falconq_cluster.node_requirements import why_no_node
+from falconq_cluster.common.errors import EXIT_CONFIGURATION, ConfigurationError, CorruptionError
+from falconq_cluster.common.node_requirements import why_no_node
 
 
 def require_node() -> None:

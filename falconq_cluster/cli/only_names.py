@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, echo, stop
-from falconq_cluster.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
+from falconq_cluster.common.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client

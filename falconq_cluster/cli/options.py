@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from falconq_cluster.units import SECOND_MS, parse_duration_ms, parse_size
+from falconq_cluster.common.units import SECOND_MS, parse_duration_ms, parse_size
 
 STANDARD_STREAM = Path("-")
 """This file name stands for stdin or stdout."""

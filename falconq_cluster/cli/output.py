@@ -13,8 +13,8 @@ from collections.abc import Mapping
 import msgspec
 import typer
 
-from falconq_cluster import exit_codes
-from falconq_cluster.text import printable
+from falconq_cluster.common import exit_codes
+from falconq_cluster.common.text import printable
 
 EXIT_NOTHING = 1
 """The exit code if no message came, a job has not ended in time, a dry run found changes, or the user declined."""

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 from falconq_cluster.cli.discovery import RESPONSE_S
 from falconq_cluster.cli.targets import Target
-from falconq_cluster.environment import variable
-from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.common.environment import variable
+from falconq_cluster.common.errors import ConfigurationError
 
 MARKS = ("FALCONQ_HTTP_ADDRESS", "FALCONQ_CONFIG")
 """Either variable shows that the environment describes a node."""
@@ -26,7 +26,7 @@ def find_own_node(given: Target) -> Target | None:
     """
     if not any(map(variable, MARKS)):
         return None
-    from falconq_cluster.config.probe import load_access_settings
+    from falconq_cluster.server.config.probe import load_access_settings
 
     try:
         node = load_access_settings()

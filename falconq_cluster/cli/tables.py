@@ -14,7 +14,7 @@ import typer
 from rich.cells import cell_len, set_cell_size
 
 from falconq_cluster.cli.output import as_text, echo
-from falconq_cluster.text import printable
+from falconq_cluster.common.text import printable
 
 GAP = "  "
 KEPT_CHARS = 5

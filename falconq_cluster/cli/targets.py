@@ -16,8 +16,8 @@ from pathlib import Path
 import msgspec
 import typer
 
-from falconq_cluster.environment import TOKEN, TOKEN_FILE, URL, credentials, variable
-from falconq_cluster.text import decode
+from falconq_cluster.common.environment import TOKEN, TOKEN_FILE, URL, credentials, variable
+from falconq_cluster.common.text import decode
 
 CONTEXT = "FALCONQ_CONTEXT"
 FILE = "contexts.json"

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from falconq_cluster import min_release
 from falconq_cluster.client.reserve import current_sender
-from falconq_cluster.errors import ERROR_CODES, ErrorCode, FalconQError
+from falconq_cluster.common import min_release
+from falconq_cluster.common.errors import ERROR_CODES, ErrorCode, FalconQError
 
 if TYPE_CHECKING:
     from falconq_cluster.client.answers import Published

@@ -14,6 +14,8 @@ import msgspec
 from falconq_cluster.client.calls import consumers, schedules, sqs_queues, topics
 from falconq_cluster.client.calls.building import Ask
 from falconq_cluster.client.errors import Forbidden, ScheduleNotFound
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.common.text import decode
 from falconq_cluster.declarations.changes import Change, changes_of, schedule_body
 from falconq_cluster.declarations.drops import split_off_drops
 from falconq_cluster.declarations.permissions import denial
@@ -21,8 +23,6 @@ from falconq_cluster.declarations.queue_declarations import TAGS, attributes_of
 from falconq_cluster.declarations.rehearsal import Rehearsal
 from falconq_cluster.declarations.topic_file import Declaration, Wanted, merged, read_mapping, read_topic_file
 from falconq_cluster.declarations.yaml_documents import Warn
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.text import decode
 
 Source = str | PathLike[str] | Mapping[str, Any]
 

@@ -16,13 +16,13 @@ from falconq_cluster.client.answers import Consumer, Topic
 from falconq_cluster.client.calls import cluster, consumers, messages, topics
 from falconq_cluster.client.calls.building import Ask
 from falconq_cluster.client.errors import Forbidden
+from falconq_cluster.common.units import SECOND_MS
 from falconq_cluster.declarations.changes import Change
 from falconq_cluster.declarations.rehearsal import Rehearsal
-from falconq_cluster.gateway.parsing.topic_settings import WORK_QUEUE
-from falconq_cluster.machine.stored_settings import REJECT, Retention, TopicConfig
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
-from falconq_cluster.sqs.queue_settings import RETENTION
-from falconq_cluster.units import SECOND_MS
+from falconq_cluster.server.gateway.parsing.topic_settings import WORK_QUEUE
+from falconq_cluster.server.machine.stored_settings import REJECT, Retention, TopicConfig
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.sqs.queue_settings import RETENTION
 
 _LIMITS = frozenset({"retention", "overflow", WORK_QUEUE, RETENTION})
 """These settings decide together what a topic or an SQS queue drops, so they are left out together."""

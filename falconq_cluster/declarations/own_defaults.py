@@ -10,16 +10,16 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.broker.api.topics import TopicInfo
-from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.client.calls import cluster
 from falconq_cluster.client.calls.building import Ask, as_dictionary
-from falconq_cluster.declarations.topic_defaults import read_topic_defaults
+from falconq_cluster.common.errors import ConfigurationError
 from falconq_cluster.declarations.topic_file import DEPTH_MAX
-from falconq_cluster.errors import ConfigurationError
-from falconq_cluster.gateway.parsing.topic_settings import SETTINGS, read_settings
-from falconq_cluster.machine.later_settings import LATER_TOPIC_DEFAULTS
-from falconq_cluster.machine.stored_settings import NEW_TOPIC, with_settings
+from falconq_cluster.server.broker.api.topics import TopicInfo
+from falconq_cluster.server.broker.topic_defaults import TopicDefaults
+from falconq_cluster.server.gateway.parsing.topic_settings import SETTINGS, read_settings
+from falconq_cluster.server.machine.later_settings import LATER_TOPIC_DEFAULTS
+from falconq_cluster.server.machine.stored_settings import NEW_TOPIC, with_settings
+from falconq_cluster.server.topic_defaults import read_topic_defaults
 
 
 def defaults_of_config(text: str) -> TopicDefaults | None:

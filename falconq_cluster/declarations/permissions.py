@@ -14,8 +14,8 @@ import msgspec
 from falconq_cluster.client.calls.building import JSON, Ask, nothing, path
 from falconq_cluster.client.calls.schedules import declare
 from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.declarations.topic_file import Wanted
-from falconq_cluster.errors import FalconQError
 
 _NO_VERSION = {"If-Match": '"7fffffffffffffff"'}
 """A topic's version comes from the index of a log entry, and no log gets this long."""

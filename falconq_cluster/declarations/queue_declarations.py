@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
+from falconq_cluster.common.errors import quoted
+from falconq_cluster.common.units import SECOND_MS, parse_duration_ms, parse_size
 from falconq_cluster.declarations.yaml_documents import Warn
-from falconq_cluster.errors import quoted
-from falconq_cluster.machine.state.sqs_queues import is_fifo, queue_name
-from falconq_cluster.sqs import queue_settings as rules
-from falconq_cluster.sqs.names import DEFAULT_REGION, arn_of, check_queue_name, name_in_arn
-from falconq_cluster.units import SECOND_MS, parse_duration_ms, parse_size
+from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name
+from falconq_cluster.server.sqs import queue_settings as rules
+from falconq_cluster.server.sqs.names import DEFAULT_REGION, arn_of, check_queue_name, name_in_arn
 
 TAGS = "tags"
 _TARGET, _COUNT, _SOURCES = "deadLetterTargetArn", "maxReceiveCount", "sourceQueueArns"

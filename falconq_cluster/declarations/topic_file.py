@@ -13,25 +13,25 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.broker.schedules.timing import first_run_ms
-from falconq_cluster.broker.topic_defaults import TopicDefaults
 from falconq_cluster.client.calls.messages import encode_message, new_message
 from falconq_cluster.client.schedule_sets import SET_HEADER
 from falconq_cluster.client.values import milliseconds, rfc3339
-from falconq_cluster.config.addresses import check_name
-from falconq_cluster.config.problems import suggestion
+from falconq_cluster.common.addresses import check_name
+from falconq_cluster.common.errors import FalconQError, quoted
+from falconq_cluster.common.only_consumer import UNNAMED
+from falconq_cluster.common.setting_spellings import converted, priority_among
 from falconq_cluster.declarations.queue_declarations import in_order, queue_settings
-from falconq_cluster.declarations.values import converted, priority_among
 from falconq_cluster.declarations.yaml_documents import Warn, as_mapping, is_in_message, read_documents
-from falconq_cluster.errors import FalconQError, quoted
-from falconq_cluster.gateway.parsing.bodies import read_body
-from falconq_cluster.gateway.parsing.consumer_settings import ORDERS, ConsumerBody, read_consumer_settings
-from falconq_cluster.gateway.parsing.schedule_settings import read_schedule
-from falconq_cluster.gateway.parsing.topic_settings import NAMES, WORK_QUEUE, read_settings
-from falconq_cluster.machine.state.sqs_queues import topic_of
-from falconq_cluster.machine.stored_settings import DEAD_SUFFIX
-from falconq_cluster.only_consumer import UNNAMED
-from falconq_cluster.sqs.queue_settings import RETENTION
+from falconq_cluster.server.broker.schedules.timing import first_run_ms
+from falconq_cluster.server.broker.topic_defaults import TopicDefaults
+from falconq_cluster.server.config.problems import suggestion
+from falconq_cluster.server.gateway.parsing.bodies import read_body
+from falconq_cluster.server.gateway.parsing.consumer_settings import ORDERS, ConsumerBody, read_consumer_settings
+from falconq_cluster.server.gateway.parsing.schedule_settings import read_schedule
+from falconq_cluster.server.gateway.parsing.topic_settings import NAMES, WORK_QUEUE, read_settings
+from falconq_cluster.server.machine.state.sqs_queues import topic_of
+from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX
+from falconq_cluster.server.sqs.queue_settings import RETENTION
 
 DEPTH_MAX = 64
 _SET = "scheduleSet"

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import yaml
 
-from falconq_cluster.errors import quoted
+from falconq_cluster.common.errors import quoted
 
 Path = tuple[str, ...]
 Warn = Callable[[str], object]

@@ -15,9 +15,9 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, TypeVar
 
-from falconq_cluster import environment, exit_codes
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.workers.signals import StopSignals, handling
+from falconq_cluster.common import environment, exit_codes
 from falconq_cluster.supervisor.command import LEVELS, UsageError, check_log_level, probes_at
 from falconq_cluster.supervisor.console import log_to_console
 

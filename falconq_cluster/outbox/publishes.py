@@ -12,11 +12,11 @@ from falconq_cluster.client import ProblemError, errors
 from falconq_cluster.client.calls.building import JSON, key_header, path
 from falconq_cluster.client.calls.jobs import flow_path
 from falconq_cluster.client.connections.exchange import NODE, Call, Reply
-from falconq_cluster.config.addresses import NAME_PATTERN, NAME_RULE
-from falconq_cluster.errors import quoted
+from falconq_cluster.common.addresses import NAME_PATTERN, NAME_RULE
+from falconq_cluster.common.errors import quoted
+from falconq_cluster.common.times import rfc3339
+from falconq_cluster.common.units import DAY_MS
 from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
-from falconq_cluster.times import rfc3339
-from falconq_cluster.units import DAY_MS
 
 BAD_MESSAGE = (
     errors.BadRequest,

@@ -22,11 +22,11 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
-from falconq_cluster import exit_codes
 from falconq_cluster.client import Client, Handlers, HandlersStuck, ProblemError
 from falconq_cluster.client.connections.outages import KNOWN_ADDRESSES
 from falconq_cluster.client.log import UNNAMED_LOG
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
+from falconq_cluster.common import exit_codes
 from falconq_cluster.supervisor.console import log_to_console
 from falconq_cluster.supervisor.host import SupervisedHost, exit_code_of
 from falconq_cluster.supervisor.program import LOG_FORMAT, Program

@@ -10,7 +10,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 
-from falconq_cluster.config.addresses import Address
+from falconq_cluster.common.addresses import Address
 
 REQUEST_S = 5.0
 

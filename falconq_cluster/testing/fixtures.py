@@ -9,10 +9,10 @@ from typing import cast
 
 import pytest
 
-from falconq_cluster import environment
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.declaring import DeclarationSource
-from falconq_cluster.installation import double_installation
+from falconq_cluster.common import environment
+from falconq_cluster.common.installation import double_installation
 from falconq_cluster.testing.node import NodeAddresses, NoNode, empty, running_node
 
 DECLARATION, ROLES = "falconq_declaration", "falconq_roles"

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from falconq_cluster.client import Client
-from falconq_cluster.installation import HOW_TO_GET_THE_WHOLE, is_client_alone, whole_command
-from falconq_cluster.local_node import POLL_SECONDS, READY_SECONDS, LocalNode, is_ready
-from falconq_cluster.node_requirements import is_unix, why_no_node
+from falconq_cluster.common.installation import HOW_TO_GET_THE_WHOLE, is_client_alone, whole_command
+from falconq_cluster.common.local_node import POLL_SECONDS, READY_SECONDS, LocalNode, is_ready
+from falconq_cluster.common.node_requirements import is_unix, why_no_node
 
 _WATCHDOG = 'read _; kill -KILL "$1"; rm -rf "$2" || { sleep 1; rm -rf "$2"; }'
 """A node that is still dying may create a file while the first `rm` runs."""

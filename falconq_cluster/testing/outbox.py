@@ -6,9 +6,9 @@ import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from falconq_cluster import environment
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.connections.exchange import TIMEOUT_S, Call
+from falconq_cluster.common import environment
 from falconq_cluster.outbox.command import CONCURRENCY, DATABASE_URL, POLL_MS, run_loop
 
 

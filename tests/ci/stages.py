@@ -83,7 +83,7 @@ def cluster(names: str) -> tuple[str, ...]:
 PYTHON = ".venv/bin/python"
 PYTEST = f"{PYTHON} -m pytest -q"
 SIMULATION = f"{PYTHON} -m tests.sim --jobs {CORES}"
-MODEL = f"{PYTHON} -m tests.unit.machine.mixed --jobs {CORES}"
+MODEL = f"{PYTHON} -m tests.unit.server.machine.mixed --jobs {CORES}"
 HUGE_PAGES = (
     "env PYTHONMALLOC=malloc"
     " GLIBC_TUNABLES=glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x2000000:glibc.malloc.tcache_count=1000"

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from falconq_cluster.client import AsyncClient, ProblemError
-from falconq_cluster.errors import ERROR_CODES
+from falconq_cluster.common.errors import ERROR_CODES
 from tests.clients.test_typescript import between, client, node, project, script, stored, topic  # noqa: F401 (fixtures)
 from tests.cluster.support.proxy_faults import LOSSES
 from tests.cluster.support.relay import Action, respond

@@ -15,8 +15,9 @@ from contextlib import AsyncExitStack
 import pytest
 from msgspec import Raw
 
-from falconq_cluster import __version__, min_release
+from falconq_cluster import __version__
 from falconq_cluster.client import Client
+from falconq_cluster.common import min_release
 from tests.clients import typescript_types
 from tests.clients.tools import HERE, modules_with, run, tool
 from tests.clients.typescript import SOURCE, install

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.clients.tools import run
 from tests.clients.typescript import SOURCE
-from tests.unit.gateway.rig import document_text
+from tests.unit.server.gateway.rig import document_text
 
 TYPES = SOURCE / "src/api.ts"
 USED = ("PublishBody", "BatchResultsAnswer", "PullBody", "DeliveriesAnswer", "AckBody", "SettledAnswer")

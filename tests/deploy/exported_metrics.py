@@ -7,7 +7,7 @@ import re
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.outbox.command import METRICS as RELAY_METRICS
-from falconq_cluster.telemetry import Metrics
+from falconq_cluster.server.telemetry import Metrics
 
 METRIC = re.compile(r"[\w:]*\bfalconq_[\w:]+")
 

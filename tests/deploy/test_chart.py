@@ -21,8 +21,8 @@ from cryptography import x509
 
 from falconq_cluster import __version__
 from falconq_cluster.client import Client
-from falconq_cluster.config.settings import Settings
 from falconq_cluster.declarations.topic_file import read_topic_file
+from falconq_cluster.server.config.settings import Settings
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
 from tests.deploy import crds

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import yaml
 
-from falconq_cluster.config.peers import parse_peers
 from falconq_cluster.declarations.topic_file import read_topic_file
+from falconq_cluster.server.config.peers import parse_peers
 from tests.cluster.support.clients import Http
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import until

@@ -14,7 +14,7 @@ import yaml
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.config.peers import parse_peers
+from falconq_cluster.server.config.peers import parse_peers
 from tests.clients.tools import MODULES
 from tests.deploy import crds
 from tests.deploy.chart import CHART, RefusedError, template

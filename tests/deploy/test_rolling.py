@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.ledger import Ledger
 from tests.cluster.support.releases import next_release

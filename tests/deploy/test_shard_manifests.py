@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from falconq_cluster.config.settings import load_settings
+from falconq_cluster.server.config.settings import load_settings
 from tests.cluster.support.processes import SECRET
 from tests.deploy.chart import template
 from tests.deploy.podspec import VARIABLE

@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Locator, Page, expect
 
-from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA
+from falconq_cluster.server.gateway.parsing.topic_settings import SETTINGS_SCHEMA
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.nginx import PLAIN, nginx

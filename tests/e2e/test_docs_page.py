@@ -8,10 +8,10 @@ import shlex
 import pytest
 from playwright.async_api import Browser, expect
 
-from falconq_cluster.gateway.routes.openapi import each_operation
+from falconq_cluster.server.gateway.routes.openapi import each_operation
 from tests.e2e.browser import browsing, shared_loop
-from tests.unit.gateway.examples import gateway_for_examples
-from tests.unit.gateway.rig import running_gateway
+from tests.unit.server.gateway.examples import gateway_for_examples
+from tests.unit.server.gateway.rig import running_gateway
 
 pytestmark = shared_loop
 

@@ -12,8 +12,8 @@ from playwright.async_api import Browser, expect
 from tests.deploy.tools import run, tool
 from tests.e2e.browser import browsing, findings, shared_loop
 from tests.e2e.test_docs_page import OPEN_ALL
-from tests.unit.gateway.examples import gateway_for_examples
-from tests.unit.gateway.rig import ask, running_gateway
+from tests.unit.server.gateway.examples import gateway_for_examples
+from tests.unit.server.gateway.rig import ask, running_gateway
 
 pytestmark = shared_loop
 

@@ -14,7 +14,7 @@ import pytest_asyncio
 from playwright.async_api import expect
 
 from falconq_cluster.client import AsyncClient, Reject
-from falconq_cluster.gateway.parsing.topic_settings import SETTINGS_SCHEMA
+from falconq_cluster.server.gateway.parsing.topic_settings import SETTINGS_SCHEMA
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import until
 from tests.e2e.browser import browsing, findings, opened, shared_loop

@@ -32,7 +32,7 @@ from schemathesis.core.result import Ok as Made
 from schemathesis.specs.openapi.checks import negative_data_rejection
 
 from tests.fuzz.pools import CONSUMERS, KEEPING, MADE_TOPICS, OF_KEPT_JOBS, QUEUE, REJECTING, Pools
-from tests.unit.gateway.described import Described
+from tests.unit.server.gateway.described import Described
 
 REQUEST_SECONDS = 15.0
 STREAM_SECONDS = 0.5

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from datetime import UTC, datetime
 
-from falconq_cluster.raft.snapshots.backup import MAGIC, End, Head, Pairs, _framed
+from falconq_cluster.server.raft.snapshots.backup import MAGIC, End, Head, Pairs, _framed
 from tests.fuzz.fuzzer import differences, held_by, lasting, messages_of
 from tests.fuzz.long_values import costly_requests
 from tests.fuzz.passes import run_pass

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from falconq_cluster import __version__
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.history import LAST_RELEASE, export
 from tests.kube.guides import block
 from tests.kube.installation import copy_checkout

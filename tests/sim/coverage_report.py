@@ -9,7 +9,7 @@ from typing import get_args
 from rich.console import Console
 from rich.table import Table
 
-from falconq_cluster.machine.commands.codec import AnyOperation
+from falconq_cluster.server.machine.commands.codec import AnyOperation
 from tests.sim.kinds import KINDS
 from tests.sim.run import Report
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from random import Random
 
-from falconq_cluster.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
 from tests.sim.clients.admins import TopicAdmin
 from tests.sim.clients.batches import DelayedBatches
 from tests.sim.clients.busy_queue import BusyQueue

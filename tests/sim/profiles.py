@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.raft.times import RaftTimes
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.raft.times import RaftTimes
 from tests.sim.world.disk_speed import DiskSpeed
 from tests.sim.world.network import Link
 from tests.sim.world.time import US_PER_MS

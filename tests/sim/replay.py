@@ -13,13 +13,13 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.base import Refused, Unsupported
-from falconq_cluster.machine.commands.codec import AnyOperation, Result, decode_entry, read_command
-from falconq_cluster.machine.commands.deliver import LeasedEach, LeaseEach
-from falconq_cluster.machine.commands.edit import RedrivenInOrder
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.base import Refused, Unsupported
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result, decode_entry, read_command
+from falconq_cluster.server.machine.commands.deliver import LeasedEach, LeaseEach
+from falconq_cluster.server.machine.commands.edit import RedrivenInOrder
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.views.topics import Views
 from tests.memory_store import MemoryStore
 from tests.sim.clients.workload import Workload
 from tests.sim.models.invariants import Committed

@@ -14,16 +14,16 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from random import Random
 
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.topics import ApplyRetentionWithGaps
-from falconq_cluster.machine.format.keys import KeptKind
-from falconq_cluster.machine.format.rows import Sweep
-from falconq_cluster.machine.machine import NO_OP, Machine
-from falconq_cluster.machine.operations.retention import removes_settled
-from falconq_cluster.machine.state.state import State, TopicState
-from falconq_cluster.machine.stored_settings import REJECT, RETENTION_DEFAULT_MS, Retention
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.config.shards import FIRST_SHARD
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.topics import ApplyRetentionWithGaps
+from falconq_cluster.server.machine.format.keys import KeptKind
+from falconq_cluster.server.machine.format.rows import Sweep
+from falconq_cluster.server.machine.machine import NO_OP, Machine
+from falconq_cluster.server.machine.operations.retention import removes_settled
+from falconq_cluster.server.machine.state.state import State, TopicState
+from falconq_cluster.server.machine.stored_settings import REJECT, RETENTION_DEFAULT_MS, Retention
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read
@@ -49,7 +49,7 @@ from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.nodes import RunningNode, bounded_upkeep, build_node, controlled_library, small_limits
 from tests.sim.world.store import SimStore
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Process, Violation
-from tests.unit.machine.scans import trim_now
+from tests.unit.server.machine.scans import trim_now
 
 LEADER_WITHIN_US = 5 * US_PER_S
 CONVERGED_WITHIN_US = 30 * US_PER_S

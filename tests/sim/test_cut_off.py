@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.sqs.protocol import signatures
+from falconq_cluster.server.sqs.protocol import signatures
 from tests.sim.profiles import QUIET
 from tests.sim.shards.every_request import BILLING, HOME, ORDERS, EveryRequest, Sample
 from tests.sim.shards.groups import Groups, begin

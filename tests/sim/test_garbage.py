@@ -17,14 +17,14 @@ from unittest.mock import patch
 
 import pytest
 
-from falconq_cluster.broker.api.wait import Wait
-from falconq_cluster.broker.jobs.waits import JobWait
-from falconq_cluster.broker.proposals.waiters import Pending, Waiter
-from falconq_cluster.broker.publish.coalescer import PendingPublish
-from falconq_cluster.gateway.http.routing import Request
-from falconq_cluster.raft.contact import Contact
-from falconq_cluster.shards.transport.pool import PendingRequest
-from falconq_cluster.sqs.protocol import signatures
+from falconq_cluster.server.broker.api.wait import Wait
+from falconq_cluster.server.broker.jobs.waits import JobWait
+from falconq_cluster.server.broker.proposals.waiters import Pending, Waiter
+from falconq_cluster.server.broker.publish.coalescer import PendingPublish
+from falconq_cluster.server.gateway.http.routing import Request
+from falconq_cluster.server.raft.contact import Contact
+from falconq_cluster.server.shards.transport.pool import PendingRequest
+from falconq_cluster.server.sqs.protocol import signatures
 from tests.cycles import collect_cycles
 from tests.sim.profiles import QUIET
 from tests.sim.shards.every_request import HOME, EveryRequest, Sample

@@ -7,13 +7,13 @@ from random import Random
 
 import pytest
 
-from falconq_cluster.raft.frames import Forward, Frame, Hello, StaleTerm
+from falconq_cluster.server.raft.frames import Forward, Frame, Hello, StaleTerm
 from tests.sim.world.disk import SimDisk, SimFileSystem
 from tests.sim.world.disk_tree import SECTOR_BYTES
 from tests.sim.world.network import Link, NodeNetwork, SimNetwork
 from tests.sim.world.store import SimStore
 from tests.sim.world.time import Crashed, Process, ProcessClock, World
-from tests.unit.raft.quiet_cluster import QuietCluster
+from tests.unit.server.raft.quiet_cluster import QuietCluster
 
 
 def make_process(world: World, name: str = "n1") -> Process:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.raft.membership.membership import Membership
+from falconq_cluster.server.raft.membership.membership import Membership
 from tests.sim import __main__ as runner
 from tests.sim.coverage_report import OPERATIONS, Coverage
 from tests.sim.kept import IN_TESTS, KEPT, Kept

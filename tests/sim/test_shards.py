@@ -11,20 +11,20 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.relay.pulls import ShardedPull
-from falconq_cluster.machine import machine
-from falconq_cluster.machine.operations import directory
-from falconq_cluster.machine.state import loading
-from falconq_cluster.machine.views.export import Export
-from falconq_cluster.shards.admin import accept, adopt, comparison
-from falconq_cluster.shards.directory import changes
-from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.moves.target import BUSY_WAIT_MS
-from falconq_cluster.shards.replacement import ReplacementWatcher
-from falconq_cluster.shards.transport.health import Health
-from falconq_cluster.shards.transport.pool import Pool
-from falconq_cluster.storage.store import StoreClosedError
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.gateway.relay.pulls import ShardedPull
+from falconq_cluster.server.machine import machine
+from falconq_cluster.server.machine.operations import directory
+from falconq_cluster.server.machine.state import loading
+from falconq_cluster.server.machine.views.export import Export
+from falconq_cluster.server.shards.admin import accept, adopt, comparison
+from falconq_cluster.server.shards.directory import changes
+from falconq_cluster.server.shards.local import LocalShard
+from falconq_cluster.server.shards.moves.target import BUSY_WAIT_MS
+from falconq_cluster.server.shards.replacement import ReplacementWatcher
+from falconq_cluster.server.shards.transport.health import Health
+from falconq_cluster.server.shards.transport.pool import Pool
+from falconq_cluster.server.storage.store import StoreClosedError
 from tests.sim.profiles import QUIET
 from tests.sim.shards import stories
 from tests.sim.shards.groups import Groups

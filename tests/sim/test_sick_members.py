@@ -12,7 +12,7 @@ import pytest
 from tests.sim.clients.failover import WAIT_MS_MAX, Failover
 from tests.sim.faults.sickness import SICKNESSES, slow_syncs, stall, stick_disk, throttle
 from tests.sim.world.time import US_PER_MS
-from tests.unit.raft.quiet_cluster import QuietCluster
+from tests.unit.server.raft.quiet_cluster import QuietCluster
 
 pytestmark = pytest.mark.rule("P30")
 

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from falconq_cluster.shards.transport.links import Link
-from falconq_cluster.shards.transport.pool import AVOID_MS
+from falconq_cluster.server.shards.transport.links import Link
+from falconq_cluster.server.shards.transport.pool import AVOID_MS
 from tests.sim.profiles import QUIET
 from tests.sim.shards.groups import Groups, begin
 from tests.sim.shards.ledger import Ledger

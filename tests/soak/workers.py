@@ -15,7 +15,7 @@ from typing import Any
 
 from falconq_cluster.client import AsyncClient, RetryLater
 from falconq_cluster.client.answers import Message as ClientMessage
-from falconq_cluster.sqs.sending import sequence_number
+from falconq_cluster.server.sqs.sending import sequence_number
 from tests.soak.deliveries import Catalog, Delivery, Subscription
 from tests.soak.leases import CERTAIN_SECONDS, LEASE_MS
 from tests.soak.publishing import Ledger, value_of

@@ -19,9 +19,9 @@ from unittest.mock import patch
 
 import msgspec
 
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations import topics
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.operations import topics
 from tests.memory_store import MemoryStore
 
 ARCHIVE = Path(__file__).with_name("histories-13.xz")
@@ -53,7 +53,7 @@ def read() -> list[History]:
 
 
 def record() -> Iterator[History]:
-    from tests.unit.machine.mixed import run  # noqa: PLC0415
+    from tests.unit.server.machine.mixed import run  # noqa: PLC0415
 
     run.SMALL_CONSTANTS = ()  # A node has the real sizes of pages.
     special = run.ExpiringRun, run.FlowRun, run.UniqueRun, run.StragglerRun, run.ScheduleRun, run.OutcomeRun

@@ -18,14 +18,14 @@ from tempfile import TemporaryDirectory
 
 from msgspec.structs import asdict, replace
 
-from falconq_cluster.machine.commands.access import (
+from falconq_cluster.server.machine.commands.access import (
     CreateLimitedToken,
     CreateToken,
     DeclareToken,
     SetToken,
     WithdrawToken,
 )
-from falconq_cluster.machine.commands.append import (
+from falconq_cluster.server.machine.commands.append import (
     Append,
     AppendDeduped,
     AppendEach,
@@ -37,9 +37,9 @@ from falconq_cluster.machine.commands.append import (
     Part,
     ReleaseDelayed,
 )
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.capacity import UseReserve
-from falconq_cluster.machine.commands.cluster import (
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.capacity import UseReserve
+from falconq_cluster.server.machine.commands.cluster import (
     AddMember,
     Form,
     OpenOrigin,
@@ -48,8 +48,8 @@ from falconq_cluster.machine.commands.cluster import (
     SetClockBack,
     Tick,
 )
-from falconq_cluster.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
-from falconq_cluster.machine.commands.consumers import (
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Command, encode_command, encode_entry
+from falconq_cluster.server.machine.commands.consumers import (
     EXPIRE_AFTER_MS,
     ConfigureConsumer,
     ConsumerSettings,
@@ -66,7 +66,7 @@ from falconq_cluster.machine.commands.consumers import (
     Start,
     StartKind,
 )
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.deliver import (
     TAG_BYTES,
     ZERO_LEASE,
     AckAndAppendKept,
@@ -94,7 +94,7 @@ from falconq_cluster.machine.commands.deliver import (
     WorkerName,
     WorkerPull,
 )
-from falconq_cluster.machine.commands.directory import (
+from falconq_cluster.server.machine.commands.directory import (
     FIRST,
     ChangeDirectory,
     CopiedToken,
@@ -112,14 +112,14 @@ from falconq_cluster.machine.commands.directory import (
     TokensChanged,
     TopicSeed,
 )
-from falconq_cluster.machine.commands.edit import (
+from falconq_cluster.server.machine.commands.edit import (
     CancelMessage,
     ChangeMessage,
     RedriveInOrder,
     RedriveMessage,
     RedriveMessageToFailed,
 )
-from falconq_cluster.machine.commands.flows import (
+from falconq_cluster.server.machine.commands.flows import (
     AdvanceFlowLives,
     AdvanceFlows,
     AnswerFlow,
@@ -128,9 +128,9 @@ from falconq_cluster.machine.commands.flows import (
     ForwardSteps,
     JobRef,
 )
-from falconq_cluster.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
-from falconq_cluster.machine.commands.key_limits import LimitKey
-from falconq_cluster.machine.commands.schedules import (
+from falconq_cluster.server.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
+from falconq_cluster.server.machine.commands.key_limits import LimitKey
+from falconq_cluster.server.machine.commands.schedules import (
     UNFINISHED,
     DueRun,
     RunDueSchedules,
@@ -141,7 +141,7 @@ from falconq_cluster.machine.commands.schedules import (
     SetSchedule,
     Timing,
 )
-from falconq_cluster.machine.commands.sqs import (
+from falconq_cluster.server.machine.commands.sqs import (
     CancelMove,
     DeleteQueue,
     PurgeQueue,
@@ -150,7 +150,7 @@ from falconq_cluster.machine.commands.sqs import (
     StartMove,
     UseGroups,
 )
-from falconq_cluster.machine.commands.topics import (
+from falconq_cluster.server.machine.commands.topics import (
     ANY_VERSION,
     ApplyRetention,
     ConfigureTopic,
@@ -164,16 +164,16 @@ from falconq_cluster.machine.commands.topics import (
     SetTopic,
     SetTopicWithDefault,
 )
-from falconq_cluster.machine.format.keys import TABLES
-from falconq_cluster.machine.format.records import UNIQUE_KEY, pack_record, write_headers
-from falconq_cluster.machine.format.rows import ConsumerRow, TopicRow, encode_row
-from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.machine import NO_OP, Machine
-from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
-from falconq_cluster.machine.stored_settings import (
+from falconq_cluster.server.machine.format.keys import TABLES
+from falconq_cluster.server.machine.format.records import UNIQUE_KEY, pack_record, write_headers
+from falconq_cluster.server.machine.format.rows import ConsumerRow, TopicRow, encode_row
+from falconq_cluster.server.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.machine.machine import NO_OP, Machine
+from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.server.machine.operations.dedupe import digest_of
+from falconq_cluster.server.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
+from falconq_cluster.server.machine.stored_settings import (
     AGED,
     DROP_OLDEST,
     NO_QUOTAS,
@@ -187,20 +187,20 @@ from falconq_cluster.machine.stored_settings import (
     TopicConfig,
     TopicSettings,
 )
-from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.export import Export
-from falconq_cluster.machine.views.waiting_steps import awaiting
-from falconq_cluster.raft.journal.journal import Journal
-from falconq_cluster.raft.membership.disk_identity import load_or_create_identity
-from falconq_cluster.raft.replica import Replica
-from falconq_cluster.raft.snapshots.backup import write_backup
-from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
-from falconq_cluster.sqs.queue_settings import config_of, default_attributes
-from falconq_cluster.storage.files import RealFileSystem
-from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.views.export import Export
+from falconq_cluster.server.machine.views.waiting_steps import awaiting
+from falconq_cluster.server.raft.journal.journal import Journal
+from falconq_cluster.server.raft.membership.disk_identity import load_or_create_identity
+from falconq_cluster.server.raft.replica import Replica
+from falconq_cluster.server.raft.snapshots.backup import write_backup
+from falconq_cluster.server.raft.snapshots.transfer import KEY_SPACE_END
+from falconq_cluster.server.sqs.queue_settings import config_of, default_attributes
+from falconq_cluster.server.storage.files import RealFileSystem
+from falconq_cluster.server.storage.leveldb import LevelStore
 from tests.stored.opened import archive_of, without_owner
-from tests.unit.machine.helpers import Node
-from tests.unit.machine.scans import remove_settled_now, trim_now
+from tests.unit.server.machine.helpers import Node
+from tests.unit.server.machine.scans import remove_settled_now, trim_now
 
 RELEASED_VERSION = 13
 """The cluster version of the latest release."""

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.raft.replica import Replica
-from falconq_cluster.raft.snapshots.transfer import KEY_SPACE_END
-from falconq_cluster.storage.files import RealFileSystem
-from falconq_cluster.storage.leveldb import LevelStore
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.raft.replica import Replica
+from falconq_cluster.server.raft.snapshots.transfer import KEY_SPACE_END
+from falconq_cluster.server.storage.files import RealFileSystem
+from falconq_cluster.server.storage.leveldb import LevelStore
+from falconq_cluster.server.storage.store import Reader
 
 
 @contextmanager

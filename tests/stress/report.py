@@ -16,7 +16,7 @@ from pathlib import Path
 from chaos.cluster.resources import MIB, Point, chart, highest, picture
 from falconq_cluster.cli.bench.figures import longest
 from falconq_cluster.cli.bench.picture import picture as latency_picture
-from falconq_cluster.config.settings import Settings
+from falconq_cluster.server.config.settings import Settings
 from tests.stress.clients import (
     CONCURRENCY,
     LATENCIES,

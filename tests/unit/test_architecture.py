@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from falconq_cluster.telemetry import Metrics
+from falconq_cluster.server.telemetry import Metrics
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = "falconq_cluster"
@@ -181,7 +181,7 @@ METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 
 
 def part_of(path: Path) -> str:
-    """`broker/service` for falconq_cluster/broker/service.py."""
+    """`broker/service` for falconq_cluster/server/broker/service.py."""
     return path.relative_to(ROOT / PACKAGE).with_suffix("").as_posix()
 
 

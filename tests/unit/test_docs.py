@@ -13,14 +13,14 @@ import msgspec
 from annotated_types import Le
 
 from falconq_cluster.client import Client
-from falconq_cluster.config.settings import Settings
-from falconq_cluster.errors import ERROR_CODES
-from falconq_cluster.gateway.parsing.publish import ProducerBody, PublishBody
-from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
-from falconq_cluster.machine.commands.capacity import CEILINGS
-from falconq_cluster.machine.limits import MachineLimits
+from falconq_cluster.common.errors import ERROR_CODES
+from falconq_cluster.server.config.settings import Settings
+from falconq_cluster.server.gateway.parsing.publish import ProducerBody, PublishBody
+from falconq_cluster.server.gateway.parsing.topic_settings import SETTINGS
+from falconq_cluster.server.machine.commands.capacity import CEILINGS
+from falconq_cluster.server.machine.limits import MachineLimits
 from tests.unit.doc_tables import DOCS, ROOT, rows_of
-from tests.unit.gateway.rig import running_gateway
+from tests.unit.server.gateway.rig import running_gateway
 from tools.site import generate
 
 DOCUMENTS = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *DOCS.rglob("*.md")]

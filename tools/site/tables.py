@@ -13,16 +13,16 @@ import msgspec
 from prometheus_client import CollectorRegistry
 from pydantic import SecretStr
 
-from falconq_cluster.broker.api.response import JSON
-from falconq_cluster.config.settings import Settings
-from falconq_cluster.config.sources import unit_of
-from falconq_cluster.config.tuning import Tuning
-from falconq_cluster.errors import ERROR_CODES
-from falconq_cluster.gateway.declarations import HttpOperation
-from falconq_cluster.gateway.routes.openapi import TAGS, each_operation
-from falconq_cluster.gateway.routes.routes import all_routes
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.telemetry import Metrics
+from falconq_cluster.common.errors import ERROR_CODES
+from falconq_cluster.server.broker.api.response import JSON
+from falconq_cluster.server.config.settings import Settings
+from falconq_cluster.server.config.sources import unit_of
+from falconq_cluster.server.config.tuning import Tuning
+from falconq_cluster.server.gateway.declarations import HttpOperation
+from falconq_cluster.server.gateway.routes.openapi import TAGS, each_operation
+from falconq_cluster.server.gateway.routes.routes import all_routes
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.telemetry import Metrics
 
 UNITS = {
     "duration": {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1},

@@ -14,7 +14,7 @@ from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, Yes
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_USAGE, confirm, counted, echo, print_json, stop, warn
-from falconq_cluster.text import decode
+from falconq_cluster.common.text import decode
 
 if TYPE_CHECKING:
     from falconq_cluster.declarations.topic_file import Declaration

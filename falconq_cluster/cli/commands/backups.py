@@ -23,13 +23,13 @@ from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, ShardName
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.errors import EXIT_DISK, CorruptionError
-from falconq_cluster.storage.files import RealFileSystem
+from falconq_cluster.common.errors import EXIT_DISK, CorruptionError
+from falconq_cluster.server.config.shards import FIRST_SHARD
+from falconq_cluster.server.storage.files import RealFileSystem
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
-    from falconq_cluster.raft.snapshots.backup import Checked
+    from falconq_cluster.server.raft.snapshots.backup import Checked
 
 app = App(help="Check a backup file.")
 
@@ -124,7 +124,7 @@ def backup(
 
 def _back_up_shards(connection: Connection, client: Client, files: _Files, names: list[str]) -> None:
     """Writes one backup per shard, so that every family is in its home's backup, or exits with an error."""
-    from falconq_cluster.shards.directory.changes import stale_backups
+    from falconq_cluster.server.shards.directory.changes import stale_backups
 
     for _ in range(ROUNDS_MAX):
         failed = []
@@ -238,7 +238,7 @@ def check(
         falconq cluster backup - | falconq backup check -
     """
     with on_stored_data():
-        from falconq_cluster.node import offline
+        from falconq_cluster.server.node import offline
 
         checked = offline.check_backup(Path("/dev/stdin") if file == STANDARD_STREAM else file)
     head, shard = checked.head, checked.shard or FIRST_SHARD
@@ -254,7 +254,7 @@ def check(
 
 def _write(output: IO[bytes], client: Client, shard: str | None) -> tuple[int, Checked]:
     """Downloads a backup, and returns its size and contents. Raises OSError."""
-    from falconq_cluster.raft.snapshots.backup import check_backup
+    from falconq_cluster.server.raft.snapshots.backup import check_backup
 
     arriving = _Arriving(client.backup(shard=shard), output)
     try:

@@ -33,8 +33,8 @@ from falconq_cluster.cli.targets import Target, addresses, without_passwords
 if TYPE_CHECKING:
     from falconq_cluster.cli.bench.figures import Figures
     from falconq_cluster.cli.bench.load import Load, Running
+    from falconq_cluster.cli.dev.cluster import LocalCluster
     from falconq_cluster.client import Client
-    from falconq_cluster.dev.cluster import LocalCluster
 
 TOPIC = "falconq-bench-"
 BACKLOG = 20_000
@@ -173,7 +173,7 @@ def _nodes(connection: Connection, *, is_dev: bool) -> Iterator[tuple[Connection
         yield connection, None
         return
     require_node()
-    from falconq_cluster.dev.cluster import LocalCluster
+    from falconq_cluster.cli.dev.cluster import LocalCluster
 
     with tempfile.TemporaryDirectory(prefix="falconq-bench-") as directory:
         while True:

@@ -14,7 +14,7 @@ import typer
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, counted, echo, print_json, show, stop, warn
-from falconq_cluster.config.addresses import NAME_PATTERN
+from falconq_cluster.common.addresses import NAME_PATTERN
 
 app = App(help="Create TLS certificates with a private authority.")
 

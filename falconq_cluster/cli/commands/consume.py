@@ -23,8 +23,8 @@ from falconq_cluster.cli.options import AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
 from falconq_cluster.cli.stored_messages import stored_messages
-from falconq_cluster.declarations.values import parse_position
-from falconq_cluster.text import decode
+from falconq_cluster.common.setting_spellings import parse_position
+from falconq_cluster.common.text import decode
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, Message

@@ -12,13 +12,13 @@ from typing import Annotated
 
 import typer
 
-from falconq_cluster import environment
 from falconq_cluster.cli import targets
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.only_names import only
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, print_json, show, stop, warn
 from falconq_cluster.cli.tables import table
+from falconq_cluster.common import environment
 
 app = App(help="Save clusters under names, and switch between them.")
 

@@ -14,7 +14,7 @@ from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, counted, print_json, show, stop
 from falconq_cluster.cli.tables import table
-from falconq_cluster.units import format_rate
+from falconq_cluster.common.units import format_rate
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, KeyLimit

@@ -11,7 +11,7 @@ import typer
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.output import echo, stop, warn
-from falconq_cluster.errors import EXIT_CONFIGURATION
+from falconq_cluster.common.errors import EXIT_CONFIGURATION
 
 HTTP_PORT, SQS_PORT = 8081, 9324
 
@@ -50,7 +50,7 @@ def up(
     require_node()
     from rich.console import Console
 
-    from falconq_cluster.dev import cluster, up
+    from falconq_cluster.cli.dev import cluster, up
 
     prepare = _applier(files, f"http://127.0.0.1:{http_port}") if files else None
     local = cluster.LocalCluster(

@@ -15,8 +15,8 @@ from falconq_cluster.cli.commands import verify
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.output import EXIT_NOTHING, echo, stop, warn
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.errors import EXIT_CONFIGURATION
+from falconq_cluster.common.errors import EXIT_CONFIGURATION
+from falconq_cluster.server.config.shards import FIRST_SHARD
 
 app = App(help="Verify, restore or repair the data of a stopped node.")
 app.command()(verify.verify)
@@ -47,7 +47,7 @@ def restore(
         falconq node restore cluster.backup --data-dir /var/lib/falconq/data
     """
     with on_stored_data():
-        from falconq_cluster.node import nested_directories, offline
+        from falconq_cluster.server.node import nested_directories, offline
 
         doubt = nested_directories.check_restore(data_dir)
         checked = offline.restore_backup(file, data_dir, is_standalone=standalone)
@@ -83,7 +83,7 @@ def reconfigure(
     """
     names = tuple(part.partition("=")[0].strip() for part in members.split(",") if part.strip())
     with on_stored_data():
-        from falconq_cluster.node import offline
+        from falconq_cluster.server.node import offline
 
         with offline.stopped_node(data_dir) as node:
             echo(
@@ -113,7 +113,7 @@ def recover(
         text = "pass --sole-survivor if no other node's data is left; otherwise start that node instead"
         raise stop(text, EXIT_CONFIGURATION)
     with on_stored_data():
-        from falconq_cluster.node import offline
+        from falconq_cluster.server.node import offline
 
         with offline.stopped_node(data_dir) as node:
             if (damage := node.find_damage()) and force:

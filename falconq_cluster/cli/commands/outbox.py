@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from falconq_cluster import environment
 from falconq_cluster.cli.options import CLUSTER_OPTIONS, is_typed
 from falconq_cluster.cli.output import EXIT_USAGE, stop
+from falconq_cluster.common import environment
 from falconq_cluster.outbox.command import CONCURRENCY, HELP, POLL_MS, TIMEOUT_S, run
 from falconq_cluster.supervisor.command import UsageError
 

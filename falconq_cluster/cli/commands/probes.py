@@ -8,10 +8,10 @@ import typer
 
 from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import echo, stop
-from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError
+from falconq_cluster.common.errors import EXIT_CONFIGURATION, ConfigurationError
 
 if TYPE_CHECKING:
-    from falconq_cluster.config.probe import ProbeSettings
+    from falconq_cluster.server.config.probe import ProbeSettings
 
 HttpAddress = Annotated[
     str | None, typer.Option(metavar="HOST:PORT", help="Address of the node. Defaults to that of 'falconq serve'.")
@@ -26,7 +26,7 @@ def ready(*, http_address: HttpAddress = None) -> None:
     Examples:
         falconq ready --http-address 127.0.0.1:8081
     """
-    from falconq_cluster.node import probe
+    from falconq_cluster.server.node import probe
 
     node = _local_node(http_address)
     result = probe.is_ready(node.http_address, has_tls=node.http_cert_file is not None)
@@ -49,7 +49,7 @@ def may_stop(
     Examples:
         falconq may-stop --wait-s 2m
     """
-    from falconq_cluster.node import probe
+    from falconq_cluster.server.node import probe
 
     node = _local_node(http_address)
     has_tls = node.http_cert_file is not None
@@ -59,7 +59,7 @@ def may_stop(
 
 
 def _local_node(http_address: str | None) -> ProbeSettings:
-    from falconq_cluster.config.probe import load_probe_settings
+    from falconq_cluster.server.config.probe import load_probe_settings
 
     try:
         return load_probe_settings({"http_address": http_address})

@@ -28,9 +28,9 @@ from falconq_cluster.cli.input_files import existing_or_stdin
 from falconq_cluster.cli.message_input import Entry, NotJsonError, read_argument, read_entries
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_UNKNOWN, EXIT_USAGE, as_text, counted, echo, show, stop, warn
-from falconq_cluster.declarations.values import priority_among
-from falconq_cluster.errors import FalconQError, quoted
-from falconq_cluster.exit_codes import exit_code_of
+from falconq_cluster.common.errors import FalconQError, quoted
+from falconq_cluster.common.exit_codes import exit_code_of
+from falconq_cluster.common.setting_spellings import priority_among
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client, NewMessage
@@ -413,7 +413,7 @@ def _batch_entries(entry: Entry) -> Iterator[Draft]:
 
 def _fields(raw: msgspec.Raw) -> tuple[dict[str, msgspec.Raw], str | None]:
     """Returns a JSON object's fields, and a field name that is repeated, if any. Other values give `{}, None`."""
-    from falconq_cluster.gateway.parsing.publish import repeated_name
+    from falconq_cluster.server.gateway.parsing.publish import repeated_name
 
     try:
         fields = msgspec.json.decode(raw, type=dict[str, msgspec.Raw])

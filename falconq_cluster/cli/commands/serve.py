@@ -17,15 +17,15 @@ import typer
 from pydantic.fields import FieldInfo
 from typer.core import TyperOption
 
-from falconq_cluster import environment
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.output import EXIT_USAGE, stop
-from falconq_cluster.config.problems import SECRETS
-from falconq_cluster.config.settings import Settings, load_settings
-from falconq_cluster.config.sources import unit_of
-from falconq_cluster.config.tuning import Tuning
-from falconq_cluster.errors import EXIT_CONFIGURATION, ConfigurationError
+from falconq_cluster.common import environment
+from falconq_cluster.common.errors import EXIT_CONFIGURATION, ConfigurationError
+from falconq_cluster.server.config.problems import SECRETS
+from falconq_cluster.server.config.settings import Settings, load_settings
+from falconq_cluster.server.config.sources import unit_of
+from falconq_cluster.server.config.tuning import Tuning
 
 LAST_BASIC_SETTING = "log_format"
 """The settings after this one are limits, which only `--help-all` lists. No help lists the tuning values."""
@@ -33,7 +33,7 @@ LAST_BASIC_SETTING = "log_format"
 
 def _refuse_start(reason: str, *, node: str, code: int = EXIT_CONFIGURATION) -> typer.Exit:
     """Writes the reason as a log line."""
-    from falconq_cluster.telemetry import json_log
+    from falconq_cluster.server.telemetry import json_log
 
     json_log(sys.stderr).error("start_refused", reason=reason, node=node)
     return typer.Exit(code)
@@ -139,6 +139,6 @@ def serve(**flags: object) -> None:
             node = _raw_setting("node_id", flags["node_id"]) or "n1"
             raise _refuse_start(str(error), node=node) from error
         raise stop(str(error), EXIT_CONFIGURATION) from error
-    from falconq_cluster.app import run
+    from falconq_cluster.server.process import run
 
     raise typer.Exit(run(settings))

@@ -17,7 +17,7 @@ from falconq_cluster.cli.options import AsJson, FamilyDots, Yes
 from falconq_cluster.cli.output import EXIT_UNKNOWN, confirm, echo, print_json, show, stop, warn
 from falconq_cluster.cli.shard_consent import Force, with_consent
 from falconq_cluster.cli.tables import table
-from falconq_cluster.config.shards import FIRST_SHARD
+from falconq_cluster.server.config.shards import FIRST_SHARD
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client

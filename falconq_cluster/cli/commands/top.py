@@ -20,8 +20,8 @@ from falconq_cluster.cli.options import duration_option
 from falconq_cluster.cli.output import EXIT_USAGE, echo, stop
 from falconq_cluster.cli.overview import NOT_READY
 from falconq_cluster.cli.tables import fill_text, layout, terminal_width
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.text import printable
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.common.text import printable
 
 if TYPE_CHECKING:
     from falconq_cluster.cli.overview import ClusterSampler, Overview

@@ -27,7 +27,7 @@ from falconq_cluster.cli.output import (
 )
 from falconq_cluster.cli.responses import with_verb
 from falconq_cluster.cli.tables import fields, fill_text, table
-from falconq_cluster.declarations.values import settings_of_arguments
+from falconq_cluster.common.setting_spellings import settings_of_arguments
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client

@@ -11,10 +11,10 @@ import typer
 from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import counted, echo, print_json, stop
-from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError
+from falconq_cluster.common.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError
 
 if TYPE_CHECKING:
-    from falconq_cluster.node.verification import Verified
+    from falconq_cluster.server.node.verification import Verified
 
 STEP_PERCENT = 10
 """If stderr is not a terminal, progress is printed in steps of this many percent. A terminal shows every percent."""
@@ -56,7 +56,7 @@ def verify(
         falconq node verify /var/lib/falconq/data
     """
     require_node()
-    from falconq_cluster.node import verification
+    from falconq_cluster.server.node import verification
 
     progress = Progress()
     try:

@@ -11,14 +11,14 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from falconq_cluster import only_consumer as rule
 from falconq_cluster.client.answers import Answer
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import path, reads_field
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidden, TopicNotFound, problem_of
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
+from falconq_cluster.common import only_consumer as rule
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.common.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from falconq_cluster.text import loading_pem_files, read_text
+from falconq_cluster.common.text import loading_pem_files, read_text
 
 Token = str | Path | Callable[[], str]
 

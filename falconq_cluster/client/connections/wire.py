@@ -18,11 +18,12 @@ from typing import Any
 
 import httptools
 
-from falconq_cluster import __version__, min_release
+from falconq_cluster import __version__
 from falconq_cluster.client.connections.exchange import Actions, Probe, Reply, Send
 from falconq_cluster.client.connections.nodes import Node
 from falconq_cluster.client.connections.silence import RequestWatch
-from falconq_cluster.sockets import discard_on_close
+from falconq_cluster.common import min_release
+from falconq_cluster.common.sockets import discard_on_close
 
 CONNECT_S = 2.0
 IDLE_S = 30.0

@@ -27,7 +27,7 @@ from falconq_cluster.client.workers.outcomes import (
     refusal_for_room,
 )
 from falconq_cluster.client.workers.settings import Settings
-from falconq_cluster.text import printable
+from falconq_cluster.common.text import printable
 
 _UNLOGGED = (*CHOSEN_OUTCOMES, Failed)
 _STRAY = "The job was not cancelled, so this is a failure. To end a job without a retry, raise RejectMessage."

@@ -15,7 +15,7 @@ from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicN
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.leases import PAUSE_S, is_transient
 from falconq_cluster.client.workers.plan import RunState
-from falconq_cluster.only_consumer import DEFAULT
+from falconq_cluster.common.only_consumer import DEFAULT
 
 LOOK_S = 0.5
 """How often a worker looks for a topic that is missing."""

@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.crypto import get_random_string
 
-from falconq_cluster import environment, outbox
+from falconq_cluster import outbox
 from falconq_cluster.client import Client, JobInfo, ProblemError, ProxyError, Published, Topic
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import NewMessage
@@ -25,6 +25,7 @@ from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
 from falconq_cluster.client.values import DELAY_MS_MAX, Duration
 from falconq_cluster.client.workers.leases import Source, is_transient
+from falconq_cluster.common import environment
 from falconq_cluster.tasks.accepted import TaskClient, complete, running_task
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import BaseTaskBackend, InvalidTask, exceptions, signals

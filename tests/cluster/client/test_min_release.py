@@ -11,11 +11,11 @@ from urllib.request import urlopen
 import pytest
 from typer.testing import CliRunner
 
-from falconq_cluster import min_release
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.errors import OperationUnknown
-from falconq_cluster.exit_codes import UNAVAILABLE
+from falconq_cluster.common import min_release
+from falconq_cluster.common.exit_codes import UNAVAILABLE
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node

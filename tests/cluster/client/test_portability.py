@@ -28,7 +28,7 @@ def test_one_leveldb_and_uvloop_are_installed_where_a_node_runs_and_it_imports_t
         patch("sys.version_info", tuple(map(int, python.split(".")))),
         patch.multiple("platform", machine=lambda: processor, system=system.title),
     ):
-        chosen = runpy.run_path(str(ROOT / "falconq_cluster/node_requirements.py"))
+        chosen = runpy.run_path(str(ROOT / "falconq_cluster/common/node_requirements.py"))
     has_node = system == "linux" or (system == "darwin" and python != "3.15")
     for_node = {name for name in names if name.startswith(("plyvel", "uvloop"))}
     assert for_node == ({chosen["_LEVELDB_PACKAGE"], "uvloop"} if has_node else set())

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.dev.cluster import SHARD_PORT_OFFSET
+from falconq_cluster.cli.dev.cluster import SHARD_PORT_OFFSET
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import running

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.storage.lock import DirectoryLock
+from falconq_cluster.server.storage.lock import DirectoryLock
 from tests.certificates import Authority
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.processes import free_ports, node_environment

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
-from falconq_cluster.errors import EXIT_CONFIGURATION
+from falconq_cluster.common.errors import EXIT_CONFIGURATION
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.single import single_node
 

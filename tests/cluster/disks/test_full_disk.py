@@ -17,7 +17,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from falconq_cluster.errors import EXIT_DISK
+from falconq_cluster.common.errors import EXIT_DISK
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node

@@ -20,9 +20,9 @@ import aiohttp
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.errors import EXIT_BUG, EXIT_CONFIGURATION, EXIT_DISK, FalconQError
-from falconq_cluster.node.verification import verify
-from falconq_cluster.raft.repair.notes import DAMAGE_FILE
+from falconq_cluster.common.errors import EXIT_BUG, EXIT_CONFIGURATION, EXIT_DISK, FalconQError
+from falconq_cluster.server.node.verification import verify
+from falconq_cluster.server.raft.repair.notes import DAMAGE_FILE
 from tests.cluster.support import buggy_node
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster

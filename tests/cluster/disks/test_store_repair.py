@@ -16,9 +16,9 @@ from subprocess import PIPE
 import pytest
 
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
-from falconq_cluster.storage.held import HELD
-from falconq_cluster.storage.manifest import current_manifest
+from falconq_cluster.server.raft.repair.notes import DAMAGE_FILE, SET_ASIDE
+from falconq_cluster.server.storage.held import HELD
+from falconq_cluster.server.storage.manifest import current_manifest
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.operated_shards import invoke, sharded
 from tests.cluster.support.processes import Node

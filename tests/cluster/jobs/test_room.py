@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from falconq_cluster.broker.quotas.token_quotas import STORED_MS
+from falconq_cluster.server.broker.quotas.token_quotas import STORED_MS
 from tests.cluster.support.faketime import FakedClock
 from tests.cluster.support.queues import USE_RESERVE, Queue, leases_of
 from tests.cluster.support.single import single_node

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.gateway.parsing.topic_settings import SETTINGS
+from falconq_cluster.server.gateway.parsing.topic_settings import SETTINGS
 from tests.cluster.support.clients import Http
 from tests.cluster.support.faketime import FakedClock
 from tests.cluster.support.queues import Queue

@@ -3,7 +3,7 @@
 import asyncio
 
 from falconq_cluster import __version__
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.operations.test_upgrade import TOPIC, Load, expect
 from tests.cluster.support.clients import Http
 from tests.cluster.support.faketime import FakedClock

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from falconq_cluster.client import AsyncClient, NewMessage
-from falconq_cluster.machine.format.keys import BATCH
+from falconq_cluster.server.machine.format.keys import BATCH
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster, store_dump
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from falconq_cluster.machine.format.keys import BATCH, DELETION
+from falconq_cluster.server.machine.format.keys import BATCH, DELETION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster, store_dump
 from tests.cluster.support.processes import Node

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from falconq_cluster.errors import EXIT_CONFIGURATION
-from falconq_cluster.machine.commands.consumers import EXPIRE_AFTER_MS
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.common.errors import EXIT_CONFIGURATION
+from falconq_cluster.server.machine.commands.consumers import EXPIRE_AFTER_MS
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import store_dump
 from tests.cluster.support.releases import earlier_release

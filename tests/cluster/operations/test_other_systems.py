@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from falconq_cluster.gateway.http.stalls import STALL_MS
+from falconq_cluster.server.gateway.http.stalls import STALL_MS
 from tests.cluster.support.clients import Http, Publishers
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.ledger import Ledger

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from falconq_cluster.errors import EXIT_CONFIGURATION
-from falconq_cluster.machine.commands.consumers import EXPIRE_AFTER_MS
-from falconq_cluster.machine.format.keys import META
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.common.errors import EXIT_CONFIGURATION
+from falconq_cluster.server.machine.commands.consumers import EXPIRE_AFTER_MS
+from falconq_cluster.server.machine.format.keys import META
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.backups.test_lost_ids import restore
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import applied_index, store_dump

@@ -17,8 +17,8 @@ from typing import Self
 
 from falconq_cluster import __version__
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.errors import EXIT_CONFIGURATION
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.common.errors import EXIT_CONFIGURATION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.support import numbered_load
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster

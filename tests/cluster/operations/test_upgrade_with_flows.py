@@ -5,7 +5,7 @@ import time
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.releases import earlier_release

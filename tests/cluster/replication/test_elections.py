@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from falconq_cluster.raft.journal.journal import Journal
-from falconq_cluster.raft.membership.disk_identity import read_identity
-from falconq_cluster.storage.files import RealFileSystem
+from falconq_cluster.server.raft.journal.journal import Journal
+from falconq_cluster.server.raft.membership.disk_identity import read_identity
+from falconq_cluster.server.storage.files import RealFileSystem
 from tests.cluster.support.clients import Http, Publishers
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.ledger import Ledger

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.errors import EXIT_BUG
+from falconq_cluster.common.errors import EXIT_BUG
 from tests.cluster.support.clients import Http
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import until

@@ -15,7 +15,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from falconq_cluster.client import Client
-from falconq_cluster.gateway.http.listener import HANDSHAKE_SECONDS
+from falconq_cluster.server.gateway.http.listener import HANDSHAKE_SECONDS
 from tests.cluster.support.memory import MB, Crowd, Memory, first_bytes, memory_cap, unsent_bytes
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.shards import running_shards

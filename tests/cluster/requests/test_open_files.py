@@ -9,7 +9,7 @@ import re
 import socket
 from collections.abc import Callable
 
-from falconq_cluster.gateway.rendering.shapes import COMMITTED
+from falconq_cluster.server.gateway.rendering.shapes import COMMITTED
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 

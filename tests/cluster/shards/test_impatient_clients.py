@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from falconq_cluster.broker.api.response_budget import ResponseBudget
-from falconq_cluster.clock import LoopClock
-from falconq_cluster.gateway.http.connections import SPARE_SECONDS
-from falconq_cluster.shards.transport.calls import Reach
-from falconq_cluster.shards.transport.hop import Hop
-from falconq_cluster.shards.transport.links import Contact, Dialler, Link
-from falconq_cluster.shards.transport.pool import Pool, PoolGroup, RelayLimits
+from falconq_cluster.server.broker.api.response_budget import ResponseBudget
+from falconq_cluster.server.clock import LoopClock
+from falconq_cluster.server.gateway.http.connections import SPARE_SECONDS
+from falconq_cluster.server.shards.transport.calls import Reach
+from falconq_cluster.server.shards.transport.hop import Hop
+from falconq_cluster.server.shards.transport.links import Contact, Dialler, Link
+from falconq_cluster.server.shards.transport.pool import Pool, PoolGroup, RelayLimits
 from tests.cluster.support.impatient import connections, gauge, impatient_clients, raw_request
 from tests.cluster.support.processes import SECRET
 from tests.cluster.support.shard_topics import publish, stored

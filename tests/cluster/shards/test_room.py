@@ -10,9 +10,9 @@ from contextlib import contextmanager
 import pytest
 import urllib3
 
-from falconq_cluster.broker.topic_counts import OTHER_TOPICS
 from falconq_cluster.client import Client, NewMessage
-from falconq_cluster.shards.wait_reports import REPORT_GAP_MS
+from falconq_cluster.server.broker.topic_counts import OTHER_TOPICS
+from falconq_cluster.server.shards.wait_reports import REPORT_GAP_MS
 from tests.cluster.support.shards import started_shards
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.machine.format.keys import ARRIVAL
+from falconq_cluster.server.machine.format.keys import ARRIVAL
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import store_dump
 from tests.cluster.support.operated_shards import sharded

@@ -12,7 +12,7 @@ import pytest
 
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.errors import TopicFull
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.support import upgrade_load
 from tests.cluster.support.clients import Http
 from tests.cluster.support.operated_shards import sharded

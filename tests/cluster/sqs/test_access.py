@@ -16,8 +16,8 @@ import trustme
 
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import Forbidden
-from falconq_cluster.gateway.declarations import COMPACT
-from falconq_cluster.machine.format.records import pack_record
+from falconq_cluster.server.gateway.declarations import COMPACT
+from falconq_cluster.server.machine.format.records import pack_record
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.sqs import Queue, refused, sqs_address, sqs_client
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until

@@ -10,10 +10,10 @@ import pytest
 import trustme
 from botocore.exceptions import ClientError
 
-from falconq_cluster.broker.api.response_budget import ResponseBudget
 from falconq_cluster.client import Client
-from falconq_cluster.shards.transport.links import Contact, Dialler, Link
-from falconq_cluster.tls import BUFFER_BYTES, Tls, TlsFiles
+from falconq_cluster.server.broker.api.response_budget import ResponseBudget
+from falconq_cluster.server.shards.transport.links import Contact, Dialler, Link
+from falconq_cluster.server.tls import BUFFER_BYTES, Tls, TlsFiles
 from tests.cluster.support.processes import SECRET
 from tests.cluster.support.shards import running_shards, started_shards
 from tests.cluster.support.sqs import INVALID, NO_QUEUE, Queue, refused, sqs_client, sqs_url

@@ -12,7 +12,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.sqs.names import TaskHandle
+from falconq_cluster.server.sqs.names import TaskHandle
 from tests.cluster.support.single import single_node
 from tests.cluster.support.sqs import INVALID, NO_QUEUE, Queue, refused, sqs_address, sqs_client, sqs_url
 from tests.cluster.support.waiting import wait_for

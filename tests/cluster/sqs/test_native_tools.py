@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from falconq_cluster.broker.dead_letters import SKIPPED_MAX
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
 from falconq_cluster.client.calls.dead_letters import redrive_one
 from falconq_cluster.client.errors import MessageNotFound
+from falconq_cluster.server.broker.dead_letters import SKIPPED_MAX
 from tests.cluster.support.shards import started_shards
 from tests.cluster.support.sqs import Queue, sqs_client, sqs_url
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for

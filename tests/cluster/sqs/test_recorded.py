@@ -9,7 +9,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from botocore.exceptions import ClientError
 
-from falconq_cluster.sqs.names import TaskHandle
+from falconq_cluster.server.sqs.names import TaskHandle
 from tests.cluster.support.single import single_node
 from tests.cluster.support.sqs import INVALID, Queue, refused, sqs_address, sqs_client, sqs_url
 

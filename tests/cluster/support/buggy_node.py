@@ -10,8 +10,8 @@ import signal
 import sys
 import time
 
-from falconq_cluster.raft.replica import Replica
-from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.server.raft.replica import Replica
+from falconq_cluster.server.storage.leveldb import LevelStore
 
 may_go_on = []
 

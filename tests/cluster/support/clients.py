@@ -23,7 +23,7 @@ import aiohttp
 
 from tests.cluster.support.ledger import Ledger
 from tests.cluster.support.waiting import until
-from tests.unit.gateway.rig import described
+from tests.unit.server.gateway.rig import described
 
 REQUEST_SECONDS = 30.0
 """This exceeds the node's own timeout of ten seconds, so a live node responds first."""

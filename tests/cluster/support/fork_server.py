@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.common.errors import ConfigurationError
 
 SERVE = [sys.executable, "-m", "falconq_cluster", "serve"]
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -97,7 +97,7 @@ def _prepare_command() -> None:
 
 
 def main() -> None:
-    from falconq_cluster import entry  # noqa: PLC0415 (only the server needs it)
+    from falconq_cluster.cli import entry  # noqa: PLC0415 (only the server needs it)
 
     tests = os.getppid()
     entry.import_node()

@@ -11,11 +11,11 @@ import sys
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from falconq_cluster import entry
-from falconq_cluster.machine.commands.imports import FinishImport
-from falconq_cluster.shards.moves.target import Importer
-from falconq_cluster.shards.transport.calls import EndMove, Fence
-from falconq_cluster.shards.transport.peers import Peers
+from falconq_cluster.cli import entry
+from falconq_cluster.server.machine.commands.imports import FinishImport
+from falconq_cluster.server.shards.moves.target import Importer
+from falconq_cluster.server.shards.transport.calls import EndMove, Fence
+from falconq_cluster.server.shards.transport.peers import Peers
 
 STEPS = ("copy", "before-fence", "after-fence", "finish", "before-switch", "after-switch")
 REACHED_S = 60

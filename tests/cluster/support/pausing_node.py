@@ -10,9 +10,9 @@ import signal
 import sys
 from pathlib import Path
 
-from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals import proposer
-from falconq_cluster.gateway.relay.sending import Sending
+from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.proposals import proposer
+from falconq_cluster.server.gateway.relay.sending import Sending
 
 
 def pause_before(owner, name, step, topics_of):

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from falconq_cluster.raft.replica import POINTER
+from falconq_cluster.server.raft.replica import POINTER
 from tests.cluster.support.fork_server import SERVE, ForkedNode
 from tests.deploy.tools import tool
 

@@ -7,7 +7,7 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.history import ROOT, export
 
 PACKAGE = "falconq_cluster"
@@ -37,7 +37,7 @@ def next_release(directory: Path) -> Release:
         ROOT / PACKAGE, directory / "next" / PACKAGE, ignore=shutil.ignore_patterns("__pycache__")
     )
     _assign(package / "__init__.py", "__version__", f'"{NEXT_RELEASE}"')
-    _assign(package / "machine/versions.py", "LATEST_VERSION", str(LATEST_VERSION + 1))
+    _assign(package / "server/machine/versions.py", "LATEST_VERSION", str(LATEST_VERSION + 1))
     return Release(NEXT_RELEASE, package.parent)
 
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import aiohttp
 
-from falconq_cluster.raft.snapshots.backup import restore
-from falconq_cluster.storage.files import RealFileSystem
-from falconq_cluster.storage.leveldb import LevelStore
+from falconq_cluster.server.raft.snapshots.backup import restore
+from falconq_cluster.server.storage.files import RealFileSystem
+from falconq_cluster.server.storage.leveldb import LevelStore
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node, free_ports

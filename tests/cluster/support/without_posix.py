@@ -54,7 +54,7 @@ def use_client(url):
 
 
 def use_commands(url, folder):
-    from falconq_cluster import entry
+    from falconq_cluster.cli import entry
     from falconq_cluster.cli.main import app
 
     for line, stdin, code, printed in (

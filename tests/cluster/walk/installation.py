@@ -18,7 +18,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 from falconq_cluster.client import Client
-from falconq_cluster.machine.versions import FIRST_VERSION
+from falconq_cluster.server.machine.versions import FIRST_VERSION
 from tests.cluster.support.pages import DOCS, put_program
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for

@@ -15,7 +15,7 @@ import pytest
 
 from falconq_cluster import __version__
 from falconq_cluster.client.errors import ProblemError
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.cluster.support.waiting import wait_for
 from tests.cluster.walk.installation import ROOT, block, blocks, page
 from tests.history import LAST_RELEASE, export

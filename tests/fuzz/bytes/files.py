@@ -10,17 +10,17 @@ from contextlib import asynccontextmanager
 
 import msgspec
 
-from falconq_cluster.errors import CorruptionError, FalconQError
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import encode_row, unformed
-from falconq_cluster.raft.frames import FrameError, SnapshotChunk, decode_frame, encode_frame
-from falconq_cluster.raft.snapshots.backup import MAGIC, End, Head, Pairs, _digest_of, _framed, check_backup
-from falconq_cluster.raft.snapshots.transfer import add_to_digest
+from falconq_cluster.common.errors import CorruptionError, FalconQError
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.rows import encode_row, unformed
+from falconq_cluster.server.raft.frames import FrameError, SnapshotChunk, decode_frame, encode_frame
+from falconq_cluster.server.raft.snapshots.backup import MAGIC, End, Head, Pairs, _digest_of, _framed, check_backup
+from falconq_cluster.server.raft.snapshots.transfer import add_to_digest
 from tests.fuzz.bytes.mutations import Mutator
 from tests.fuzz.bytes.opened import Opened
-from tests.unit.raft.journal_rig import DIRECTORY, open_journal, sync
-from tests.unit.raft.memory_files import MemoryFileSystem
-from tests.unit.raft.snapshot_pair import Pair, contents
+from tests.unit.server.raft.journal_rig import DIRECTORY, open_journal, sync
+from tests.unit.server.raft.memory_files import MemoryFileSystem
+from tests.unit.server.raft.snapshot_pair import Pair, contents
 
 LENGTHS = (b"\xff\xff\xff\xff", b"\x00\x00\x00\x00", b"\xdd\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 2000)
 

@@ -12,25 +12,25 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from falconq_cluster.auth.jwt import WebTokens
-from falconq_cluster.config.addresses import Address
-from falconq_cluster.config.jwt import WebTokenSettings, read_rules
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.http.lane import LaneConnection
-from falconq_cluster.raft.frames import Forward, Vote, encode_frame
-from falconq_cluster.raft.transport.connection import TransportLimits
-from falconq_cluster.tls import Tls
+from falconq_cluster.common.addresses import Address
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.auth.jwt import WebTokens
+from falconq_cluster.server.config.jwt import WebTokenSettings, read_rules
+from falconq_cluster.server.gateway.http.lane import LaneConnection
+from falconq_cluster.server.raft.frames import Forward, Vote, encode_frame
+from falconq_cluster.server.raft.transport.connection import TransportLimits
+from falconq_cluster.server.tls import Tls
 from tests.certificates import Authority
 from tests.fuzz.bytes.mutations import Mutator
 from tests.fuzz.bytes.opened import Opened
 from tests.issuer import ISSUER, Issuer
-from tests.unit.broker.manual_clock import ManualClock
-from tests.unit.gateway.node_status import SetStatus
-from tests.unit.gateway.observed_broker import ObservedBroker
-from tests.unit.gateway.rig import make_gateway
-from tests.unit.hostile.attacks import ANSWER, PROBE, SECRET, request
-from tests.unit.hostile.peers import Acceptor, Line, framed, identity
-from tests.unit.raft.transport_rig import make_hello
+from tests.unit.server.broker.manual_clock import ManualClock
+from tests.unit.server.gateway.node_status import SetStatus
+from tests.unit.server.gateway.observed_broker import ObservedBroker
+from tests.unit.server.gateway.rig import make_gateway
+from tests.unit.server.hostile.attacks import ANSWER, PROBE, SECRET, request
+from tests.unit.server.hostile.peers import Acceptor, Line, framed, identity
+from tests.unit.server.raft.transport_rig import make_hello
 
 PUBLISH, MESSAGES = "/topic/t/publish", "/v1/topics/t/messages"
 REQUESTS = (

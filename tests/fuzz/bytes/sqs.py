@@ -11,16 +11,16 @@ from xml.etree import ElementTree as ET
 
 from multidict import CIMultiDict
 
-from falconq_cluster.broker.api.response import Response
-from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.sqs.endpoint import SqsEndpoint, SqsSettings
-from falconq_cluster.sqs.names import TaskHandle, page_token, receipt_handle
-from falconq_cluster.sqs.protocol.errors import AwsError
-from falconq_cluster.sqs.requests import VOCABULARY
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.response import Response
+from falconq_cluster.server.broker.sqs_queues import QueueService
+from falconq_cluster.server.sqs.endpoint import SqsEndpoint, SqsSettings
+from falconq_cluster.server.sqs.names import TaskHandle, page_token, receipt_handle
+from falconq_cluster.server.sqs.protocol.errors import AwsError
+from falconq_cluster.server.sqs.requests import VOCABULARY
 from tests.fuzz.bytes.opened import Opened
-from tests.unit.broker.service_rig import Rig
-from tests.unit.sqs_protocol.signing import read_signature, signed
+from tests.unit.server.broker.service_rig import Rig
+from tests.unit.server.sqs.signing import read_signature, signed
 
 CASES_PER_NODE = 500
 """A new node starts after this many cases, because damaged requests that are still valid fill or delete the queues."""

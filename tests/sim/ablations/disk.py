@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 from unittest.mock import patch
 
-from falconq_cluster.raft.core import Core
-from falconq_cluster.raft.journal import journal as journal_module
-from falconq_cluster.raft.journal.recovery import recover
-from falconq_cluster.raft.journal.segments import _Output
-from falconq_cluster.raft.library import RaftLibrary
-from falconq_cluster.raft.replica import Replica
+from falconq_cluster.server.raft.core import Core
+from falconq_cluster.server.raft.journal import journal as journal_module
+from falconq_cluster.server.raft.journal.recovery import recover
+from falconq_cluster.server.raft.journal.segments import _Output
+from falconq_cluster.server.raft.library import RaftLibrary
+from falconq_cluster.server.raft.replica import Replica
 from tests.sim.ablations.patches import Patches
 from tests.sim.world.disk import SimFileSystem
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.raft.driver import RaftDriver
-from falconq_cluster.raft.elections.timer import Election
-from falconq_cluster.raft.elections.voting import Voting
-from falconq_cluster.raft.fitness import HUNG_DISK, SLOW_DISK, Fitness
-from falconq_cluster.raft.frames import StaleTerm
-from falconq_cluster.raft.journal.journal import Journal
-from falconq_cluster.raft.leadership.leader import LeaderDuties
-from falconq_cluster.raft.leadership.read_index import Told
-from falconq_cluster.raft.leadership.wall_clocks import WallClocks
-from falconq_cluster.raft.log_time import LogTime
-from falconq_cluster.raft.membership.membership import Membership
-from falconq_cluster.raft.pace import Pace
-from falconq_cluster.raft.ports import Unfit
-from falconq_cluster.raft.view import NodeView
+from falconq_cluster.server.broker.delivery.dispatcher import Dispatcher
+from falconq_cluster.server.raft.driver import RaftDriver
+from falconq_cluster.server.raft.elections.timer import Election
+from falconq_cluster.server.raft.elections.voting import Voting
+from falconq_cluster.server.raft.fitness import HUNG_DISK, SLOW_DISK, Fitness
+from falconq_cluster.server.raft.frames import StaleTerm
+from falconq_cluster.server.raft.journal.journal import Journal
+from falconq_cluster.server.raft.leadership.leader import LeaderDuties
+from falconq_cluster.server.raft.leadership.read_index import Told
+from falconq_cluster.server.raft.leadership.wall_clocks import WallClocks
+from falconq_cluster.server.raft.log_time import LogTime
+from falconq_cluster.server.raft.membership.membership import Membership
+from falconq_cluster.server.raft.pace import Pace
+from falconq_cluster.server.raft.ports import Unfit
+from falconq_cluster.server.raft.view import NodeView
 from tests.sim.ablations.patches import Patches
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.upkeep.flow_checks import FlowChecks
-from falconq_cluster.machine.operations import forgetting, forgetting_jobs, questions
+from falconq_cluster.server.broker.upkeep.flow_checks import FlowChecks
+from falconq_cluster.server.machine.operations import forgetting, forgetting_jobs, questions
 from tests.sim.ablations.patches import Patches
 
 

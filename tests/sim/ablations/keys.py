@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from falconq_cluster.machine.delivery import consumers, key_index, rates, retries, skipping, taken
-from falconq_cluster.machine.delivery.key_queues import UNLIMITED, KeyQueues
-from falconq_cluster.machine.delivery.key_turns import KeyTurns
-from falconq_cluster.machine.delivery.queue import Queue
-from falconq_cluster.machine.operations import edit, key_limits
-from falconq_cluster.machine.operations.leases import pull_and_settle
-from falconq_cluster.machine.state.leases_in_flight import InFlight
-from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.delivery import consumers, key_index, rates, retries, skipping, taken
+from falconq_cluster.server.machine.delivery.key_queues import UNLIMITED, KeyQueues
+from falconq_cluster.server.machine.delivery.key_turns import KeyTurns
+from falconq_cluster.server.machine.delivery.queue import Queue
+from falconq_cluster.server.machine.operations import edit, key_limits
+from falconq_cluster.server.machine.operations.leases import pull_and_settle
+from falconq_cluster.server.machine.state.leases_in_flight import InFlight
+from falconq_cluster.server.machine.state.ordering_keys_before_v8 import OrderingKeys
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.ablations.patches import Patches
 
 

@@ -6,12 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.proposals.queue import ProposalQueue
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.raft import guards
-from falconq_cluster.raft.frames import AppendEntries, AppendReply, SnapshotOffer
-from falconq_cluster.raft.replication import Replication
-from falconq_cluster.raft.snapshots.install import SnapshotInstall
+from falconq_cluster.server.broker.proposals.queue import ProposalQueue
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.raft import guards
+from falconq_cluster.server.raft.frames import AppendEntries, AppendReply, SnapshotOffer
+from falconq_cluster.server.raft.replication import Replication
+from falconq_cluster.server.raft.snapshots.install import SnapshotInstall
 from tests.sim.ablations.patches import Patches
 
 

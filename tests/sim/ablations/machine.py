@@ -10,21 +10,21 @@ from typing import Any
 import msgspec
 import pysyncobj.syncobj
 
-from falconq_cluster.machine import machine as machine_module
-from falconq_cluster.machine import transaction
-from falconq_cluster.machine.commands.deliver import Settle
-from falconq_cluster.machine.delivery import consumers, outcomes
-from falconq_cluster.machine.delivery import scheduler as scheduling
-from falconq_cluster.machine.format.job_rows import Ending
-from falconq_cluster.machine.operations import append as appending
-from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_lettering
-from falconq_cluster.machine.operations.dead_letters import redrive
-from falconq_cluster.machine.operations.delayed import release as releasing
-from falconq_cluster.machine.operations.leases import ack_and_append, job_actions
-from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
-from falconq_cluster.machine.state.leases_in_flight import InFlight
-from falconq_cluster.machine.state.names import Named
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine import machine as machine_module
+from falconq_cluster.server.machine import transaction
+from falconq_cluster.server.machine.commands.deliver import Settle
+from falconq_cluster.server.machine.delivery import consumers, outcomes
+from falconq_cluster.server.machine.delivery import scheduler as scheduling
+from falconq_cluster.server.machine.format.job_rows import Ending
+from falconq_cluster.server.machine.operations import append as appending
+from falconq_cluster.server.machine.operations.dead_letters import dead_letters as dead_lettering
+from falconq_cluster.server.machine.operations.dead_letters import redrive
+from falconq_cluster.server.machine.operations.delayed import release as releasing
+from falconq_cluster.server.machine.operations.leases import ack_and_append, job_actions
+from falconq_cluster.server.machine.operations.leases import pull_and_settle as leasing
+from falconq_cluster.server.machine.state.leases_in_flight import InFlight
+from falconq_cluster.server.machine.state.names import Named
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.sim.ablations.patches import Patches
 
 

@@ -6,14 +6,14 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from falconq_cluster.raft.elections.voting import Voting
-from falconq_cluster.raft.leadership.leader import LeaderDuties
-from falconq_cluster.raft.library import Message
-from falconq_cluster.raft.membership.admission import Admission
-from falconq_cluster.raft.membership.configuration import Configuration
-from falconq_cluster.raft.membership.logged_disks import LoggedDisks
-from falconq_cluster.raft.membership.membership import Membership
-from falconq_cluster.raft.replication import Replication
+from falconq_cluster.server.raft.elections.voting import Voting
+from falconq_cluster.server.raft.leadership.leader import LeaderDuties
+from falconq_cluster.server.raft.library import Message
+from falconq_cluster.server.raft.membership.admission import Admission
+from falconq_cluster.server.raft.membership.configuration import Configuration
+from falconq_cluster.server.raft.membership.logged_disks import LoggedDisks
+from falconq_cluster.server.raft.membership.membership import Membership
+from falconq_cluster.server.raft.replication import Replication
 from tests.sim.ablations.patches import Patches
 
 

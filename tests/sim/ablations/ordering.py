@@ -6,21 +6,21 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.machine import machine as machine_module
-from falconq_cluster.machine.commands.consumers import PauseConsumer
-from falconq_cluster.machine.commands.deliver import StreamKind
-from falconq_cluster.machine.delivery import key_index
-from falconq_cluster.machine.delivery.consumers import add_in_flight
-from falconq_cluster.machine.delivery.key_queues import KeyQueues
-from falconq_cluster.machine.delivery.ordering_before_v8 import OrderingGate
-from falconq_cluster.machine.operations import abandoned
-from falconq_cluster.machine.operations import consumers as managing
-from falconq_cluster.machine.operations.append import append
-from falconq_cluster.machine.operations.consumers import manage_consumer
-from falconq_cluster.machine.operations.leases.pull_and_settle import lease_pull
-from falconq_cluster.machine.operations.stream import open_stream
-from falconq_cluster.machine.state.ordering_keys_before_v8 import OrderingKeys
-from falconq_cluster.machine.state.state import ConsumerState
+from falconq_cluster.server.machine import machine as machine_module
+from falconq_cluster.server.machine.commands.consumers import PauseConsumer
+from falconq_cluster.server.machine.commands.deliver import StreamKind
+from falconq_cluster.server.machine.delivery import key_index
+from falconq_cluster.server.machine.delivery.consumers import add_in_flight
+from falconq_cluster.server.machine.delivery.key_queues import KeyQueues
+from falconq_cluster.server.machine.delivery.ordering_before_v8 import OrderingGate
+from falconq_cluster.server.machine.operations import abandoned
+from falconq_cluster.server.machine.operations import consumers as managing
+from falconq_cluster.server.machine.operations.append import append
+from falconq_cluster.server.machine.operations.consumers import manage_consumer
+from falconq_cluster.server.machine.operations.leases.pull_and_settle import lease_pull
+from falconq_cluster.server.machine.operations.stream import open_stream
+from falconq_cluster.server.machine.state.ordering_keys_before_v8 import OrderingKeys
+from falconq_cluster.server.machine.state.state import ConsumerState
 from tests.sim.ablations.patches import Patches
 
 

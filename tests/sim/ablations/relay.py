@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from falconq_cluster.shards.transport.links import Link
-from falconq_cluster.shards.transport.pool import Pool
-from falconq_cluster.shards.transport.wire import Kind
+from falconq_cluster.server.shards.transport.links import Link
+from falconq_cluster.server.shards.transport.pool import Pool
+from falconq_cluster.server.shards.transport.wire import Kind
 from tests.sim.ablations.patches import Patches
 
 _send = Pool._send

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from falconq_cluster.broker import engine
-from falconq_cluster.machine.format.rows import unformed
-from falconq_cluster.machine.versions import FIRST_VERSION
-from falconq_cluster.raft import replica
-from falconq_cluster.raft.membership.versions import Versions
-from falconq_cluster.raft.snapshots import backup
+from falconq_cluster.server.broker import engine
+from falconq_cluster.server.machine.format.rows import unformed
+from falconq_cluster.server.machine.versions import FIRST_VERSION
+from falconq_cluster.server.raft import replica
+from falconq_cluster.server.raft.membership.versions import Versions
+from falconq_cluster.server.raft.snapshots import backup
 from tests.sim.ablations.patches import Patches
 
 

@@ -6,19 +6,19 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
-from falconq_cluster.node.damage import DamageGuard
-from falconq_cluster.node.data_check import DataCheck
-from falconq_cluster.node.node import Node
-from falconq_cluster.raft.applying import Applying
-from falconq_cluster.raft.divergence.reaction import DivergenceReaction
-from falconq_cluster.raft.elections.handover import Handover
-from falconq_cluster.raft.elections.voting import Voting
-from falconq_cluster.raft.journal.journal import Journal
-from falconq_cluster.raft.membership.membership import Membership
-from falconq_cluster.raft.repair.checkpoints import Checkpoints
-from falconq_cluster.raft.repair.damaged_store import DamagedStore
-from falconq_cluster.raft.repair.repair import StoreRepair
-from falconq_cluster.raft.snapshots.install import SnapshotInstall
+from falconq_cluster.server.node.damage import DamageGuard
+from falconq_cluster.server.node.data_check import DataCheck
+from falconq_cluster.server.node.node import Node
+from falconq_cluster.server.raft.applying import Applying
+from falconq_cluster.server.raft.divergence.reaction import DivergenceReaction
+from falconq_cluster.server.raft.elections.handover import Handover
+from falconq_cluster.server.raft.elections.voting import Voting
+from falconq_cluster.server.raft.journal.journal import Journal
+from falconq_cluster.server.raft.membership.membership import Membership
+from falconq_cluster.server.raft.repair.checkpoints import Checkpoints
+from falconq_cluster.server.raft.repair.damaged_store import DamagedStore
+from falconq_cluster.server.raft.repair.repair import StoreRepair
+from falconq_cluster.server.raft.snapshots.install import SnapshotInstall
 from tests.sim.ablations.patches import Patches
 
 

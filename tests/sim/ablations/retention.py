@@ -9,25 +9,25 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine import machine as machine_module
-from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.commands.edit import EditOperation
-from falconq_cluster.machine.delivery import consumers, key_turns, skipping, undeliverable
-from falconq_cluster.machine.delivery import scheduler as scheduling
-from falconq_cluster.machine.format.keys import RecordBatch, Waiting, batch_key, batches_from, delayed_key
-from falconq_cluster.machine.format.records import read_batch
-from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.operations import append as appending
-from falconq_cluster.machine.operations import edit as editing
-from falconq_cluster.machine.operations import keeping, old_defaults, retention
-from falconq_cluster.machine.operations.leases import pull_and_settle as leasing
-from falconq_cluster.machine.state.levels import LevelState, PartitionState
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views import retention_scan
-from falconq_cluster.machine.views.retention_scan import RetentionScanner
-from falconq_cluster.machine.views.settled_scan import SettledScan
+from falconq_cluster.server.machine import machine as machine_module
+from falconq_cluster.server.machine.commands.codec import Result
+from falconq_cluster.server.machine.commands.edit import EditOperation
+from falconq_cluster.server.machine.delivery import consumers, key_turns, skipping, undeliverable
+from falconq_cluster.server.machine.delivery import scheduler as scheduling
+from falconq_cluster.server.machine.format.keys import RecordBatch, Waiting, batch_key, batches_from, delayed_key
+from falconq_cluster.server.machine.format.records import read_batch
+from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.operations import append as appending
+from falconq_cluster.server.machine.operations import edit as editing
+from falconq_cluster.server.machine.operations import keeping, old_defaults, retention
+from falconq_cluster.server.machine.operations.leases import pull_and_settle as leasing
+from falconq_cluster.server.machine.state.levels import LevelState, PartitionState
+from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.server.machine.transaction import Transaction
+from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.views import retention_scan
+from falconq_cluster.server.machine.views.retention_scan import RetentionScanner
+from falconq_cluster.server.machine.views.settled_scan import SettledScan
 from tests.sim.ablations.patches import Patches
 
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.room.waits import RoomWaits
-from falconq_cluster.machine.format.rows import TopicRow
-from falconq_cluster.machine.operations import schedules, topics
-from falconq_cluster.machine.operations.dead_letters import dead_letters
-from falconq_cluster.machine.room import credit, quota_refusals, rule
-from falconq_cluster.machine.room.rule import Claim, Depth, Usage
-from falconq_cluster.machine.stored_settings import DROP_OLDEST, NEW_TOPIC
-from falconq_cluster.machine.transaction import Transaction
-from falconq_cluster.machine.views import topics as topic_views
+from falconq_cluster.server.broker.room.waits import RoomWaits
+from falconq_cluster.server.machine.format.rows import TopicRow
+from falconq_cluster.server.machine.operations import schedules, topics
+from falconq_cluster.server.machine.operations.dead_letters import dead_letters
+from falconq_cluster.server.machine.room import credit, quota_refusals, rule
+from falconq_cluster.server.machine.room.rule import Claim, Depth, Usage
+from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, NEW_TOPIC
+from falconq_cluster.server.machine.transaction import Transaction
+from falconq_cluster.server.machine.views import topics as topic_views
 from tests.sim.ablations.patches import Patches
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.schedules.shares import Shares
-from falconq_cluster.broker.upkeep import schedules as running
-from falconq_cluster.machine import machine as machine_module
-from falconq_cluster.machine.commands.schedules import PauseSchedule
+from falconq_cluster.server.broker.schedules.shares import Shares
+from falconq_cluster.server.broker.upkeep import schedules as running
+from falconq_cluster.server.machine import machine as machine_module
+from falconq_cluster.server.machine.commands.schedules import PauseSchedule
 from tests.sim.ablations.patches import Patches
 
 

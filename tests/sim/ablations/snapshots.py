@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.raft.snapshots.incoming import IncomingStore
-from falconq_cluster.raft.snapshots.transfer import IDLE_MS, SnapshotPuller
+from falconq_cluster.server.raft.snapshots.incoming import IncomingStore
+from falconq_cluster.server.raft.snapshots.transfer import IDLE_MS, SnapshotPuller
 from tests.sim.ablations.patches import Patches
 
 

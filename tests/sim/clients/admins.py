@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from random import Random
 
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteTopic, Purge, SetTopic, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTopic, Purge, SetTopic, TopicSet
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
 from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import SimCluster

@@ -9,18 +9,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from falconq_cluster.broker.proposals.waiters import ProposalResult
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import AppendedMany, AppendMany, DedupeId, Duplicate, Part
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.proposals.waiters import ProposalResult
+from falconq_cluster.server.machine.commands.append import AppendedMany, AppendMany, DedupeId, Duplicate, Part
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.operations.dedupe import digest_of
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import Host, SimCluster

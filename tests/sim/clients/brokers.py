@@ -9,13 +9,13 @@ from functools import partial
 from random import Random
 from typing import Any, ClassVar
 
-from falconq_cluster.broker.api.token_quota import TokenQuota
-from falconq_cluster.broker.async_engine import AsyncEngine
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.storage.store import StoreClosedError
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.token_quota import TokenQuota
+from falconq_cluster.server.broker.async_engine import AsyncEngine
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.quotas.token_quotas import Usage
+from falconq_cluster.server.storage.store import StoreClosedError
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
 from tests.sim.world.cluster import Host, SimCluster

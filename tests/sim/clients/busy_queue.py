@@ -9,21 +9,33 @@ from __future__ import annotations
 
 from functools import partial
 
-from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, Ordering, SetBatchingConsumer
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.broker.delivery.polls import ranges_of
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.consumers import (
+    ConsumerSet,
+    ConsumerSettings,
+    Ordering,
+    SetBatchingConsumer,
+)
+from falconq_cluster.server.machine.commands.deliver import (
+    Leased,
+    LeasePull,
+    LeaseSettled,
+    Settle,
+    SettleItem,
+    SettleKind,
+)
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetFairTopic, TopicSet
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.views.topics import Views
 from tests.costs import check_reads
 from tests.sim.clients.publishers import REFUSED
 from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.time import Violation
-from tests.unit.machine.helpers import stray_gaps
+from tests.unit.server.machine.helpers import stray_gaps
 
 TOPIC, CONSUMER = "busy", "workers"
 BATCH_COUNT, UNSETTLED_MAX, PUBLISHED_MAX = 200, 3000, 8000

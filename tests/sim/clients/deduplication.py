@@ -6,9 +6,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import AppendDeduped, DedupeId
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
-from falconq_cluster.machine.stored_settings import TopicSettings
+from falconq_cluster.server.machine.commands.append import AppendDeduped, DedupeId
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetTopic
+from falconq_cluster.server.machine.stored_settings import TopicSettings
 from tests.sim.clients.publishers import DONE, TOPICS, Request
 from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.time import Violation

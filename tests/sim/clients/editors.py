@@ -12,14 +12,14 @@ from random import Random
 
 import msgspec
 
-from falconq_cluster.machine.commands.append import Appended, AppendedMany, AppendMany
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.server.machine.commands.append import Appended, AppendedMany, AppendMany
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage
 from tests.sim.clients.publishers import Request
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS
-from tests.unit.machine.edits import position_of
+from tests.unit.server.machine.edits import position_of
 
 EDITS_DELAYED, EDITS_STORED, CANCELS, RETRIES_AFTER_SUCCESS = 0.6, 0.2, 0.4, 0.2
 """The probabilities that a delayed or a stored message is edited, that the edit cancels, and that it is retried."""

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.publish import PublishBatch, PublishResult
+from falconq_cluster.server.broker.api.pulls import PullRequest
 from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
 from tests.sim.faults.sickness import SICKNESSES
 from tests.sim.room.workers import error_of

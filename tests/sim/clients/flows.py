@@ -12,23 +12,23 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from falconq_cluster.broker.api.consumers import SeekRequest
-from falconq_cluster.broker.api.job_lists import Selection
-from falconq_cluster.broker.api.message import LookupRequest, MessageId
-from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.api.steps import FIRST_PAGE, AnswerRequest, StepsRequest
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.consumers import Start, StartKind
-from falconq_cluster.machine.format import keys, pairs
-from falconq_cluster.machine.format.flow_rows import FlowTaskRow
-from falconq_cluster.machine.format.records import ANSWER, read_headers
-from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.stored_settings import REJECT, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import FLOW_LIVES_VERSION, OLDEST_SERVED_VERSION
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.consumers import SeekRequest
+from falconq_cluster.server.broker.api.job_lists import Selection
+from falconq_cluster.server.broker.api.message import LookupRequest, MessageId
+from falconq_cluster.server.broker.api.publish import ForwardRequest, Options, PublishBatch
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.server.broker.api.steps import FIRST_PAGE, AnswerRequest, StepsRequest
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.machine.commands.consumers import Start, StartKind
+from falconq_cluster.server.machine.format import keys, pairs
+from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow
+from falconq_cluster.server.machine.format.records import ANSWER, read_headers
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
+from falconq_cluster.server.machine.stored_settings import REJECT, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION, OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.workload import ignore
 from tests.sim.models.flows import DOCUMENTS, FINALS, LETTERS, PAGES, TOPICS, FlowsModel, document_of, name_of

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
 
-from falconq_cluster.broker.delivery.lease_ids import key_of
-from falconq_cluster.machine.commands.append import (
+from falconq_cluster.server.broker.delivery.lease_ids import key_of
+from falconq_cluster.server.machine.commands.append import (
     AppendEachKept,
     Appended,
     AppendedKeyed,
@@ -21,9 +21,9 @@ from falconq_cluster.machine.commands.append import (
     DedupeId,
     Part,
 )
-from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, RedriveToFailed, SetConsumer
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.codec import AnyOperation, ClientOperation
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Ordering, RedriveToFailed, SetConsumer
+from falconq_cluster.server.machine.commands.deliver import (
     AckAndAppendKept,
     CancelJobs,
     ForwardJobs,
@@ -35,16 +35,16 @@ from falconq_cluster.machine.commands.deliver import (
     SettleKind,
     SettleWithDetails,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, RedriveInOrder, RedriveMessageToFailed
-from falconq_cluster.machine.commands.topics import ANY_VERSION, DeleteOutcomes, SetTopic
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.stored_settings import Retention, Retry, TopicSettings
-from falconq_cluster.machine.views.jobs import JobState
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.commands.edit import CancelMessage, RedriveInOrder, RedriveMessageToFailed
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteOutcomes, SetTopic
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.operations.dedupe import digest_of
+from falconq_cluster.server.machine.stored_settings import Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.views.jobs import JobState
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Clients, Request
 from tests.sim.clients.workers import NONCE_BYTES
 from tests.sim.clients.workload import Workload, ignore
@@ -52,7 +52,7 @@ from tests.sim.models.outcomes import CONSUMERS, DEAD_TOPIC, DELIVERIES_MAX, TOP
 from tests.sim.replay import unmerged
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import US_PER_MS
-from tests.unit.machine.edits import position_of, split_id
+from tests.unit.server.machine.edits import position_of, split_id
 
 KEEPS_MS = 1500, 3_600_000
 LEASE_MS = 1000

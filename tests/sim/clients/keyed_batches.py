@@ -8,11 +8,11 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.append import Append, Appended, AppendedKeyed, AppendKeyed, Duplicate
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.commands.append import Append, Appended, AppendedKeyed, AppendKeyed, Duplicate
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.keyed_messages import appends_of, keyed, results_of
 from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.workload import Workload

@@ -12,20 +12,20 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from falconq_cluster.broker.api.consumers import ConsumerRequest
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.publish import PublishBatch, PublishResult
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.consumers import ConsumerSettings
-from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.stored_settings import Quotas, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.consumers import ConsumerRequest
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.publish import PublishBatch, PublishResult
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.stored_settings import Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerClients
 from tests.sim.clients.publishers import Clients
 from tests.sim.faults.low_disks import set_disks

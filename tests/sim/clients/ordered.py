@@ -12,10 +12,10 @@ from functools import partial
 from random import Random
 from unittest.mock import patch
 
-from falconq_cluster.broker.publish.partitioner import partition_of_key
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.consumers import (
+from falconq_cluster.server.broker.publish.partitioner import partition_of_key
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.consumers import (
     ConsumerOperation,
     ConsumerSet,
     ConsumerSettings,
@@ -27,13 +27,13 @@ from falconq_cluster.machine.commands.consumers import (
     Start,
     StartKind,
 )
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleKind
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
-from falconq_cluster.machine.delivery import consumers
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations import consumers as managing
-from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import (
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleKind
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
+from falconq_cluster.server.machine.delivery import consumers
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.operations import consumers as managing
+from falconq_cluster.server.machine.state.state import State
+from falconq_cluster.server.machine.stored_settings import (
     AGED,
     EARLIEST,
     LATEST,

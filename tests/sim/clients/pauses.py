@@ -9,20 +9,20 @@ from __future__ import annotations
 from functools import partial
 from itertools import count
 
-from falconq_cluster.broker.api.publish import Options, PublishBatch, Unique
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import AppendedUnique, AppendUnique
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
-from falconq_cluster.machine.commands.consumers import PauseFor, RedriveToFailed
-from falconq_cluster.machine.commands.deliver import Leased, LeasedEach, LeaseSettled, SettleCrashes, SettleKind
-from falconq_cluster.machine.format.records import UNIQUE_KEY, iter_records, write_headers
-from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.stored_settings import BY_KEY, Retry, TopicSettings
-from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.publish import Options, PublishBatch, Unique
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.machine.commands.append import AppendedUnique, AppendUnique
+from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
+from falconq_cluster.server.machine.commands.consumers import PauseFor, RedriveToFailed
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasedEach, LeaseSettled, SettleCrashes, SettleKind
+from falconq_cluster.server.machine.format.records import UNIQUE_KEY, iter_records, write_headers
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
+from falconq_cluster.server.machine.stored_settings import BY_KEY, Retry, TopicSettings
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.workload import ignore
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
-from falconq_cluster.broker.delivery.lease_ids import key_of
-from falconq_cluster.machine.commands.append import Append, AppendMany, DedupeId, Part
-from falconq_cluster.machine.commands.deliver import AckAndAppend, Leased, LeasePull
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.broker.delivery.lease_ids import key_of
+from falconq_cluster.server.machine.commands.append import Append, AppendMany, DedupeId, Part
+from falconq_cluster.server.machine.commands.deliver import AckAndAppend, Leased, LeasePull
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.operations.dedupe import digest_of
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import Request
 from tests.sim.clients.workers import NONCE_BYTES
 from tests.sim.clients.workload import Workload

@@ -12,22 +12,28 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.proposals.waiters import accepted
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
-from falconq_cluster.machine.commands.consumers import ConfigureConsumer, ConsumerSettings, Seek, Start, StartKind
-from falconq_cluster.machine.commands.deliver import Settle, SettleItem, SettleKind
-from falconq_cluster.machine.commands.key_limits import LimitKey
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.later_settings import LaterConsumerSettings
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.stored_settings import NO_RATE, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.proposals.waiters import accepted
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.codec import AnyOperation, ClientOperation
+from falconq_cluster.server.machine.commands.consumers import (
+    ConfigureConsumer,
+    ConsumerSettings,
+    Seek,
+    Start,
+    StartKind,
+)
+from falconq_cluster.server.machine.commands.deliver import Settle, SettleItem, SettleKind
+from falconq_cluster.server.machine.commands.key_limits import LimitKey
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetFairTopic
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.later_settings import LaterConsumerSettings
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.stored_settings import NO_RATE, Rate, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
 from tests.sim.clients.publishers import Clients
 from tests.sim.models.plans import PlanModel

@@ -11,16 +11,16 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.publish import PublishBatch
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.stored_settings import Retry, TopicSettings
-from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.publish import PublishBatch
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
+from falconq_cluster.server.machine.stored_settings import Retry, TopicSettings
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.room.judge import messages_from
 from tests.sim.room.workers import error_of

@@ -15,20 +15,28 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.pulls import PullRequest, TopicsPullRequest
-from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.consumers import DeleteConsumer
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.pulls import PullRequest, TopicsPullRequest
+from falconq_cluster.server.broker.delivery.dispatcher import Dispatcher
+from falconq_cluster.server.broker.delivery.polls import ranges_of
+from falconq_cluster.server.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.codec import AnyOperation
+from falconq_cluster.server.machine.commands.consumers import DeleteConsumer
+from falconq_cluster.server.machine.commands.deliver import (
+    Leased,
+    LeasePull,
+    Pull,
+    Pulled,
+    Settle,
+    SettleItem,
+    SettleKind,
+)
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
 from tests.sim.replay import unmerged

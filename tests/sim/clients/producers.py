@@ -13,20 +13,20 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.publish import Options, PublishBatch, Published, PublishResult
-from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.publish.partitioner import partitions_in
-from falconq_cluster.broker.publish.publisher import Publisher
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.topics import SetTopic
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.machine.format.rows import DelayedRow, decode_row
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.stored_settings import TopicSettings
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.publish import Options, PublishBatch, Published, PublishResult
+from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.publish.partitioner import partitions_in
+from falconq_cluster.server.broker.publish.publisher import Publisher
+from falconq_cluster.server.machine.commands.topics import SetTopic
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.records import iter_records
+from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.stored_settings import TopicSettings
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import DEADLINES_MS, Workload
 from tests.sim.world.cluster import Host, SimCluster

@@ -11,21 +11,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.delivery.lease_ids import as_ack_ranges, lease_id
-from falconq_cluster.broker.proposals.waiters import ProposalResult
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import Append, Appended, AppendedKeyed, AppendedMany, Duplicate
-from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.consumers import ConsumerResult
-from falconq_cluster.machine.commands.deliver import Leased, LeaseSettled, Pull, Pulled, Range, Settle
-from falconq_cluster.machine.commands.edit import MessageChanged, RedrivenInOrder
-from falconq_cluster.machine.commands.schedules import ScheduleSet
-from falconq_cluster.machine.commands.topics import Purged, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.views.reading import DeliveredMessage
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.broker.delivery.lease_ids import as_ack_ranges, lease_id
+from falconq_cluster.server.broker.proposals.waiters import ProposalResult
+from falconq_cluster.server.machine.commands.append import Append, Appended, AppendedKeyed, AppendedMany, Duplicate
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.consumers import ConsumerResult
+from falconq_cluster.server.machine.commands.deliver import Leased, LeaseSettled, Pull, Pulled, Range, Settle
+from falconq_cluster.server.machine.commands.edit import MessageChanged, RedrivenInOrder
+from falconq_cluster.server.machine.commands.schedules import ScheduleSet
+from falconq_cluster.server.machine.commands.topics import Purged, TopicSet
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from tests.sim.clients.reads import Reads
 from tests.sim.clients.request_path import RequestPath
 from tests.sim.world.cluster import Host, SimCluster

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.append import Appended
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.machine.commands.append import Appended
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS, Violation

@@ -15,17 +15,24 @@ from functools import partial
 
 from msgspec.structs import asdict, replace
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch, Published, PublishResult
-from falconq_cluster.broker.api.pulls import PullRequest, StreamTag
-from falconq_cluster.broker.delivery.dispatcher import Dispatcher
-from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.broker.engine import BrokerEngine
-from falconq_cluster.broker.proposals.waiters import ProposalResult
-from falconq_cluster.broker.publish.publisher import Publisher
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.rendering.problems import error_of_defect
-from falconq_cluster.machine.commands.append import (
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.publish import (
+    NO_OPTIONS,
+    Options,
+    Producer,
+    PublishBatch,
+    Published,
+    PublishResult,
+)
+from falconq_cluster.server.broker.api.pulls import PullRequest, StreamTag
+from falconq_cluster.server.broker.delivery.dispatcher import Dispatcher
+from falconq_cluster.server.broker.delivery.polls import ranges_of
+from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.proposals.waiters import ProposalResult
+from falconq_cluster.server.broker.publish.publisher import Publisher
+from falconq_cluster.server.gateway.rendering.problems import error_of_defect
+from falconq_cluster.server.machine.commands.append import (
     Append,
     AppendDeduped,
     AppendEach,
@@ -39,9 +46,9 @@ from falconq_cluster.machine.commands.append import (
     Duplicate,
     Part,
 )
-from falconq_cluster.machine.commands.base import NO_DEADLINE, Refused
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.deliver import (
     AckAndAppend,
     ForwardJobs,
     LeasedEach,
@@ -50,9 +57,9 @@ from falconq_cluster.machine.commands.deliver import (
     Pull,
     StreamKind,
 )
-from falconq_cluster.machine.delivery.scheduler import ALL_PARTITIONS
-from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.storage.store import StoreClosedError
+from falconq_cluster.server.machine.delivery.scheduler import ALL_PARTITIONS
+from falconq_cluster.server.machine.format.records import iter_records
+from falconq_cluster.server.storage.store import StoreClosedError
 from tests.sim.world.time import Violation
 
 Done = Callable[[ProposalResult | None], None]

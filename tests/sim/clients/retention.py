@@ -9,13 +9,13 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from falconq_cluster.machine.commands.append import AppendMany, DedupeId, Part
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, SetConsumer
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetTopic, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations.dedupe import digest_of
-from falconq_cluster.machine.stored_settings import (
+from falconq_cluster.server.machine.commands.append import AppendMany, DedupeId, Part
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, SetConsumer
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleItem, SettleKind
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, Purge, SetTopic, TopicSet
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.operations.dedupe import digest_of
+from falconq_cluster.server.machine.stored_settings import (
     AGED,
     OVERFLOWS,
     RETENTION_DEFAULT_MS,

@@ -22,12 +22,12 @@ from functools import partial
 import msgspec
 from msgspec.structs import astuple, replace
 
-from falconq_cluster.broker.api.schedules import SCHEDULED_AT, MessageTemplate, OwnerQuotas
-from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.machine.commands.append import Append, AppendMany, DedupeId, Part
-from falconq_cluster.machine.commands.consumers import ConsumerSet, ConsumerSettings, SetRatedConsumer
-from falconq_cluster.machine.commands.deliver import AckAndAppend, Leased, LeasePull
-from falconq_cluster.machine.commands.schedules import (
+from falconq_cluster.server.broker.api.schedules import SCHEDULED_AT, MessageTemplate, OwnerQuotas
+from falconq_cluster.server.broker.delivery.polls import ranges_of
+from falconq_cluster.server.machine.commands.append import Append, AppendMany, DedupeId, Part
+from falconq_cluster.server.machine.commands.consumers import ConsumerSet, ConsumerSettings, SetRatedConsumer
+from falconq_cluster.server.machine.commands.deliver import AckAndAppend, Leased, LeasePull
+from falconq_cluster.server.machine.commands.schedules import (
     ANY_SCHEDULE,
     DeleteSchedule,
     DeleteScheduleVersion,
@@ -41,14 +41,14 @@ from falconq_cluster.machine.commands.schedules import (
     SetSchedule,
     Timing,
 )
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetFairTopic, SetLimitedTopic, TopicSet
-from falconq_cluster.machine.events import SchedulesRan
-from falconq_cluster.machine.format.records import iter_records, pack_record
-from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
-from falconq_cluster.machine.views.jobs import ENDED
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetFairTopic, SetLimitedTopic, TopicSet
+from falconq_cluster.server.machine.events import SchedulesRan
+from falconq_cluster.server.machine.format.records import iter_records, pack_record
+from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.server.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.views.jobs import ENDED
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements
 from tests.sim.clients.workload import Workload, ignore

@@ -14,30 +14,30 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from falconq_cluster.broker.api.consumers import ConsumerRequest, SeekRequest
-from falconq_cluster.broker.api.dead_letters import DeadLettersRequest, RedriveRequest
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.job_lists import Selection
-from falconq_cluster.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
-from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
-from falconq_cluster.broker.api.steps import JobSteps, StepsRequest
-from falconq_cluster.broker.api.token_quota import TokenLimits
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.broker.proposals.waiters import accepted
-from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.base import Done
-from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
-from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
-from falconq_cluster.machine.commands.key_limits import LimitKey
-from falconq_cluster.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
-from falconq_cluster.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.machine.stored_settings import (
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.consumers import ConsumerRequest, SeekRequest
+from falconq_cluster.server.broker.api.dead_letters import DeadLettersRequest, RedriveRequest
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.job_lists import Selection
+from falconq_cluster.server.broker.api.message import ChangeRequest, JobLookup, LookupRequest, MessageId
+from falconq_cluster.server.broker.api.publish import ForwardRequest, Options, PublishBatch, Published, PublishResult
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
+from falconq_cluster.server.broker.api.steps import JobSteps, StepsRequest
+from falconq_cluster.server.broker.api.token_quota import TokenLimits
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.broker.proposals.waiters import accepted
+from falconq_cluster.server.broker.quotas.token_quotas import Usage
+from falconq_cluster.server.machine.commands.base import Done
+from falconq_cluster.server.machine.commands.codec import AnyOperation
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
+from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER, LeaseSettled
+from falconq_cluster.server.machine.commands.key_limits import LimitKey
+from falconq_cluster.server.machine.commands.sqs import DELETE, NO_QUEUE, QueueConfig, Receipt, SetQueue, SettleReceipts
+from falconq_cluster.server.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.server.machine.stored_settings import (
     BY_KEY,
     DROP_OLDEST,
     NO_RATE,
@@ -49,8 +49,8 @@ from falconq_cluster.machine.stored_settings import (
     Retry,
     TopicSettings,
 )
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import ignore

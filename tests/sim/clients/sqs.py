@@ -5,10 +5,16 @@ from __future__ import annotations
 from collections import deque
 from itertools import count
 
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, ZERO_LEASE, Leased, LeaseEach, LeasePullExisting
-from falconq_cluster.machine.commands.edit import RedriveFromQueue
-from falconq_cluster.machine.commands.sqs import (
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.deliver import (
+    SQS_CONSUMER,
+    ZERO_LEASE,
+    Leased,
+    LeaseEach,
+    LeasePullExisting,
+)
+from falconq_cluster.server.machine.commands.edit import RedriveFromQueue
+from falconq_cluster.server.machine.commands.sqs import (
     DELETE,
     NO_QUEUE,
     CancelMove,
@@ -22,11 +28,11 @@ from falconq_cluster.machine.commands.sqs import (
     StartMove,
     UseGroups,
 )
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import LEASE_MS_MAX, RETENTION_DEFAULT_MS
-from falconq_cluster.machine.transaction import index_of
-from falconq_cluster.storage.store import StoreClosedError
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.state.state import State
+from falconq_cluster.server.machine.stored_settings import LEASE_MS_MAX, RETENTION_DEFAULT_MS
+from falconq_cluster.server.machine.transaction import index_of
+from falconq_cluster.server.storage.store import StoreClosedError
 from tests.sim.clients import workload
 from tests.sim.models.sqs import SqsModel
 from tests.sim.world.nodes import RunningNode

@@ -12,8 +12,8 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.deliver import (
     Leased,
     LeasePull,
     OpenStream,
@@ -23,7 +23,7 @@ from falconq_cluster.machine.commands.deliver import (
     StreamKind,
     StreamOpened,
 )
-from falconq_cluster.machine.operations.stream import LINEAGE_BYTES
+from falconq_cluster.server.machine.operations.stream import LINEAGE_BYTES
 from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.workers import NONCE_BYTES
 from tests.sim.world.cluster import Host, SimCluster

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from falconq_cluster.broker.publish.partitioner import partition_of_key
-from falconq_cluster.machine.commands.append import Append, Appended
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.consumers import (
+from falconq_cluster.server.broker.publish.partitioner import partition_of_key
+from falconq_cluster.server.machine.commands.append import Append, Appended
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.consumers import (
     ConsumerSet,
     ConsumerSettings,
     Ordering,
@@ -20,12 +20,18 @@ from falconq_cluster.machine.commands.consumers import (
     Start,
     StartKind,
 )
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import ANY_VERSION, Purge, SetFairTopic, SetTopicWithDefault, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, Pull
+from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.server.machine.commands.topics import (
+    ANY_VERSION,
+    Purge,
+    SetFairTopic,
+    SetTopicWithDefault,
+    TopicSet,
+)
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
+from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, Retention, Retry, TopicSettings
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.publishers import Request
 from tests.sim.clients.workers import settlements

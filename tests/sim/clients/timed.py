@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, DedupeId
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.stored_settings import TopicSettings
+from falconq_cluster.server.machine.commands.append import Append, AppendDeduped, Appended, DedupeId
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.stored_settings import TopicSettings
 from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.cluster import SimCluster

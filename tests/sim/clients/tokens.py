@@ -8,7 +8,7 @@ from random import Random
 
 from msgspec.structs import asdict
 
-from falconq_cluster.machine.commands.access import (
+from falconq_cluster.server.machine.commands.access import (
     CreateLimitedToken,
     CreateToken,
     DeclareToken,
@@ -16,10 +16,10 @@ from falconq_cluster.machine.commands.access import (
     SetToken,
     WithdrawToken,
 )
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.stored_settings import Quotas
-from falconq_cluster.machine.versions import TOKEN_SETS_VERSION
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.stored_settings import Quotas
+from falconq_cluster.server.machine.versions import TOKEN_SETS_VERSION
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.cluster import SimCluster

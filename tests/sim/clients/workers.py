@@ -8,12 +8,12 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.consumers import Redrive
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleItem, SettleKind
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.stored_settings import AGED, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.consumers import Redrive
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, Pull, Settle, SettleItem, SettleKind
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetTopic, TopicSet
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.stored_settings import AGED, STRICT, WEIGHTED, Retry, Scheduler, TopicSettings
 from tests.sim.clients.publishers import Request
 from tests.sim.clients.workload import DEADLINES_MS, Workload, ignore
 from tests.sim.world.time import US_PER_MS

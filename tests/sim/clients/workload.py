@@ -11,10 +11,10 @@ from contextlib import AbstractContextManager, nullcontext
 from random import Random
 from typing import ClassVar
 
-from falconq_cluster.machine.commands.codec import AnyOperation, ClientOperation
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.commands.codec import AnyOperation, ClientOperation
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Clients, Request
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.time import US_PER_MS

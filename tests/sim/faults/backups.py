@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import io
 
-from falconq_cluster.raft.snapshots.backup import restore, write_backup
+from falconq_cluster.server.raft.snapshots.backup import restore, write_backup
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import DATA_DIR, RunningNode
 from tests.sim.world.store import SimStore

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.machine.commands.cluster import SetClockBack
-from falconq_cluster.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.cluster import SetClockBack
+from falconq_cluster.server.machine.commands.codec import ClientOperation
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_S

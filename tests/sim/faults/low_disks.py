@@ -6,10 +6,10 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
-from falconq_cluster.broker.upkeep import retention
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.views.retention_scan import RetentionScanner
+from falconq_cluster.server.broker.upkeep import retention
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.state.state import TopicState
+from falconq_cluster.server.machine.views.retention_scan import RetentionScanner
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.nodes import DISK_LOW_BYTES
 

@@ -17,12 +17,12 @@ from unittest.mock import patch
 
 import msgspec
 
-from falconq_cluster.broker.proposals import queue
-from falconq_cluster.machine import machine
-from falconq_cluster.machine.commands.access import RevokeToken
-from falconq_cluster.machine.commands.base import Unsupported
-from falconq_cluster.machine.commands.cluster import Tick
-from falconq_cluster.machine.commands.codec import (
+from falconq_cluster.server.broker.proposals import queue
+from falconq_cluster.server.machine import machine
+from falconq_cluster.server.machine.commands.access import RevokeToken
+from falconq_cluster.server.machine.commands.base import Unsupported
+from falconq_cluster.server.machine.commands.cluster import Tick
+from falconq_cluster.server.machine.commands.codec import (
     Command,
     CommandError,
     Header,
@@ -30,8 +30,8 @@ from falconq_cluster.machine.commands.codec import (
     encode_command,
     read_command,
 )
-from falconq_cluster.machine.commands.deliver import AckAndAppend
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.commands.deliver import AckAndAppend
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.sim.clients.publishers import DONE, Request
 from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import Host, SimCluster

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from falconq_cluster.node.node import Node
-from falconq_cluster.raft.repair import checkpoints
-from falconq_cluster.raft.repair.notes import DAMAGE_FILE
+from falconq_cluster.server.node.node import Node
+from falconq_cluster.server.raft.repair import checkpoints
+from falconq_cluster.server.raft.repair.notes import DAMAGE_FILE
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.disk_tree import DirectoryNode, FileNode, StoreDamage, StoreImage, directories_of
 from tests.sim.world.nodes import DATA_DIR, RunningNode

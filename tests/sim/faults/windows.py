@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
-from falconq_cluster.raft.send_window import SendWindow
-from falconq_cluster.raft.times import RaftTimes
+from falconq_cluster.server.raft.send_window import SendWindow
+from falconq_cluster.server.raft.times import RaftTimes
 
 WIDE_BYTES = RaftTimes().send_window_bytes
 

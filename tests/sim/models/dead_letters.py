@@ -9,11 +9,11 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_letter_headers
-from falconq_cluster.machine.state.state import ConsumerState
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.operations.dead_letters import dead_letters as dead_letter_headers
+from falconq_cluster.server.machine.state.state import ConsumerState
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.models.retention_consumers import Consumer, Position, Stock
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation

@@ -10,12 +10,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from falconq_cluster.machine.commands.append import AppendDeduped, Appended, AppendedKeyed, AppendKeyed, Duplicate
-from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.topics import DeleteTopic, TopicSet
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.stored_settings import DEDUPE_WINDOW_MS
+from falconq_cluster.server.machine.commands.append import (
+    AppendDeduped,
+    Appended,
+    AppendedKeyed,
+    AppendKeyed,
+    Duplicate,
+)
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.topics import DeleteTopic, TopicSet
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.stored_settings import DEDUPE_WINDOW_MS
 from tests.keyed_messages import appends_of, results_of
 from tests.sim.clients.producers import PRODUCED
 from tests.sim.models.shared import SHARED

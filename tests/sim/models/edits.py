@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from falconq_cluster.machine.commands.append import Part
-from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.codec import Result
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
+from falconq_cluster.server.machine.commands.append import Part
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.codec import Result
+from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
 from tests.sim.models.retention_consumers import Message
 from tests.sim.models.retention_topics import Delayed, KeptTopic
 from tests.sim.world.time import Violation

@@ -15,20 +15,20 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from falconq_cluster.broker.api.message import MessageId
-from falconq_cluster.machine.commands.append import Appended, AppendedMany
-from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.consumers import Seek
-from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeasedEach, Settle, SettleKind
-from falconq_cluster.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardFlow, ForwardSteps, JobRef
-from falconq_cluster.machine.commands.topics import Purge
-from falconq_cluster.machine.delivery.flows import task_key
-from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.versions import FLOW_LIVES_VERSION
-from falconq_cluster.machine.views.jobs import ENDED, JobView
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.broker.api.message import MessageId
+from falconq_cluster.server.machine.commands.append import Appended, AppendedMany
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.codec import AnyOperation
+from falconq_cluster.server.machine.commands.consumers import Seek
+from falconq_cluster.server.machine.commands.deliver import AckRanges, Leased, LeasedEach, Settle, SettleKind
+from falconq_cluster.server.machine.commands.flows import AdvanceFlows, CancelFlow, ForwardFlow, ForwardSteps, JobRef
+from falconq_cluster.server.machine.commands.topics import Purge
+from falconq_cluster.server.machine.delivery.flows import task_key
+from falconq_cluster.server.machine.format.records import iter_records
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION
+from falconq_cluster.server.machine.views.jobs import ENDED, JobView
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.time import Violation
 
 DOCUMENTS, PAGES, FINALS = TOPICS = "flows", "flows.pages", "flows.finals"

@@ -18,10 +18,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from math import gcd
 
-from falconq_cluster.machine.commands.append import Append, Appended
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.consumers import Expire, Redrive
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.append import Append, Appended
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.consumers import Expire, Redrive
+from falconq_cluster.server.machine.commands.deliver import (
     Leased,
     LeasePull,
     LeaseSettled,
@@ -32,11 +32,11 @@ from falconq_cluster.machine.commands.deliver import (
     SettleItem,
     SettleKind,
 )
-from falconq_cluster.machine.commands.topics import TopicSet
-from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied
-from falconq_cluster.machine.operations.dead_letters import dead_letters as dead_letter_headers
-from falconq_cluster.machine.stored_settings import AGED, WEIGHTED, TopicConfig
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.topics import TopicSet
+from falconq_cluster.server.machine.machine import DEFAULT_LIMITS, Applied
+from falconq_cluster.server.machine.operations.dead_letters import dead_letters as dead_letter_headers
+from falconq_cluster.server.machine.stored_settings import AGED, WEIGHTED, TopicConfig
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.models.dead_letters import RedrivePace, buried_of
 from tests.sim.models.retries import drawing_position, drawn_wait_ms
 from tests.sim.world.moment import Moment

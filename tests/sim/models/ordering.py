@@ -19,11 +19,11 @@ from dataclasses import replace
 from msgspec.structs import asdict
 from msgspec.structs import replace as changed
 
-from falconq_cluster.broker.publish.partitioner import partition_of_key
-from falconq_cluster.machine.commands.append import Append, Appended
-from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.consumers import (
+from falconq_cluster.server.broker.publish.partitioner import partition_of_key
+from falconq_cluster.server.machine.commands.append import Append, Appended
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.consumers import (
     ConsumerConfig,
     ConsumerSet,
     DeleteConsumer,
@@ -35,7 +35,7 @@ from falconq_cluster.machine.commands.consumers import (
     Start,
     StartKind,
 )
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.deliver import (
     Leased,
     LeasePull,
     LeaseSettled,
@@ -48,15 +48,15 @@ from falconq_cluster.machine.commands.deliver import (
     StreamKind,
     StreamOpened,
 )
-from falconq_cluster.machine.commands.topics import TopicSet
-from falconq_cluster.machine.events import ConsumerUnlinked
-from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.machine.machine import DEFAULT_LIMITS, Applied
-from falconq_cluster.machine.operations.stream import LINEAGE_BYTES
-from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import CONSUMER_STARTS
-from falconq_cluster.machine.versions import NAMED_EXPIRY_VERSION
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.topics import TopicSet
+from falconq_cluster.server.machine.events import ConsumerUnlinked
+from falconq_cluster.server.machine.format.records import iter_records
+from falconq_cluster.server.machine.machine import DEFAULT_LIMITS, Applied
+from falconq_cluster.server.machine.operations.stream import LINEAGE_BYTES
+from falconq_cluster.server.machine.state.state import State
+from falconq_cluster.server.machine.stored_settings import CONSUMER_STARTS
+from falconq_cluster.server.machine.versions import NAMED_EXPIRY_VERSION
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import USED_GRAIN_MS
 from tests.sim.models.dead_letters import buried_of
 from tests.sim.models.ordering_pulls import Giving

@@ -14,9 +14,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import gcd
 
-from falconq_cluster.machine.commands.consumers import Ordering
-from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.stored_settings import AGED, WEIGHTED
+from falconq_cluster.server.machine.commands.consumers import Ordering
+from falconq_cluster.server.machine.machine import DEFAULT_LIMITS
+from falconq_cluster.server.machine.stored_settings import AGED, WEIGHTED
 from tests.sim.models.ordering_state import Consumer, Held, Lane, Message, Position, Topic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation

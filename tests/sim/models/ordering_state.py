@@ -12,12 +12,12 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from falconq_cluster.machine.commands.consumers import ConsumerConfig, Ordering
-from falconq_cluster.machine.commands.deliver import OpenStream, StreamKind
-from falconq_cluster.machine.operations.stream import LINEAGE_BYTES
-from falconq_cluster.machine.state.leases_in_flight import InFlightMessage, Phase
-from falconq_cluster.machine.state.state import ConsumerState
-from falconq_cluster.machine.stored_settings import TopicConfig
+from falconq_cluster.server.machine.commands.consumers import ConsumerConfig, Ordering
+from falconq_cluster.server.machine.commands.deliver import OpenStream, StreamKind
+from falconq_cluster.server.machine.operations.stream import LINEAGE_BYTES
+from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage, Phase
+from falconq_cluster.server.machine.state.state import ConsumerState
+from falconq_cluster.server.machine.stored_settings import TopicConfig
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
 

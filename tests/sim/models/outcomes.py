@@ -17,10 +17,10 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from falconq_cluster.machine.commands.append import Duplicate
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.machine.commands.append import Duplicate
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.deliver import (
     AckAndAppend,
     AckRanges,
     CancelJobs,
@@ -31,16 +31,16 @@ from falconq_cluster.machine.commands.deliver import (
     Settle,
     SettleKind,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, RedriveInOrder
-from falconq_cluster.machine.commands.topics import DeleteOutcomes
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.job_rows import DeadRow
-from falconq_cluster.machine.format.records import batch_records, read_batch_header, read_headers
-from falconq_cluster.machine.format.rows import decode_row
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.operations.dead_letters.dead_letters import CONSUMER, ID
-from falconq_cluster.machine.views.jobs import ENDED, JobState
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.edit import CancelMessage, RedriveInOrder
+from falconq_cluster.server.machine.commands.topics import DeleteOutcomes
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.job_rows import DeadRow
+from falconq_cluster.server.machine.format.records import batch_records, read_batch_header, read_headers
+from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID
+from falconq_cluster.server.machine.views.jobs import ENDED, JobState
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.time import Violation
 
 TOPIC = "exports"

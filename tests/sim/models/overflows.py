@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.topics import SetTopic, TopicSet
-from falconq_cluster.machine.state.state import State, TopicState
-from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.topics import SetTopic, TopicSet
+from falconq_cluster.server.machine.state.state import State, TopicState
+from falconq_cluster.server.machine.stored_settings import REJECT
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from tests.sim.world.time import Violation
-from tests.unit.machine.mixed.keeping import has_old_default
+from tests.unit.server.machine.mixed.keeping import has_old_default
 
 
 class OverflowModel:

@@ -12,23 +12,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from falconq_cluster.machine.commands.append import Append, Appended
-from falconq_cluster.machine.commands.base import Done
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.consumers import ConfigureConsumer, ConsumerSet, Seek
-from falconq_cluster.machine.commands.deliver import Leased, LeaseSettled, Settle, SettleKind
-from falconq_cluster.machine.commands.key_limits import LimitKey
-from falconq_cluster.machine.commands.topics import TopicSet
-from falconq_cluster.machine.delivery.rates import RECHECK_MS
-from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.operations.cleanup import is_due
-from falconq_cluster.machine.stored_settings import NO_RATE, Rate
-from falconq_cluster.machine.versions import KEY_LIMITS_VERSION
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.append import Append, Appended
+from falconq_cluster.server.machine.commands.base import Done
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.consumers import ConfigureConsumer, ConsumerSet, Seek
+from falconq_cluster.server.machine.commands.deliver import Leased, LeaseSettled, Settle, SettleKind
+from falconq_cluster.server.machine.commands.key_limits import LimitKey
+from falconq_cluster.server.machine.commands.topics import TopicSet
+from falconq_cluster.server.machine.delivery.rates import RECHECK_MS
+from falconq_cluster.server.machine.format.records import iter_records
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.operations.cleanup import is_due
+from falconq_cluster.server.machine.stored_settings import NO_RATE, Rate
+from falconq_cluster.server.machine.versions import KEY_LIMITS_VERSION
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.replay import unmerged
 from tests.sim.world.time import Violation
-from tests.unit.machine.mixed.rates import RateCheck
+from tests.unit.server.machine.mixed.rates import RateCheck
 
 
 @dataclass(slots=True)

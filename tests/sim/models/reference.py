@@ -18,20 +18,20 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from falconq_cluster.errors import CorruptionError
-from falconq_cluster.machine.commands.append import Append, Appended, Duplicate
-from falconq_cluster.machine.commands.codec import AnyOperation, CommandError, decode_command, decode_entry
-from falconq_cluster.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pulled
-from falconq_cluster.machine.commands.topics import DeleteTopic, SetTopic, TopicSet
-from falconq_cluster.machine.format.keys import OF_TOPICS, prefix_end, read_topic_number
-from falconq_cluster.machine.limits import MachineLimits
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.operations.dead_letters import dead_letters as burying
-from falconq_cluster.machine.state.invariants import broken
-from falconq_cluster.machine.state.state import State, TopicState
-from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.common.errors import CorruptionError
+from falconq_cluster.server.machine.commands.append import Append, Appended, Duplicate
+from falconq_cluster.server.machine.commands.codec import AnyOperation, CommandError, decode_command, decode_entry
+from falconq_cluster.server.machine.commands.deliver import AckRanges, Leased, LeaseSettled, Pulled
+from falconq_cluster.server.machine.commands.topics import DeleteTopic, SetTopic, TopicSet
+from falconq_cluster.server.machine.format.keys import OF_TOPICS, prefix_end, read_topic_number
+from falconq_cluster.server.machine.limits import MachineLimits
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.operations.dead_letters import dead_letters as burying
+from falconq_cluster.server.machine.state.invariants import broken
+from falconq_cluster.server.machine.state.state import State, TopicState
+from falconq_cluster.server.machine.stored_settings import REJECT
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
 from tests.costs import entry_cost_max
 from tests.memory_store import MemoryStore
 from tests.sim.clients.ordered import ORDERED_TOPICS

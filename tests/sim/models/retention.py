@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from falconq_cluster.machine.commands.append import (
+from falconq_cluster.server.machine.commands.append import (
     Appended,
     AppendedMany,
     AppendMany,
@@ -26,12 +26,12 @@ from falconq_cluster.machine.commands.append import (
     Duplicate,
     ReleaseDelayed,
 )
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.consumers import ConsumerSet
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pull, Pulled, Settle
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage
-from falconq_cluster.machine.commands.topics import (
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.consumers import ConsumerSet
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pull, Pulled, Settle
+from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage
+from falconq_cluster.server.machine.commands.topics import (
     ApplyRetention,
     DropOverflow,
     NeedRoom,
@@ -40,13 +40,13 @@ from falconq_cluster.machine.commands.topics import (
     RemoveSettled,
     TopicSet,
 )
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.retention import PARTITIONS, RECORD_BYTES, RETENTION_TOPICS
 from tests.sim.models.dead_letters import is_buried
 from tests.sim.models.edits import amended
@@ -54,7 +54,7 @@ from tests.sim.models.retention_consumers import Consumer, LevelId, Message, lea
 from tests.sim.models.retention_topics import Delayed, KeptTopic, record_of
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
-from tests.unit.machine.mixed.keeping import is_log
+from tests.unit.server.machine.mixed.keeping import is_log
 
 PEEKED_MAX = 100_000
 BATCH_COUNT_MAX = 3

@@ -12,9 +12,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, Pull, Pulled, Range, SettleItem, SettleKind
-from falconq_cluster.machine.machine import DEFAULT_LIMITS
-from falconq_cluster.machine.stored_settings import STRICT, TopicConfig
+from falconq_cluster.server.machine.commands.deliver import (
+    Leased,
+    LeasePull,
+    Pull,
+    Pulled,
+    Range,
+    SettleItem,
+    SettleKind,
+)
+from falconq_cluster.server.machine.machine import DEFAULT_LIMITS
+from falconq_cluster.server.machine.stored_settings import STRICT, TopicConfig
 from tests.sim.models.retries import drawing_position, drawn_wait_ms
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation

@@ -11,15 +11,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import takewhile
 
-from falconq_cluster.machine.commands.append import AppendMany, Duplicate
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import LeaseRunRow, decode_row
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.state.lease_runs import LeaseRun
-from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.commands.append import AppendMany, Duplicate
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.rows import LeaseRunRow, decode_row
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.state.lease_runs import LeaseRun
+from falconq_cluster.server.machine.state.state import TopicState
+from falconq_cluster.server.machine.stored_settings import REJECT
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, Request
 from tests.sim.clients.retention import RETENTION_TOPICS
 from tests.sim.models.dead_letters import check_graves, check_hand
@@ -28,7 +28,7 @@ from tests.sim.models.retention_consumers import Position, is_forgotten
 from tests.sim.models.retention_topics import KeptTopic
 from tests.sim.world.moment import Moment
 from tests.sim.world.time import Violation
-from tests.unit.machine.edits import position_of
+from tests.unit.server.machine.edits import position_of
 
 LATE_MS = 3000
 """The allowed lateness. The leader looks for due and outdated messages about once a second."""

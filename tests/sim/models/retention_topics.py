@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from falconq_cluster.machine.commands.append import Appended, AppendedMany, Part
+from falconq_cluster.server.machine.commands.append import Appended, AppendedMany, Part
 from tests.sim.clients.retention import RECORD_BYTES
 from tests.sim.models.retention_consumers import Consumer, Message, Stock
 

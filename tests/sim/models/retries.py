@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from fractions import Fraction
 
-from falconq_cluster.machine.commands.deliver import Range
-from falconq_cluster.machine.stored_settings import FACTOR_ONE, Retry
+from falconq_cluster.server.machine.commands.deliver import Range
+from falconq_cluster.server.machine.stored_settings import FACTOR_ONE, Retry
 from tests.sim.world.time import Violation
 
 ROUNDING_MS = 4

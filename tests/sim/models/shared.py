@@ -18,18 +18,18 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.message import JobLookup
-from falconq_cluster.broker.api.publish import Published
-from falconq_cluster.broker.api.settlements import Settled
-from falconq_cluster.broker.api.steps import JobSteps
-from falconq_cluster.broker.delivery.lease_ids import lease_id
-from falconq_cluster.broker.delivery.polls import ranges_of
-from falconq_cluster.machine.commands.append import Duplicate
-from falconq_cluster.machine.commands.base import Done, Refused
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.consumers import Ordering
-from falconq_cluster.machine.commands.deliver import (
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.message import JobLookup
+from falconq_cluster.server.broker.api.publish import Published
+from falconq_cluster.server.broker.api.settlements import Settled
+from falconq_cluster.server.broker.api.steps import JobSteps
+from falconq_cluster.server.broker.delivery.lease_ids import lease_id
+from falconq_cluster.server.broker.delivery.polls import ranges_of
+from falconq_cluster.server.machine.commands.append import Duplicate
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.consumers import Ordering
+from falconq_cluster.server.machine.commands.deliver import (
     AckAndAppend,
     AckRanges,
     CancelJobs,
@@ -40,15 +40,15 @@ from falconq_cluster.machine.commands.deliver import (
     Settle,
     SettleKind,
 )
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
-from falconq_cluster.machine.commands.sqs import DELETE, SettleReceipts
-from falconq_cluster.machine.commands.topics import Purged
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.operations.dead_letters.dead_letters import job_id_of
-from falconq_cluster.machine.state.state import TopicState
-from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
+from falconq_cluster.server.machine.commands.sqs import DELETE, SettleReceipts
+from falconq_cluster.server.machine.commands.topics import Purged
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import job_id_of
+from falconq_cluster.server.machine.state.state import TopicState
+from falconq_cluster.server.machine.stored_settings import REJECT
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.time import Violation
 
 SHARED = "shared"

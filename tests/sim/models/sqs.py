@@ -11,13 +11,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
-from falconq_cluster.machine import machine as machine_module
-from falconq_cluster.machine.commands.append import Append
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.consumers import Expire
-from falconq_cluster.machine.commands.deliver import SQS_CONSUMER, LeasedEach, LeaseEach, LeasePull
-from falconq_cluster.machine.commands.edit import RedriveFromQueue
-from falconq_cluster.machine.commands.sqs import (
+from falconq_cluster.server.machine import machine as machine_module
+from falconq_cluster.server.machine.commands.append import Append
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.consumers import Expire
+from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER, LeasedEach, LeaseEach, LeasePull
+from falconq_cluster.server.machine.commands.edit import RedriveFromQueue
+from falconq_cluster.server.machine.commands.sqs import (
     DELETE,
     CancelMove,
     DeleteQueue,
@@ -27,10 +27,10 @@ from falconq_cluster.machine.commands.sqs import (
     SettleReceipts,
     StartMove,
 )
-from falconq_cluster.machine.events import LeftUndone
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.records import batch_records
-from falconq_cluster.machine.views.sqs_queues import QueueCounts, QueueViews
+from falconq_cluster.server.machine.events import LeftUndone
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.records import batch_records
+from falconq_cluster.server.machine.views.sqs_queues import QueueCounts, QueueViews
 from tests.sim.world.time import Violation
 
 HIDDEN_MS_MAX = 43_200_000

@@ -13,20 +13,28 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from falconq_cluster.machine.commands.append import Append, Appended
-from falconq_cluster.machine.commands.base import Done
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.consumers import ConsumerSet, Seek
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Pulled, Range, Settle, SettleKind
-from falconq_cluster.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
-from falconq_cluster.machine.commands.topics import DropOverflow, Purged, RemoveSettled, TopicSet
-from falconq_cluster.machine.format.records import iter_records
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.state.state import State, TopicState
-from falconq_cluster.machine.stored_settings import BY_KEY, NO_FAIRNESS, REJECT, Fairness
-from falconq_cluster.machine.versions import KEY_LIMITS_VERSION
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.commands.append import Append, Appended
+from falconq_cluster.server.machine.commands.base import Done
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.consumers import ConsumerSet, Seek
+from falconq_cluster.server.machine.commands.deliver import (
+    Leased,
+    LeasePull,
+    LeaseSettled,
+    Pulled,
+    Range,
+    Settle,
+    SettleKind,
+)
+from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
+from falconq_cluster.server.machine.commands.topics import DropOverflow, Purged, RemoveSettled, TopicSet
+from falconq_cluster.server.machine.format.records import iter_records
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.state.state import State, TopicState
+from falconq_cluster.server.machine.stored_settings import BY_KEY, NO_FAIRNESS, REJECT, Fairness
+from falconq_cluster.server.machine.versions import KEY_LIMITS_VERSION
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
 from tests.sim.world.time import Violation
 from tests.unsettled import all_unsettled

@@ -12,14 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, Retry, TopicSettings
-from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.publish import ForwardRequest, Options, PublishBatch
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, SettleRequest
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
+from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, Retry, TopicSettings
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.flows import CONSUMER, KEEP_MS, LEASE_MS, WITHIN_US, have_all_ended
 from tests.sim.clients.workload import ignore

@@ -15,18 +15,25 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from falconq_cluster.machine.commands.append import Duplicate
-from falconq_cluster.machine.commands.base import Refused
-from falconq_cluster.machine.commands.capacity import UseReserve
-from falconq_cluster.machine.commands.codec import AnyOperation, Result
-from falconq_cluster.machine.commands.deliver import AckAndAppend, AckRanges, Leased, LeaseSettled, Settle, SettleKind
-from falconq_cluster.machine.commands.topics import Purge
-from falconq_cluster.machine.machine import Applied
-from falconq_cluster.machine.stored_settings import REJECT
-from falconq_cluster.machine.versions import KEPT_MESSAGES_VERSION
-from falconq_cluster.machine.views.jobs import JobView
-from falconq_cluster.machine.views.reading import DeliveredMessage
-from falconq_cluster.machine.views.topics import Views
+from falconq_cluster.server.machine.commands.append import Duplicate
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.capacity import UseReserve
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
+from falconq_cluster.server.machine.commands.deliver import (
+    AckAndAppend,
+    AckRanges,
+    Leased,
+    LeaseSettled,
+    Settle,
+    SettleKind,
+)
+from falconq_cluster.server.machine.commands.topics import Purge
+from falconq_cluster.server.machine.machine import Applied
+from falconq_cluster.server.machine.stored_settings import REJECT
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.views.jobs import JobView
+from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.room.plan import FAMILY, JOB_BYTES, RESULT, Job, Plan, Queue
 from tests.sim.room.rule import RESERVE_SHARE
 from tests.sim.world.time import Violation

@@ -11,9 +11,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.stored_settings import Quotas, Retention
+from falconq_cluster.server.machine.commands.capacity import Capacity
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.stored_settings import Quotas, Retention
 
 FAMILY, CONSUMER = "line", "workers"
 TEXT_BYTES = 600

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from falconq_cluster.machine.state.state import State, TopicState
+from falconq_cluster.server.machine.state.state import State, TopicState
 from tests.sim.room.plan import JOB_BYTES, PROGRESS, Job, Plan, Queue
 
 RESERVE_SHARE = 0.5

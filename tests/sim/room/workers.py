@@ -13,12 +13,12 @@ from random import Random
 
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.deliveries import Deliveries
-from falconq_cluster.broker.api.publish import ForwardRequest, Options, PublishBatch, PublishResult
-from falconq_cluster.broker.api.pulls import PullRequest
-from falconq_cluster.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
-from falconq_cluster.broker.delivery.retried_pulls import nonce_of
-from falconq_cluster.errors import FalconQError
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.deliveries import Deliveries
+from falconq_cluster.server.broker.api.publish import ForwardRequest, Options, PublishBatch, PublishResult
+from falconq_cluster.server.broker.api.pulls import PullRequest
+from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, Settled, SettleRequest
+from falconq_cluster.server.broker.delivery.retried_pulls import nonce_of
 from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
 from tests.sim.clients.publishers import Clients
 from tests.sim.room.judge import RoomJudge

@@ -16,22 +16,22 @@ from hashlib import sha256
 
 from msgspec.structs import astuple, replace
 
-from falconq_cluster.broker.api.consumers import ConsumerRequest
-from falconq_cluster.broker.api.publish import PublishResult
-from falconq_cluster.broker.api.token_quota import TokenLimits
-from falconq_cluster.broker.api.topics import TopicRequest
-from falconq_cluster.broker.proposals.waiters import accepted
-from falconq_cluster.broker.quotas.token_quotas import Usage
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.access import CreateLimitedToken
-from falconq_cluster.machine.commands.base import Done
-from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.commands.codec import AnyOperation
-from falconq_cluster.machine.commands.consumers import ConsumerSettings
-from falconq_cluster.machine.later_settings import LaterTopicSettings
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.stored_settings import (
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.consumers import ConsumerRequest
+from falconq_cluster.server.broker.api.publish import PublishResult
+from falconq_cluster.server.broker.api.token_quota import TokenLimits
+from falconq_cluster.server.broker.api.topics import TopicRequest
+from falconq_cluster.server.broker.proposals.waiters import accepted
+from falconq_cluster.server.broker.quotas.token_quotas import Usage
+from falconq_cluster.server.machine.commands.access import CreateLimitedToken
+from falconq_cluster.server.machine.commands.base import Done
+from falconq_cluster.server.machine.commands.capacity import Capacity
+from falconq_cluster.server.machine.commands.codec import AnyOperation
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.state.state import State
+from falconq_cluster.server.machine.stored_settings import (
     DROP_OLDEST,
     NO_QUOTAS,
     REJECT,
@@ -40,9 +40,9 @@ from falconq_cluster.machine.stored_settings import (
     Retry,
     TopicSettings,
 )
-from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.machine.views.topics import Views
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.views.topics import Views
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerNode
 from tests.sim.faults.low_disks import set_disks
 from tests.sim.replay import unmerged

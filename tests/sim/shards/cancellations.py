@@ -12,10 +12,10 @@ from itertools import count
 from random import Random
 from typing import Any
 
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.directory import NOWHERE
-from falconq_cluster.shards.transport.calls import Call
-from falconq_cluster.shards.transport.pool import Pool
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.machine.commands.directory import NOWHERE
+from falconq_cluster.server.shards.transport.calls import Call
+from falconq_cluster.server.shards.transport.pool import Pool
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import Workload
 from tests.sim.shards.groups import Group, Groups, begin, state_of

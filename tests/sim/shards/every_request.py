@@ -21,12 +21,12 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.gateway.declarations import Scope
-from falconq_cluster.gateway.relay.lists import queue_names
-from falconq_cluster.gateway.routes.openapi import document, each_operation
-from falconq_cluster.shards.tokens import ShardTokens
-from falconq_cluster.sqs.endpoint import SqsEndpoint, SqsSettings
+from falconq_cluster.server.broker.sqs_queues import QueueService
+from falconq_cluster.server.gateway.declarations import Scope
+from falconq_cluster.server.gateway.relay.lists import queue_names
+from falconq_cluster.server.gateway.routes.openapi import document, each_operation
+from falconq_cluster.server.shards.tokens import ShardTokens
+from falconq_cluster.server.sqs.endpoint import SqsEndpoint, SqsSettings
 from tests.sim.shards.groups import ADMIN, NO_RESPONSE, Groups
 from tests.sim.shards.serving import Serving
 

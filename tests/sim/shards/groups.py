@@ -16,25 +16,25 @@ from unittest.mock import patch
 
 from prometheus_client import CollectorRegistry
 
-from falconq_cluster.assembly import page_rules
-from falconq_cluster.broker.api.response import EVENT_STREAM
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.config.settings import Settings
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.gateway.relay import pulls
-from falconq_cluster.gateway.server import Gateway
-from falconq_cluster.machine.commands.directory import Member
-from falconq_cluster.machine.events import DirectoryChanged
-from falconq_cluster.machine.state.state import State
-from falconq_cluster.machine.versions import OLDEST_SERVED_VERSION
-from falconq_cluster.shards.local import LocalShard
-from falconq_cluster.shards.service import Shards, ShardSettings
-from falconq_cluster.shards.tokens import ShardTokens
-from falconq_cluster.shards.transport.pool import RelayLimits
-from falconq_cluster.sqs.native import NativeQueues
-from falconq_cluster.telemetry import Metrics
+from falconq_cluster.server.assembly import page_rules
+from falconq_cluster.server.broker.api.response import EVENT_STREAM
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.broker.sqs_queues import QueueService
+from falconq_cluster.server.config.settings import Settings
+from falconq_cluster.server.config.shards import FIRST_SHARD
+from falconq_cluster.server.gateway.limits import GatewayLimits
+from falconq_cluster.server.gateway.relay import pulls
+from falconq_cluster.server.gateway.server import Gateway
+from falconq_cluster.server.machine.commands.directory import Member
+from falconq_cluster.server.machine.events import DirectoryChanged
+from falconq_cluster.server.machine.state.state import State
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.shards.local import LocalShard
+from falconq_cluster.server.shards.service import Shards, ShardSettings
+from falconq_cluster.server.shards.tokens import ShardTokens
+from falconq_cluster.server.shards.transport.pool import RelayLimits
+from falconq_cluster.server.sqs.native import NativeQueues
+from falconq_cluster.server.telemetry import Metrics
 from tests.sim.faults.backups import Backups
 from tests.sim.models.invariants import Committed, Invariants
 from tests.sim.profiles import Profile
@@ -43,7 +43,7 @@ from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.loop import AsyncWorld
 from tests.sim.world.nodes import RunningNode, build_node, controlled_library
 from tests.sim.world.time import US_PER_S, Process, ProcessClock, Violation
-from tests.unit.gateway.node_status import SetStatus
+from tests.unit.server.gateway.node_status import SetStatus
 
 ADMIN = "admin-token"
 NO_RESPONSE = 0

@@ -10,8 +10,8 @@ import asyncio
 from copy import deepcopy
 from typing import NamedTuple
 
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.shards.directory import changes
+from falconq_cluster.server.config.shards import FIRST_SHARD
+from falconq_cluster.server.shards.directory import changes
 from tests.sim.shards.groups import begin
 from tests.sim.shards.restores import FAMILIES, Backup, Messages, Restores
 from tests.sim.world.time import Violation

@@ -12,8 +12,8 @@ import re
 from random import Random
 from typing import NamedTuple
 
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.machine.operations.homes import misplaced
+from falconq_cluster.server.config.shards import FIRST_SHARD
+from falconq_cluster.server.machine.operations.homes import misplaced
 from tests.sim.faults.backups import Backups
 from tests.sim.shards.groups import Group, Groups, Reply, until
 from tests.sim.shards.ledger import Ledger

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from types import SimpleNamespace
 
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.gateway.server import Gateway
-from falconq_cluster.shards.service import Shards
-from falconq_cluster.shards.transport.links import Link
-from falconq_cluster.shards.transport.wire import Kind
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.gateway.server import Gateway
+from falconq_cluster.server.shards.service import Shards
+from falconq_cluster.server.shards.transport.links import Link
+from falconq_cluster.server.shards.transport.wire import Kind
 from tests.sim.world.loop import SimLoop
 
 

@@ -6,10 +6,10 @@ import asyncio
 import os
 from unittest.mock import patch
 
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.delivery.topic_pulls import TopicsPull
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.machine.commands.directory import FIRST
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.server.machine.commands.directory import FIRST
 from tests.sim.faults.backups import Backups
 from tests.sim.shards.groups import Groups, begin, node_of, state_of, until
 from tests.sim.shards.ledger import Ledger

@@ -12,11 +12,11 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from falconq_cluster.config.shards import FIRST_SHARD
-from falconq_cluster.machine.commands.directory import FIRST, NOWHERE, ChangeDirectory, Home
-from falconq_cluster.machine.machine import Machine
-from falconq_cluster.machine.versions import LATEST_VERSION
-from falconq_cluster.storage.store import Reader
+from falconq_cluster.server.config.shards import FIRST_SHARD
+from falconq_cluster.server.machine.commands.directory import FIRST, NOWHERE, ChangeDirectory, Home
+from falconq_cluster.server.machine.machine import Machine
+from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import Workload, ignore
 from tests.sim.faults.clocks import AllClocks

@@ -6,9 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 
-from falconq_cluster.machine.commands.cluster import DropMember
-from falconq_cluster.machine.commands.codec import decode_command, decode_entry
-from falconq_cluster.machine.machine import NO_OP
+from falconq_cluster.server.machine.commands.cluster import DropMember
+from falconq_cluster.server.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.server.machine.machine import NO_OP
 from tests.sim.faults.member_changes import MemberChanges
 from tests.sim.run import Run
 from tests.sim.world.cluster import Host

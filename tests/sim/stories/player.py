@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from falconq_cluster.machine.commands.cluster import SetDisk
-from falconq_cluster.machine.commands.codec import decode_command, decode_entry
-from falconq_cluster.machine.machine import NO_OP
+from falconq_cluster.server.machine.commands.cluster import SetDisk
+from falconq_cluster.server.machine.commands.codec import decode_command, decode_entry
+from falconq_cluster.server.machine.machine import NO_OP
 from tests.sim.clients.publishers import OPEN, Request
 from tests.sim.clients.reads import OPEN as READ_OPEN
 from tests.sim.clients.reads import Read

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from falconq_cluster.machine.commands.append import Append, AppendDeduped, Appended, DedupeId, Duplicate
-from falconq_cluster.machine.commands.codec import ClientOperation
-from falconq_cluster.machine.commands.deliver import Leased, LeasePull
-from falconq_cluster.machine.commands.topics import ANY_VERSION, SetTopic
-from falconq_cluster.machine.format.records import pack_record
-from falconq_cluster.machine.stored_settings import TopicSettings
+from falconq_cluster.server.machine.commands.append import Append, AppendDeduped, Appended, DedupeId, Duplicate
+from falconq_cluster.server.machine.commands.codec import ClientOperation
+from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull
+from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetTopic
+from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.stored_settings import TopicSettings
 from tests.sim.clients.publishers import Request
 from tests.sim.clients.timed import CONSUMER, TOPIC
 from tests.sim.run import Run

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from falconq_cluster.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.sim.run import Run
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode

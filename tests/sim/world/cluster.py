@@ -15,11 +15,17 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
-from falconq_cluster.errors import EXIT_CONFIGURATION, EXIT_DISK, ConfigurationError, CorruptionError, StopProcess
-from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.versions import FIRST_VERSION, LATEST_VERSION
-from falconq_cluster.node.damage import RestartProcess
-from falconq_cluster.storage.store import StoreClosedError
+from falconq_cluster.common.errors import (
+    EXIT_CONFIGURATION,
+    EXIT_DISK,
+    ConfigurationError,
+    CorruptionError,
+    StopProcess,
+)
+from falconq_cluster.server.machine.commands.capacity import Capacity
+from falconq_cluster.server.machine.versions import FIRST_VERSION, LATEST_VERSION
+from falconq_cluster.server.node.damage import RestartProcess
+from falconq_cluster.server.storage.store import StoreClosedError
 from tests.sim.profiles import Profile
 from tests.sim.world.disk import SimDisk, SimFileSystem
 from tests.sim.world.disk_speed import DiskSpeed

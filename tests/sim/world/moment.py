@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from falconq_cluster.machine.format import keys
-from falconq_cluster.machine.format.rows import ClusterRow, decode_row
-from falconq_cluster.machine.machine import Applied, Machine
-from falconq_cluster.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.machine.versions import FIRST_VERSION
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.rows import ClusterRow, decode_row
+from falconq_cluster.server.machine.machine import Applied, Machine
+from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.server.machine.versions import FIRST_VERSION
 
 
 @dataclass(frozen=True, slots=True)

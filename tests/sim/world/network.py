@@ -16,9 +16,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from falconq_cluster.raft.frames import Frame, Hello, decode_frame, encode_frame
-from falconq_cluster.raft.ports import PeerEvents
-from falconq_cluster.raft.transport.connection import TransportLimits
+from falconq_cluster.server.raft.frames import Frame, Hello, decode_frame, encode_frame
+from falconq_cluster.server.raft.ports import PeerEvents
+from falconq_cluster.server.raft.transport.connection import TransportLimits
 from tests.sim.world.time import US_PER_MS, US_PER_S, Process, World
 
 IDLE_TIMEOUT_US = 3 * US_PER_S

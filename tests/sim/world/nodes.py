@@ -15,19 +15,19 @@ from unittest.mock import patch
 import pysyncobj.syncobj
 from msgspec.structs import replace
 
-from falconq_cluster.broker.limits import BrokerLimits
-from falconq_cluster.broker.upkeep.cleanup import ExpirySweep
-from falconq_cluster.broker.upkeep.retention import RetentionSweep
-from falconq_cluster.machine.commands.capacity import Capacity
-from falconq_cluster.machine.operations import topics
-from falconq_cluster.node.damage import RepairLimits
-from falconq_cluster.node.data_check import CheckLimits
-from falconq_cluster.node.disk_space import Space
-from falconq_cluster.node.node import Node, NodeParts, NodeSettings
-from falconq_cluster.raft.journal.journal import Journal
-from falconq_cluster.raft.ports import PeerEvents
-from falconq_cluster.raft.times import RaftTimes
-from falconq_cluster.storage.store import StoreDamageError
+from falconq_cluster.server.broker.limits import BrokerLimits
+from falconq_cluster.server.broker.upkeep.cleanup import ExpirySweep
+from falconq_cluster.server.broker.upkeep.retention import RetentionSweep
+from falconq_cluster.server.machine.commands.capacity import Capacity
+from falconq_cluster.server.machine.operations import topics
+from falconq_cluster.server.node.damage import RepairLimits
+from falconq_cluster.server.node.data_check import CheckLimits
+from falconq_cluster.server.node.disk_space import Space
+from falconq_cluster.server.node.node import Node, NodeParts, NodeSettings
+from falconq_cluster.server.raft.journal.journal import Journal
+from falconq_cluster.server.raft.ports import PeerEvents
+from falconq_cluster.server.raft.times import RaftTimes
+from falconq_cluster.server.storage.store import StoreDamageError
 from tests.costs import STEP_COST_MAX
 from tests.sim.models.invariants import Position
 from tests.sim.world.cluster import Host, SimCluster

@@ -11,7 +11,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from falconq_cluster.storage.store import Change, StoreClosedError, StoreDamageError
+from falconq_cluster.server.storage.store import Change, StoreClosedError, StoreDamageError
 from tests.sim.world.disk import MARKER_DELIMITER, SimDisk, SimFileSystem, markers_in
 from tests.sim.world.disk_tree import StoreImage
 from tests.sim.world.time import Process

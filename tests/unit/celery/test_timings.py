@@ -10,9 +10,9 @@ from celery.schedules import crontab, schedule
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
-from falconq_cluster.broker.schedules.timing import runs_after
 from falconq_cluster.celery.timings import timing_of
-from falconq_cluster.machine.commands.schedules import Timing
+from falconq_cluster.server.broker.schedules.timing import runs_after
+from falconq_cluster.server.machine.commands.schedules import Timing
 
 START = datetime(2027, 1, 1, 0, 0, 30, tzinfo=UTC)
 IS_EARLY = celery.VERSION < (5, 7)

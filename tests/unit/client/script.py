@@ -10,7 +10,7 @@ from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Pro
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.retries import exchange
-from falconq_cluster.errors import ERROR_CODES
+from falconq_cluster.common.errors import ERROR_CODES
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from falconq_cluster.client import errors
 from falconq_cluster.client.calls import cluster, messages, queues, topics
 from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.connections.nodes import Nodes
-from falconq_cluster.errors import ERROR_CODES
+from falconq_cluster.common.errors import ERROR_CODES
 from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
 PUBLISHED = reply({"topic": "t", "id": "5.0"}, status=201, headers={"falconq-index": "5"})

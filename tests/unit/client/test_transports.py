@@ -27,7 +27,7 @@ from falconq_cluster.client.connections.exchange import Probe, Reply
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.probes import LIVE
 from falconq_cluster.client.connections.transport import Transport
-from falconq_cluster.shards.transport.links import Contact, Link
+from falconq_cluster.server.shards.transport.links import Contact, Link
 from tests.clients.balancer import balancer
 from tests.clients.workers.link import link
 from tests.cluster.support.waiting import wait_for

@@ -13,21 +13,21 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
-from falconq_cluster.app import _same_names, broker_limits
-from falconq_cluster.assembly import page_rules
-from falconq_cluster.broker.access import AccessTokens
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.sqs_queues import QueueService
-from falconq_cluster.clock import LoopClock
-from falconq_cluster.config.addresses import Address
-from falconq_cluster.config.settings import Settings
-from falconq_cluster.gateway.limits import GatewayLimits
-from falconq_cluster.sqs.native import NativeQueues
-from falconq_cluster.telemetry import Metrics
-from tests.unit.broker.loopback import Loopback
-from tests.unit.broker.manual_clock import START_MS
-from tests.unit.gateway.node_status import SetStatus
-from tests.unit.gateway.rig import CheckedGateway, only_shard
+from falconq_cluster.common.addresses import Address
+from falconq_cluster.server.assembly import page_rules
+from falconq_cluster.server.broker.access import AccessTokens
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.broker.sqs_queues import QueueService
+from falconq_cluster.server.clock import LoopClock
+from falconq_cluster.server.config.settings import Settings
+from falconq_cluster.server.gateway.limits import GatewayLimits
+from falconq_cluster.server.process import _same_names, broker_limits
+from falconq_cluster.server.sqs.native import NativeQueues
+from falconq_cluster.server.telemetry import Metrics
+from tests.unit.server.broker.loopback import Loopback
+from tests.unit.server.broker.manual_clock import START_MS
+from tests.unit.server.gateway.node_status import SetStatus
+from tests.unit.server.gateway.rig import CheckedGateway, only_shard
 
 _DEFAULTS = Settings()
 

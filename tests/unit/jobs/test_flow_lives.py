@@ -4,10 +4,10 @@ import time
 
 import pytest
 
-from falconq_cluster.broker.upkeep import flows
 from falconq_cluster.client import NewMessage
 from falconq_cluster.client.errors import MessageNotFound, PreconditionFailed
-from falconq_cluster.machine.views.steps import StepViews
+from falconq_cluster.server.broker.upkeep import flows
+from falconq_cluster.server.machine.views.steps import StepViews
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import LEASE_MS, is_forgotten
 

@@ -6,9 +6,9 @@ import time
 import pytest
 import urllib3
 
-from falconq_cluster.broker.room.passes import RENEWAL_MS
 from falconq_cluster.client import Client, Completion, NewMessage
 from falconq_cluster.client.errors import QuotaExceeded, TopicFull
+from falconq_cluster.server.broker.room.passes import RENEWAL_MS
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.unit.jobs.album import ADMIN, DELAYED_MAX, LEASE_MS, RESULT
 

@@ -4,7 +4,7 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, KeyLimit, NewMessage, Queue
 from falconq_cluster.client.errors import BadRequest, TopicNotFound
-from falconq_cluster.units import format_rate, parse_rate
+from falconq_cluster.common.units import format_rate, parse_rate
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import wait_for
 

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 import urllib3
 
-from falconq_cluster.broker.jobs import steps, tallies
 from falconq_cluster.client import JobFailed, NewMessage, NoResult, Reject, RejectMessage
 from falconq_cluster.client.errors import BadRequest, Forbidden, PreconditionFailed
-from falconq_cluster.config.settings import Settings
-from falconq_cluster.machine.views.steps import StepViews
+from falconq_cluster.server.broker.jobs import steps, tallies
+from falconq_cluster.server.config.settings import Settings
+from falconq_cluster.server.machine.views.steps import StepViews
 from falconq_cluster.testing import drain_flow, make_job
 from tests.unit.jobs.album import ADMIN, Album
 from tests.unit.jobs.memory_node import memory_node

@@ -5,16 +5,16 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from falconq_cluster.broker.api.message import LookupRequest, MessageId
-from falconq_cluster.broker.api.steps import StepCounts, StepsRequest
-from falconq_cluster.broker.broker import Broker
-from falconq_cluster.broker.jobs import tallies
 from falconq_cluster.client import Reject
-from falconq_cluster.machine.commands.codec import Command, encode_command, encode_entry
-from falconq_cluster.machine.commands.directory import ChangeDirectory, Home, Layout, Shard, ShardState
-from tests.unit.broker.loopback import Loopback
+from falconq_cluster.server.broker.api.message import LookupRequest, MessageId
+from falconq_cluster.server.broker.api.steps import StepCounts, StepsRequest
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.broker.jobs import tallies
+from falconq_cluster.server.machine.commands.codec import Command, encode_command, encode_entry
+from falconq_cluster.server.machine.commands.directory import ChangeDirectory, Home, Layout, Shard, ShardState
 from tests.unit.jobs import memory_node
 from tests.unit.jobs.album import ADMIN, Album
+from tests.unit.server.broker.loopback import Loopback
 
 COUNT = 200
 

@@ -5,13 +5,13 @@ import json
 
 import pytest
 
-from falconq_cluster.broker.api.publish import PublishBatch
 from falconq_cluster.client import AsyncClient, Client, NewMessage
 from falconq_cluster.client.calls.queues import next_batch
 from falconq_cluster.client.errors import TopicNotFound, UnknownPriority
-from falconq_cluster.errors import FalconQError
-from falconq_cluster.gateway.parsing.batch import read_at_once
-from falconq_cluster.gateway.parsing.publish import read_message
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.server.broker.api.publish import PublishBatch
+from falconq_cluster.server.gateway.parsing.batch import read_at_once
+from falconq_cluster.server.gateway.parsing.publish import read_message
 from tests.unit.jobs.memory_node import memory_node
 
 JOB = NewMessage(1, work_queue=True)

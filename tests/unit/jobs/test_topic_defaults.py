@@ -5,12 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from falconq_cluster.assembly import topic_defaults_from
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import ProblemError, TopicNotFound, UnknownPriority
 from falconq_cluster.client.workers.leases import Source
-from falconq_cluster.config.settings import load_settings
-from falconq_cluster.errors import ConfigurationError
+from falconq_cluster.common.errors import ConfigurationError
+from falconq_cluster.server.assembly import topic_defaults_from
+from falconq_cluster.server.config.settings import load_settings
 from falconq_cluster.tasks.queues import ensure_queue
 from falconq_cluster.testing import drain_flow
 from tests.unit.jobs.memory_node import memory_node

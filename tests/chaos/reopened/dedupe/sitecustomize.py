@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from falconq_cluster.machine.operations import dedupe
+from falconq_cluster.server.machine.operations import dedupe
 
 if TYPE_CHECKING:
-    from falconq_cluster.machine.commands.append import DedupeId
-    from falconq_cluster.machine.transaction import Transaction
+    from falconq_cluster.server.machine.commands.append import DedupeId
+    from falconq_cluster.server.machine.transaction import Transaction
 
 
 def forgetful(tx: Transaction, topic: int, dedupe_id: DedupeId) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from falconq_cluster.node import node
-from falconq_cluster.raft.journal.segments import JournalWriter
+from falconq_cluster.server.node import node
+from falconq_cluster.server.raft.journal.segments import JournalWriter
 
 with_sync = JournalWriter.append
 

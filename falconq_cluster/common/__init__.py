@@ -1,0 +1,1 @@
+"""The small modules that nodes and applications share. They import only each other."""

@@ -1,0 +1,56 @@
+"""Requests and responses about consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Start
+from falconq_cluster.server.machine.later_settings import LaterConsumerSettings
+from falconq_cluster.server.machine.views.consumers import ConsumerView
+
+
+class ConsumerRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Changes some settings of a consumer. The others keep their values, or take their defaults in a new consumer."""
+
+    topic: str
+    consumer: str
+    given: ConsumerSettings
+    later: LaterConsumerSettings = LaterConsumerSettings()
+    is_change: bool = False
+    """Whether the consumer must exist."""
+    deadline_ms: int
+
+
+class SeekRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A new position for a consumer."""
+
+    topic: str
+    consumer: str
+    to: Start
+    deadline_ms: int
+
+
+class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A consumer's settings and progress."""
+
+    topic: str
+    levels: Sequence[str]
+    view: ConsumerView
+    log_time_ms: int
+    index: int
+    """Log index of the state shown."""
+    is_new: bool = False
+    error_job_ids: Sequence[str | None] = ()
+    """For each error in `view.errors`, the id of the last job that had it, or None if that job is no longer stored.
+
+    In a long list of consumers, this is filled only for the first ones.
+    """
+    workload: int | None = None
+    """The number of jobs that are running or due. Lists of consumers leave this None."""
+    oldest_returned_ms: int | None = None
+    """The log time at which the oldest message that waits for redelivery was published.
+
+    Lists of consumers leave this None.
+    """

@@ -1,0 +1,110 @@
+"""Requests and results about a job together with its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from falconq_cluster.server.broker.api.message import JobReport, LookupRequest
+from falconq_cluster.server.machine.views.jobs import Status
+from falconq_cluster.server.machine.views.steps import Path
+
+FIRST_PAGE: Path = ((0, 1),)
+Cancellation = Literal["pending", "effective"]
+FlowStatus = Literal["running", "succeeded", "failed", "cancelled", "unknown"]
+
+
+class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
+    job: LookupRequest
+    check_topic: Callable[[str], None]
+    """It raises if the caller may not learn about the steps in this topic."""
+    is_awaited: bool = False
+    """If true, `job` is a final job, and the request is for the steps that it awaits instead of its own steps."""
+    start: Path | None = None
+    """The first step of a page. None asks for all steps, as far as one response holds them."""
+    limit: int | None = None
+
+
+class AnswerRequest(msgspec.Struct, frozen=True):
+    job: LookupRequest
+    """The first job of the flow."""
+    topic: str
+    """The topic of the question's step."""
+    name: str
+    answer: str
+    """This is JSON without white space."""
+
+
+class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A job, or one that descends from it by forwards."""
+
+    topic: str
+    id: str
+    parent: int | None = None
+    """The position in the same list of the step that has forwarded it."""
+    depth: int
+    position: int
+    is_last: bool
+    """Whether this step ends its chain: it has forwarded nothing, and no final job follows in its place."""
+    is_final: bool
+    is_shared: bool
+    partition_key: str | None = None
+    published_ms: int | None = None
+    job: JobReport
+
+
+class StepCounts(NamedTuple):
+    total: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    unknown: int = 0
+    dead: int = 0
+    """These are also among the `failed` ones."""
+
+
+class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a job and all its steps are."""
+
+    status: Status
+    has_ended: bool
+    stages: Mapping[str, StepCounts]
+    """The counts by topic, in the order in which the topics were first met among the steps."""
+    cancellation: Cancellation | None
+    index: int
+    last_count: int
+    """The number of steps whose results are the flow's."""
+    last: JobStep | None = None
+    """The only one of those, if the flow has succeeded and its result was asked for."""
+
+    @property
+    def flow_status(self) -> FlowStatus:
+        if not self.has_ended:
+            return "running"
+        if self.status == "acked":
+            return "succeeded"
+        if self.cancellation is not None or self.status == "cancelled":
+            return "cancelled"
+        return "unknown" if self.status == "unknown" else "failed"
+
+
+class DeadSteps(msgspec.Struct, frozen=True):
+    """A page of a flow's dead steps."""
+
+    ids: Mapping[tuple[str, str], Sequence[str]]
+    """Their ids, by the topic and the consumer in which they have died."""
+    following: Path | None
+
+
+class JobSteps(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Some steps of a flow, each listed after its parent, and the overall status of all the flow's steps."""
+
+    status: Status
+    has_ended: bool
+    cause: JobStep | None
+    """A step that has the overall `status` and so explains it, or None if that status is a success."""
+    steps: Sequence[JobStep]
+    is_truncated: bool
+    following: Path | None
+    index: int

@@ -1,0 +1,690 @@
+"""The broker's API for the gateway: requests in, awaited results or `FalconQError` out.
+
+Rules:
+- Cancelling a call cancels nothing but its own operation. A settlement is never cancelled.
+- A request that does not fit its topic is refused before anything is proposed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from falconq_cluster.common.errors import FalconQError, bad_field, copied, detached
+from falconq_cluster.common.only_consumer import DEFAULT, choose, refusal_of_stream
+from falconq_cluster.server.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
+from falconq_cluster.server.broker.api.dead_letters import RedriveInfo, RedriveRequest
+from falconq_cluster.server.broker.api.deliveries import IN_FLIGHT_FULL, Deliveries
+from falconq_cluster.server.broker.api.entry_times import EntryTimes
+from falconq_cluster.server.broker.api.message import MessageId
+from falconq_cluster.server.broker.api.publish import ForwardRequest, PublishBatch, PublishResult
+from falconq_cluster.server.broker.api.pulls import PullRequest, TopicsPullRequest
+from falconq_cluster.server.broker.api.reading import PeekRequest, ReplayRequest
+from falconq_cluster.server.broker.api.settlements import Settled, SettleRequest
+from falconq_cluster.server.broker.api.streams import StreamPart, StreamRequest
+from falconq_cluster.server.broker.api.token_quota import TokenLimits, TokenQuota
+from falconq_cluster.server.broker.api.topics import (
+    PartitionInfo,
+    Removal,
+    TopicBefore,
+    TopicInfo,
+    TopicPurge,
+    TopicRequest,
+)
+from falconq_cluster.server.broker.api.wait import Wait
+from falconq_cluster.server.broker.async_engine import AsyncEngine
+from falconq_cluster.server.broker.consumers import (
+    consumer_info,
+    consumers_page,
+    first_consumer,
+    offsets_at,
+    set_operation,
+    topic_workload,
+)
+from falconq_cluster.server.broker.dead_letter_queues import dead_letter_queue_of, with_queue
+from falconq_cluster.server.broker.dead_letters import (
+    check_may_take,
+    check_none_hidden,
+    dead_letter_page,
+    redrive_operation,
+)
+from falconq_cluster.server.broker.delivery import retried_pulls
+from falconq_cluster.server.broker.delivery.dispatcher import Dispatcher
+from falconq_cluster.server.broker.delivery.forwards import Forwarding
+from falconq_cluster.server.broker.delivery.lease_ids import read_lease_id
+from falconq_cluster.server.broker.delivery.results import known_topic, partition_statuses, peeked, replayed, topic_info
+from falconq_cluster.server.broker.delivery.settling import Settler
+from falconq_cluster.server.broker.delivery.streams import Stream
+from falconq_cluster.server.broker.delivery.topic_pulls import TopicsPull
+from falconq_cluster.server.broker.dry_runs import removal_by, skipped_by, try_settings
+from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.jobs.lists import JobLists
+from falconq_cluster.server.broker.jobs.lookups import Lookups
+from falconq_cluster.server.broker.jobs.search import Search
+from falconq_cluster.server.broker.jobs.selections import Selections
+from falconq_cluster.server.broker.jobs.steps import StepLookups
+from falconq_cluster.server.broker.jobs.waits import JobWaits
+from falconq_cluster.server.broker.key_limits import KeyLimits
+from falconq_cluster.server.broker.limits import keeps_too_long
+from falconq_cluster.server.broker.listings import present_end
+from falconq_cluster.server.broker.messages import Messages
+from falconq_cluster.server.broker.proposals.waiters import Cancellable, ProposalResult, accepted, error_of
+from falconq_cluster.server.broker.publish.partitioner import level_of
+from falconq_cluster.server.broker.publish.publisher import Publisher
+from falconq_cluster.server.broker.publish.submission import Wrap
+from falconq_cluster.server.broker.quotas.token_holdings import token_quota_within
+from falconq_cluster.server.broker.quotas.token_quotas import Account
+from falconq_cluster.server.broker.room.fill import fill_of, lost_dead_letter_count
+from falconq_cluster.server.broker.room.holders import with_holders
+from falconq_cluster.server.broker.schedules.management import Schedules
+from falconq_cluster.server.broker.settings_operations import topic_operation
+from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
+from falconq_cluster.server.machine.commands.consumers import (
+    ConsumerOperation,
+    ConsumerSet,
+    DeleteConsumer,
+    Ordering,
+    PauseConsumer,
+    PauseFor,
+    Redriven,
+    Seek,
+)
+from falconq_cluster.server.machine.commands.deliver import LeaseSettled
+from falconq_cluster.server.machine.commands.topics import (
+    ANY_VERSION,
+    MISSING_VERSION,
+    DeleteOutcomes,
+    DeleteTopic,
+    Purge,
+    Purged,
+    PurgeWithDelayed,
+    SetTopic,
+    TopicSet,
+)
+from falconq_cluster.server.machine.operations.consumers import later_mistakes
+from falconq_cluster.server.machine.room.quota_refusals import IN_FLIGHT
+from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, NEW_TOPIC, TopicSettings
+from falconq_cluster.server.machine.views.leases import LeasesView
+from falconq_cluster.server.machine.views.reading import ReadUnfinishedError
+
+T = TypeVar("T")
+Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
+
+
+class Broker:
+    """Turns the callbacks of the layers below into futures."""
+
+    def __init__(self, engine: BrokerEngine, loop: asyncio.AbstractEventLoop) -> None:
+        self._engine = engine
+        self._raft = engine.raft
+        self._waits = AsyncEngine(engine, loop)
+        publisher = Publisher(engine)
+        self.begin_publish = publisher.publish
+        self.check_room, self._plan_final = publisher.check_room, publisher.plan_final
+        self.refusal, self.turned_away = engine.refusal, engine.limits.turned_away
+        self.renew_session, self.before_forwarding = engine.renew_session, engine.before_forwarding
+        self.stalls = engine.raft.stalls
+        self._pulls = Dispatcher(engine)
+        self.responses, self.work, self.take_pulling = self._pulls.responses, self._pulls.work, self._pulls.take_pulling
+        self._settler = Settler(engine)
+        self.workers, self.room_waits = engine.workers, engine.room_waits
+        self._loop = loop
+        search = Search(engine, self._waits, asyncio.Lock())
+        self._messages = Messages(engine, self._waits, search)
+        self.change_message, self.cancel_message = self._messages.change, self._messages.cancel
+        self.delayed_messages, self.list_end = self._messages.delayed, partial(present_end, engine)
+        self.job_waits = JobWaits(engine)
+        lookups = Lookups(engine, self._waits, search, self.job_waits, self.responses, self.confirm_read)
+        self.look_up_job, self.look_up_keys = lookups.look_up, lookups.look_up_keys
+        self.steps = StepLookups(engine, self._waits, lookups, self.confirm_read)
+        self.jobs = JobLists(engine, self._waits)
+        self.dead_letters = partial(dead_letter_page, engine, self._waits)
+        self.selections = Selections(engine, self._waits, self.confirm_read)
+        self.schedules = Schedules(engine, self._waits, self.confirm_read, self._create_missing)
+        self.key_limits = KeyLimits(engine, self._waits, self._create_missing)
+        self._is_ending = False
+
+    @property
+    def polls_count(self) -> int:
+        """Pulls that wait for messages."""
+        return self._pulls.waiting_count
+
+    def end_waits(self) -> None:
+        """Responds to every waiting pull and lookup: the node stops and its clients move to another one."""
+        self._is_ending = True
+        self._pulls.end_waits()
+        self.job_waits.end_all()
+
+    def entry_times(self, index: int) -> EntryTimes | None:
+        """Returns when a recent entry reached each stage, or None if it had no request of this node's clients."""
+        return self._engine.proposer.recent.times_of(index)
+
+    async def publish(
+        self, batch: PublishBatch, *, account: Account | None = None, deadline_ms: int, wrap: Wrap | None = None
+    ) -> PublishResult:
+        """Returns once each message is on the disks of a majority or has failed.
+
+        An error that applies to all messages is raised instead of returned.
+        """
+        result: PublishResult | FalconQError = await self._waits.result_of(
+            lambda done: self.begin_publish(batch, account=account, deadline_ms=deadline_ms, done=done, wrap=wrap)
+        )
+        return _unwrapped(result)
+
+    async def pull(self, request: PullRequest) -> Deliveries:
+        """Leases the next messages, or settles them on delivery if the request auto-commits."""
+        if (worker := request.worker_info) is not None:
+            stream = b"" if request.stream is None else request.stream.nonce
+            self.workers.seen(request.topic, request.consumer, worker, wait_ms=request.wait_ms, stream=stream)
+        if request.wants_work_queue and self._engine.topic_row(request.topic) is None:
+            await self._create_work_queue(request.topic, request.deadline_ms)
+        if request.is_retry and (again := await self._leases_of_first_try([request])):
+            return again[0]
+        if (
+            request.token_quota is not None
+            and request.token_quota.in_flight is not None
+            and not (request.follows_ack or request.is_consume)
+        ):
+            await request.token_quota.in_flight.refresh(request.count)
+        result: Deliveries | FalconQError = await self._delivered(partial(self._pulls.pull, request), request.wait)
+        if isinstance(result, FalconQError) and await self._create_first_consumers(
+            result, [(request.topic, request.consumer)], request.deadline_ms
+        ):
+            result = await self._delivered(partial(self._pulls.pull, request), request.wait)
+        if request.follows_ack and isinstance(result, FalconQError) and IN_FLIGHT in result.details:
+            # The acknowledgements were applied, and an error would hide their results.
+            topic, consumer, index = request.topic, request.consumer, self._engine.raft.applied_index
+            return Deliveries(topic=topic, consumer=consumer, index=index, reason=IN_FLIGHT_FULL)
+        return _unwrapped(result)
+
+    async def _delivered(self, begin: Callable[[Callable[[Pulled], None]], Cancellable], wait: Wait | None) -> Pulled:
+        """Awaits a pull. Until the handler resumes, the pulled messages count toward the limit on unread responses."""
+        held_bytes = 0
+
+        def hold(done: Callable[[Pulled], None], result: Pulled) -> None:
+            nonlocal held_bytes
+            if not isinstance(result, FalconQError):
+                parts = (result,) if isinstance(result, Deliveries) else result
+                held_bytes = sum([len(each.stored.records) for part in parts for each in part.slices])
+                self.responses.reserved_bytes += held_bytes
+            done(result)
+
+        try:
+            return await self._waits.result_of(lambda done: begin(partial(hold, done)))
+        finally:
+            if wait is not None:
+                wait.end = None  # `end` refers to the request, a cycle that the garbage collector can't see.
+            if held_bytes:
+                self._pulls.written(held_bytes)
+
+    async def find_first_try(self, parts: Sequence[PullRequest]) -> list[PullRequest]:
+        """Takes a retried pull as one request per topic, and returns those for which the first try holds leases.
+
+        The `count` of each returned request is the number of those leases.
+        """
+        await self.confirm_read(parts[0].deadline_ms)
+        return retried_pulls.holding(self._engine, parts)
+
+    async def _leases_of_first_try(self, parts: Sequence[PullRequest]) -> list[Deliveries]:
+        """Renews the leases that the first try of a pull holds, and returns their messages.
+
+        If one topic fails, the whole pull fails. Nothing is lost, because the next retry finds all the leases again.
+        """
+        if not (parts := await self.find_first_try(parts)):
+            return []
+        operations = [retried_pulls.settlement(self._engine, part) for part in parts]
+        index = 0
+        for result in await self._waits.propose_all(operations, parts[0].deadline_ms):
+            if isinstance(result, FalconQError):
+                raise copied(result)
+            accepted(result, LeaseSettled)
+            index = max(index, result.index)
+        self.responses.check()
+        return [found for part in parts if (found := retried_pulls.redelivered(self._engine, part, index)) is not None]
+
+    async def pull_topics(self, request: TopicsPullRequest) -> Sequence[Deliveries]:
+        """Leases the next messages of several topics."""
+        if (worker := request.options.worker_info) is not None:
+            for consumer in request.consumers:
+                self.workers.seen(*consumer, worker, wait_ms=request.options.wait_ms)
+        if request.options.is_retry and (
+            again := await self._leases_of_first_try([request.part(*consumer) for consumer in request.consumers])
+        ):
+            return again
+        if request.options.token_quota is not None and request.options.token_quota.in_flight is not None:
+            await request.options.token_quota.in_flight.refresh(request.options.count)
+        begin = partial(TopicsPull, self._pulls, self._engine, request)
+        result: Sequence[Deliveries] | FalconQError = await self._delivered(begin, request.options.wait)
+        if isinstance(result, FalconQError) and await self._create_first_consumers(
+            result, request.consumers, request.options.deadline_ms
+        ):
+            result = await self._delivered(begin, request.options.wait)
+        return _unwrapped(result)
+
+    async def _create_first_consumers(
+        self, refusal: FalconQError, consumers: Sequence[tuple[str, str]], deadline_ms: int
+    ) -> bool:
+        """Creates the consumer `default` in work queues that have none. Returns whether to repeat the refused pull.
+
+        `autoCreateConsumers` guards against a mistyped name, and a worker that names no consumer can't mistype one.
+        """
+        names = [topic for topic, consumer in consumers if consumer == DEFAULT]
+        if refusal.code.code != "consumer_not_found" or not names:
+            return False
+        await self.confirm_read(deadline_ms)
+        is_worth_repeating = False
+        for name in names:
+            if (topic := self._engine.views().state.topics.get(name)) is None or not topic.later.is_work_queue:
+                continue
+            if not topic.consumers:
+                await self.set_consumer(first_consumer(topic, deadline_ms))
+            is_worth_repeating |= self._engine.views().consumer_exists(name, DEFAULT)
+        return is_worth_repeating
+
+    async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
+        """Opens or resumes an event stream; its parts come for as long as they are read.
+
+        Returns None if another client's stream has replaced the resumed one. The deliveries up to `request.seen` are
+        acknowledged even then.
+        """
+        await self.confirm_absence(request.topic)
+        known_topic(self._engine.views(), request.topic)
+        stream = Stream(self._engine, self._waits, self.pull, request, is_ending=lambda: self._is_ending)
+        try:
+            is_open = await stream.open()
+        except FalconQError as error:
+            if not await self._create_first_consumers(error, [(request.topic, request.consumer)], request.deadline_ms):
+                raise
+            is_open = await stream.open()
+        return stream.parts() if is_open else None
+
+    def settle(self, request: SettleRequest) -> asyncio.Future[Settled]:
+        """Settles or extends leases, each independently. The request is proposed before this returns."""
+        future: asyncio.Future[Settled] = self._loop.create_future()
+        self._settler.settle(request, partial(_resolve, future))
+        return future
+
+    def is_awaited(self, topic: str, lease_id: str) -> bool:
+        """Whether this is the lease of a final job, or of a step before one."""
+        try:
+            (partition, offset, _), *others = read_lease_id(lease_id)
+        except FalconQError:
+            return False  # The settlement reports that.
+        return not others and self._engine.views().is_awaited(topic, partition, offset)
+
+    def count_left_out_result(self) -> None:
+        self._engine.metrics.left_out_result_count += 1
+
+    async def forward(
+        self, request: ForwardRequest, *, account: Account | None = None, deadline_ms: int
+    ) -> PublishResult:
+        """Acknowledges messages and publishes their results in one atomic operation."""
+        forward = Forwarding(self._engine, request)
+        if forward.final_batch is not None:
+            if self._engine.topic_config(forward.final_batch.topic) is None:
+                await self._waits.confirm()
+            await self._create_here(forward.final_batch, deadline_ms)
+            forward.final = self._plan_final(forward.final_batch)
+        await self._create_here(forward.batch, deadline_ms)
+        result = await self.publish(forward.batch, account=account, deadline_ms=deadline_ms, wrap=forward.operation)
+        if not result.ranges[0].first.duplicate:
+            self._engine.metrics.count_acked(request.topic, len(forward.leases))
+            if forward.final_batch is not None and account is not None and account.usage is not None:
+                account.usage.take(1, forward.final_batch.payload_bytes)
+        return result
+
+    async def peek(self, request: PeekRequest) -> Deliveries:
+        """Reads messages stored on this node without changing anything."""
+        return await self._read_page(partial(peeked, searched={}), request)
+
+    async def replay(self, request: ReplayRequest) -> Deliveries:
+        """Reads one page of a partition on this node."""
+        return await self._read_page(replayed, request)
+
+    async def _read_page(self, read: Callable[..., Deliveries], request: object) -> Deliveries:
+        """Repeats the read, with other work in between, until it has found its messages."""
+        engine = self._engine
+        while True:
+            bytes_max, index = engine.limits.pull_bytes_max, engine.raft.applied_index
+            try:
+                return read(engine.views(), request, bytes_max=bytes_max, index=index)
+            except ReadUnfinishedError:
+                await self._waits.rest(0)
+
+    async def unique_jobs(self, topic: str, unique_key: str, deadline_ms: int) -> list[MessageId]:
+        """Returns the ids of the key's latest job and of an earlier one that may still wait.
+
+        The read is linearizable.
+        """
+        await self.confirm_read(deadline_ms)
+        return self._messages.latest_of(topic, unique_key)
+
+    def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int, int]:
+        """Returns the bytes in all topics that match a pattern, and how many of them are dead letters and outcomes."""
+        return self._engine.views().stored_bytes(patterns)
+
+    def token_quota(self, limits: TokenLimits) -> TokenQuota:
+        """Returns a new `TokenQuota`, which counts what a token holds against these limits."""
+        return token_quota_within(limits, self._engine, self._waits)
+
+    def topics(self) -> Sequence[str]:
+        """Names of all topics, sorted."""
+        return self._engine.views().topics()
+
+    async def set_topic(self, request: TopicRequest) -> TopicInfo:
+        """Creates the topic or updates its settings; the log orders concurrent updates."""
+        defaults, may_create = self._engine.limits.topic_defaults, request.if_version in (ANY_VERSION, MISSING_VERSION)
+        if defaults is not None and may_create and not (request.is_change or request.topic.endswith(DEAD_SUFFIX)):
+            await self.confirm_read(request.deadline_ms)
+            if self._engine.topic_row(request.topic) is None:
+                given, later = defaults.fill(request.given, request.later)
+                try:
+                    return await self._set_topic(replace(request, given=given, later=later, if_version=MISSING_VERSION))
+                except FalconQError as error:
+                    if error.code.code != "precondition_failed":  # The defaults must not change an existing topic.
+                        raise
+        return await self._set_topic(request)
+
+    async def try_topic(self, request: TopicRequest) -> tuple[TopicInfo, Removal]:
+        """Returns the topic as `set_topic` would leave it, and the messages that it would lose. Nothing is changed."""
+        await self.confirm_read(request.deadline_ms)
+        engine, defaults = self._engine, self._engine.limits.topic_defaults
+        if defaults is not None and not request.topic.endswith(DEAD_SUFFIX) and engine.topic_row(request.topic) is None:
+            given, later = defaults.fill(request.given, request.later)
+            request = replace(request, given=given, later=later)
+        operation = await self._topic_operation(request)
+        changed = try_settings(engine.views().state, operation)
+        if isinstance(changed, Refused):
+            raise error_of(changed)
+        removal = await removal_by(engine, self._waits, changed)
+        info = topic_info(changed, engine.raft.applied_index)
+        if not changed.is_new:
+            info = replace(await self.topic(request.topic), config=info.config, later=info.later)
+        return info, removal
+
+    async def _topic_operation(self, request: TopicRequest) -> SetTopic:
+        """Returns the request's operation, after the checks that the state machine can't make."""
+        operation = SetTopic(
+            NO_DEADLINE, request.topic, request.if_version, is_change=request.is_change, given=request.given
+        )
+        if (keep_ms := request.later.keep_outcome_ms or 0) > self._engine.limits.keep_outcome_ms_max:
+            raise keeps_too_long(keep_ms, self._engine.limits)
+        if (target := request.given.dead_letter_topic) is not None:
+            await check_may_take(self._engine, self._waits, request.topic, target)
+            await check_none_hidden(self._engine, self._waits, request.topic, target)
+        return topic_operation(operation, request.later, self._engine.views().version)
+
+    async def _set_topic(self, request: TopicRequest) -> TopicInfo:
+        operation = await self._topic_operation(request)
+        homes, named = self._engine.homes, request.given.dead_letter_topic or ""
+        # Refuse an unsuitable dead-letter topic of another shard here. The state machine would refuse it too, but only
+        # after a family had been moved to bring the two topics into one shard.
+        if named and (target := await homes.elsewhere(named)) and (target.is_ordinary or target.queue_attributes):
+            text = f"'deadLetterTopic' is {named!r}, an SQS queue or a topic that has held ordinary messages"
+            raise FalconQError("bad_request", f"{text}; name a new topic or an existing dead-letter topic")
+        if not request.is_change:
+            await homes.place(request.topic, named, request.deadline_ms)
+        result = await self._waits.propose(operation, request.deadline_ms)
+        return self._described(topic_info(accepted(result, TopicSet), result.index))
+
+    async def holds_dead_letters(self, topic: str) -> bool:
+        """Whether the topic is a dead-letter topic. This node's state is refreshed first if it is missing there."""
+        await self.confirm_absence(topic)
+        return (found := self._engine.topic_row(topic)) is not None and found.is_dead_letters
+
+    def topic_before(self, name: str) -> TopicBefore:
+        """Describes the topic as this node has it, or a new topic if it is missing."""
+        topic = self._engine.views().state.topics.get(name)
+        if topic is None:
+            limits = self._engine.limits
+            retention = limits.topic_defaults and limits.topic_defaults.given.retention
+            return TopicBefore(replace(retention, acked=False) if retention else NEW_TOPIC.retention)
+        is_ordered = any(each.config.ordering for each in topic.consumers.values())
+        default_level = level_of(None, topic.config.levels, topic.default_priority)
+        return TopicBefore(topic.config.retention, default_level, is_ordered)
+
+    async def _create_topic(self, topic: str, deadline_ms: int) -> None:
+        """Creates the topic as a publish would. One that exists stays as it is."""
+        await self.set_topic(TopicRequest(topic=topic, is_change=False, given=TopicSettings(), deadline_ms=deadline_ms))
+
+    async def _create_missing(self, topic: str, deadline_ms: int, *, wants_work_queue: bool) -> None:
+        """Creates the topic of a schedule or of a key's limits, as a publish with `workQueue` or without it would."""
+        engine = self._engine
+        if (creation := engine.creation(topic, wants_work_queue=wants_work_queue)) is None:
+            await self._create_topic(topic, deadline_ms)
+            return
+        await engine.homes.place(topic, "", deadline_ms)
+        result = await self._waits.propose(creation, deadline_ms)
+        if (error := engine.creation_error(topic, result)) is not None:
+            raise copied(error)
+
+    async def _create_work_queue(self, topic: str, deadline_ms: int) -> None:
+        """Creates a pull's missing topic, in the shard that a publish would choose.
+
+        A refusal is no error, because the pull then finds the topic, is routed to its home, or waits for it.
+        """
+        if (creation := self._engine.creation(topic, wants_work_queue=True)) is not None:
+            await self._engine.homes.place(topic, "", deadline_ms)
+            await self._waits.propose(creation, deadline_ms)
+
+    async def _create_here(self, batch: PublishBatch, deadline_ms: int) -> None:
+        """Creates a forward's missing topic in the shard of its source, unless the append can do that itself."""
+        engine, topic = self._engine, batch.topic
+        if (creation := engine.creation(topic, wants_work_queue=batch.wants_work_queue)) is not None:
+            await engine.homes.place_here(topic, deadline_ms)
+            result = await self._waits.propose(creation, deadline_ms)
+            if (error := engine.creation_error(topic, result)) is not None:
+                raise copied(error)
+
+    async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
+        """Deletes the topic and its messages; returns the log index of the deletion."""
+        return await self._waits.apply(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
+
+    async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
+        """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""
+        result = await self._waits.propose((PurgeWithDelayed if delayed else Purge)(NO_DEADLINE, topic), deadline_ms)
+        return TopicPurge(accepted(result, Purged).count, result.index)
+
+    async def delete_outcomes(self, topic: str, *, deadline_ms: int) -> int:
+        """Begins to delete the outcomes of the topic's jobs that have ended; returns the log index of that."""
+        return await self._waits.apply(DeleteOutcomes(NO_DEADLINE, topic), deadline_ms)
+
+    async def topic(self, topic: str) -> TopicInfo:
+        """The topic's settings on this node, whose state is refreshed first if the topic is missing there."""
+        await self.confirm_absence(topic)
+        views, raft = self._engine.views(), self._engine.raft
+        workload = topic_workload(views, known_topic(views, topic), raft.elapsed_ms())
+        view = views.topic(topic)
+        assert view is not None
+        return replace(self._described(topic_info(view, raft.applied_index)), workload=workload)
+
+    def topics_after(self, after: str, limit: int, sees: Callable[[str], bool]) -> Sequence[TopicInfo]:
+        """The first topics after this name that `sees` admits, sorted by name."""
+        index, views = self._engine.raft.applied_index, self._engine.views()
+        found = islice(views.topics_after(after, sees), limit)
+        return [self._described(topic_info(view, index)) for view in found]
+
+    def _described(self, info: TopicInfo) -> TopicInfo:
+        """Adds the fields that are read from the current state, such as the fill level and the SQS queue."""
+        state = self._engine.views().state
+        if (topic := state.topics.get(info.topic)) is None:
+            return info
+        info = replace(
+            info,
+            consumer_count=len(topic.consumers),
+            key_limit_count=topic.key_limit_count,
+            outcome_bytes=topic.outcomes.size_bytes,
+            lost_dead_letter_count=lost_dead_letter_count(state, topic),
+            fill=fill_of(state, topic),
+        )
+        return with_queue(state, info)
+
+    def partitions(self, topic: str) -> Sequence[PartitionInfo]:
+        """The topic's partitions. Raises: FalconQError (topic_not_found)."""
+        return partition_statuses(self._engine.views(), topic, self._engine.raft.leader)
+
+    async def set_consumer(self, request: ConsumerRequest) -> ConsumerInfo:
+        """Creates the consumer or updates its settings."""
+        if not request.is_change and self._engine.would_create(request.topic):
+            # Check the settings first, because a refusal by the machine would leave the new topic behind.
+            if mistakes := later_mistakes(request.later, request.given.ordering or Ordering.NONE):
+                raise bad_field(*mistakes[0])
+            await self._create_topic(request.topic, request.deadline_ms)
+        offsets = await offsets_at(self._engine.views, request.topic, request.given.start)
+        operation = set_operation(request, offsets, self._engine.views().version)
+        return await self._consumer_set(operation, request.deadline_ms)
+
+    async def delete_consumer(self, topic: str, consumer: str, *, deadline_ms: int) -> int:
+        """Deletes the consumer and its cursors; returns the log index of the deletion."""
+        return await self._waits.apply(DeleteConsumer(NO_DEADLINE, topic, consumer), deadline_ms)
+
+    async def seek_consumer(self, request: SeekRequest) -> ConsumerInfo:
+        """Moves the consumer's cursors; all its leases end."""
+        offsets = await offsets_at(self._engine.views, request.topic, request.to)
+        operation = Seek(NO_DEADLINE, request.topic, request.consumer, request.to, offsets)
+        return await self._consumer_set(operation, request.deadline_ms)
+
+    async def try_seek(self, request: SeekRequest) -> int:
+        """Returns how many unfinished messages the seek would skip. Nothing is changed."""
+        await self.confirm_read(request.deadline_ms)
+        return await skipped_by(self._engine, self._waits, request)
+
+    async def pause_consumer(self, topic: str, consumer: str, *, is_paused: bool, deadline_ms: int) -> ConsumerInfo:
+        """Pauses or resumes delivery to the consumer."""
+        return await self._consumer_set(PauseConsumer(NO_DEADLINE, topic, consumer, is_paused), deadline_ms)
+
+    async def pause_for(self, operation: PauseFor, deadline_ms: int) -> ConsumerInfo:
+        """Pauses the consumer or one of its keys for a time, or ends that pause."""
+        return await self._consumer_set(operation, deadline_ms)
+
+    async def _consumer_set(self, operation: ConsumerOperation, deadline_ms: int) -> ConsumerInfo:
+        """Proposes the operation, and returns the consumer as it is afterwards.
+
+        The consumer is read when the operation is applied, or a little later if the work budget is spent.
+        """
+
+        def begin(done: Callable[[ConsumerInfo | FalconQError], None]) -> Cancellable:
+            report = partial(self.work.run, "consumers", lambda outcome: done(self._consumer_after(operation, outcome)))
+            return self._engine.submit(operation, deadline_ms=deadline_ms, done=report)
+
+        result: ConsumerInfo | FalconQError = await self._waits.result_of(begin)
+        return _unwrapped(result)
+
+    def _consumer_after(self, operation: ConsumerOperation, result: ProposalResult) -> ConsumerInfo | FalconQError:
+        try:
+            is_new = accepted(result, ConsumerSet).is_new
+            return consumer_info(self._engine, operation.topic, operation.consumer, index=result.index, is_new=is_new)
+        except FalconQError as error:
+            return detached(error)
+
+    def explained(self, error: FalconQError, account: Account) -> FalconQError:
+        """Returns the error for this caller. A low disk's refusal names the largest topics that the caller may see."""
+        return with_holders(error, self._engine.holders(), account.sees)
+
+    async def only_consumer(self, topic: str, deadline_ms: int, *, is_for_stream: bool = False) -> str:
+        """Returns the consumer that a request means if it names none. Raises: bad_request if it must name one."""
+
+        def names() -> Sequence[str]:
+            found = self._engine.views().state.topics.get(topic)
+            if found is None:
+                return ()
+            if is_for_stream and (found.later.is_work_queue or found.sqs is not None):
+                raise refusal_of_stream(topic)
+            return found.consumers.sorted_names
+
+        if len(names()) != 1 and DEFAULT not in names():
+            await self.confirm_read(deadline_ms)  # A node that lags must not create a second consumer.
+        return choose(topic, names())
+
+    async def consumer(self, topic: str, consumer: str) -> ConsumerInfo:
+        """The consumer on this node, whose state is refreshed first if the consumer is missing there."""
+        if not self._engine.views().consumer_exists(topic, consumer):
+            await self._waits.confirm_unless_cut_off()
+        return consumer_info(self._engine, topic, consumer, index=self._engine.raft.applied_index)
+
+    async def consumers_after(self, topic: str, after: str, limit: int) -> tuple[Sequence[ConsumerInfo], bool]:
+        """Consumers after this name, sorted by name, and whether there are more."""
+        await self.confirm_absence(topic)
+        page = consumers_page(self._engine, topic, after, limit)
+        return page, bool(page) and self._engine.views().consumers.more_after(topic, page[-1].view.name)
+
+    async def leases(self, topic: str, consumer: str) -> LeasesView:
+        """What the consumer's workers hold. Raises: FalconQError (topic_not_found, consumer_not_found)."""
+        await self.consumer(topic, consumer)
+        return self._engine.views().consumers.leases(topic, consumer, self._engine.raft.elapsed_ms())
+
+    async def redrive(self, request: RedriveRequest) -> RedriveInfo:
+        """Moves dead letters back to the topic."""
+        result = await self._waits.propose(redrive_operation(request), request.deadline_ms)
+        queue = dead_letter_queue_of(self._engine.views().state, request.topic)
+        moved = accepted(result, Redriven)
+        return RedriveInfo(
+            topic=moved.topic,
+            dead_letter_topic=moved.dead_letter_topic,
+            count=moved.count,
+            index=result.index,
+            dead_letter_queue=None if queue is None else queue.name,
+        )
+
+    unfit = property(attrgetter("_raft.unfit"))
+    """Why this node can't serve clients, or None if it can (P30).
+
+    It uses `attrgetter` for speed, because each request reads it twice.
+    """
+
+    async def confirm_absence(self, topic: str) -> None:
+        """Catches up if the topic is missing here, unless this node is cut off. Raises: not_ready, overloaded."""
+        if self._engine.topic_config(topic) is None:
+            await self._waits.confirm_unless_cut_off()
+
+    async def confirm_read(self, deadline_ms: int) -> None:
+        """Returns once this node shows everything acknowledged anywhere before the call (P17).
+
+        Raises: FalconQError (no_leader, index_not_reached, not_ready, overloaded): nothing may be read.
+        """
+        if not self._engine.is_running:
+            raise FalconQError("not_ready", "this node is starting or stopping; ask another one")
+        refusal: FalconQError | None = await self._waits.result_of(
+            lambda done: self._engine.linearizable.confirm(deadline_ms, done)
+        )
+        if refusal is not None:
+            raise copied(refusal)
+
+    async def wait_index(self, index: int, deadline_ms: int) -> None:
+        """Returns once this node has applied `index`. Raises: FalconQError (index_not_reached, overloaded).
+
+        In a cluster with shards, the index may belong to another shard's log. So there the node ignores it, and waits
+        until it has applied every write that was acknowledged before.
+        """
+        if self._engine.views().state.directory.layout is None:
+            waits = self._engine.index_waits
+            is_reached: bool = await self._waits.result_of(lambda done: waits.wait(index, deadline_ms, done))
+            if not is_reached:
+                here = self._engine.raft.applied_index
+                message = f"this node has applied entry {here}, not {index} yet; repeat, or ask another node"
+                raise FalconQError("index_not_reached", message)
+        # A node that was behind may have learned of the shards during that wait.
+        if self._engine.views().state.directory.layout is not None:
+            await self.confirm_read(deadline_ms)
+
+
+def _resolve(future: asyncio.Future[T], result: T | FalconQError) -> None:
+    if future.done():
+        return
+    if isinstance(result, FalconQError):
+        future.set_exception(result)
+    else:
+        future.set_result(result)
+
+
+def _unwrapped(result: T | FalconQError) -> T:
+    """Returns the result, or raises it if it is an error."""
+    if isinstance(result, FalconQError):
+        raise copied(result)
+    return result

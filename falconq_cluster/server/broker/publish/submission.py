@@ -1,0 +1,298 @@
+"""Proposes the operations of one batch, in order, and collects their results.
+
+A batch that the node has no room for is refused as a whole, before anything is proposed. The work of a large batch is
+spread over several loop iterations. If the topic gains partitions meanwhile, the state machine refuses the operations
+that were routed by the old number, and their messages are planned again in their order (P16).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from falconq_cluster.common.errors import FalconQError, detached
+from falconq_cluster.server.broker.api.publish import PublishBatch, Published, PublishedRange, PublishResult
+from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.proposals.waiters import ProposalResult, Waiter, error_of
+from falconq_cluster.server.broker.publish.planner import Plan, Planned, Planner
+from falconq_cluster.server.machine.commands.append import (
+    Appended,
+    AppendedKeyed,
+    AppendedMany,
+    AppendedUnique,
+    AppendMany,
+    Duplicate,
+)
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.commands.codec import ClientOperation, Result
+from falconq_cluster.server.machine.commands.topics import SetTopic
+from falconq_cluster.server.machine.operations.append import PARTITIONS_CHANGED
+
+WORK_PER_ITERATION = 2_000
+"""One loop iteration submits this many messages, which takes 1 to 3 ms."""
+OPERATION_WORK = 20
+"""An operation costs as much as this many messages."""
+OUTSTANDING_MAX = 1_000
+"""At most this many operations of a batch await their results at a time. Applying them takes about 10 ms."""
+
+_APPENDED = Appended, AppendedMany
+
+Done = Callable[[PublishResult | FalconQError], None]
+"""The callback of a publish. An error instead of a result applies to all messages."""
+Wrap = Callable[[AppendMany, Sequence[int]], ClientOperation]
+"""A function that embeds the append of an atomic batch in another operation, such as a forward.
+
+Its second argument lists the messages' indexes in the batch, in the order in which the append stores them.
+"""
+
+
+class Submission:
+    """One batch between planning and its result."""
+
+    _plan: Plan
+    _operations: Iterator[Planned]
+
+    def __init__(
+        self,
+        engine: BrokerEngine,
+        planner: Planner,
+        batch: PublishBatch,
+        records: list[bytes],
+        *,
+        deadline_ms: int,
+        done: Done,
+        wrap: Wrap | None = None,
+    ) -> None:
+        """`records` are those of the batch as they are stored."""
+        self._engine = engine
+        self._planner = planner
+        self._batch = batch
+        self._records = records
+        self._deadline_ms = deadline_ms
+        self._done: Done | None = done
+        self._wrap = wrap
+        self._result = PublishResult([], {})
+        self._waiters: list[Waiter] = []
+        self._misrouted: list[int] = []
+        self._unsubmitted_count = 0
+        """The number of planned operations that are not submitted yet. The proposer has reserved places for them."""
+        self._outstanding_count = 0
+        self._is_step_due = False
+        self._keeps_route = False
+
+    def start(self) -> None:
+        """Submits the first operations. `done` may be called within this call."""
+        batch = self._batch
+        if batch.is_divisible:
+            self._engine.limiters.refuse_excess(batch)
+        self._result.errors.update(batch.errors)
+        indexes = range(len(batch.records))
+        valid = [index for index in indexes if index not in batch.errors] if batch.errors else indexes
+        if batch.topic not in self._planner.gate.queues:
+            self._start(valid)
+        elif self._engine.topic_row(batch.topic) is None:
+            self._start_when_fresh(valid)
+        else:
+            self._planner.gate.join(batch.topic, lambda _: self._start(valid))(False)
+
+    def cancel(self) -> None:
+        """Withdraws the operations that are not in a command yet. `done` is never called."""
+        self._done = None
+        self._engine.proposer.withdraw(self._unsubmitted_count)
+        self._unsubmitted_count = 0
+        for waiter in self._waiters:
+            waiter.cancel()
+
+    def _start_when_fresh(self, indexes: Sequence[int]) -> None:
+        """Starts after briefly trying to catch up with the leader.
+
+        The topic is missing here, but another node may just have created it, perhaps with other priorities than the
+        default.
+        """
+        start = self._planner.gate.join(self._batch.topic, partial(self._start, indexes))
+        self._engine.freshness.try_briefly(lambda refusal: start(refusal is None))
+
+    def _start(self, indexes: Sequence[int], is_fresh: bool | None = None) -> None:  # noqa: FBT001
+        """Plans the messages at these indexes, and begins to submit them.
+
+        `is_fresh` says whether this node has caught up with the leader, and is None if it has not tried to.
+        """
+        if self._done is None:
+            return
+        engine, batch = self._engine, self._batch
+        topic = engine.topic_row(batch.topic)
+        plan = Plan(self._planner, batch, self._records, indexes, topic)
+        if topic is None and is_fresh is None and (plan.errors or not engine.raft.is_leader):
+            self._start_when_fresh(indexes)
+            return
+        try:
+            if topic is None and plan.errors and not is_fresh:
+                text = (
+                    f"this node may be behind; try another one. As far as it knows, {next(iter(plan.errors.values()))}"
+                )
+                raise FalconQError("not_ready", text)
+            count = plan.operation_count
+            if count:
+                if not self._waiters:
+                    engine.limiters.check(batch.topic)
+                if topic is None and (creation := self._creation()) is not None:
+                    self._create_topic(creation, indexes)
+                    return
+                engine.proposer.promise(count, sum(map(len, self._records)))
+        except FalconQError as error:
+            if not self._waiters:
+                self._finish(detached(error))
+                return
+            # Other messages of the batch may be stored by now, so only these ones fail.
+            plan.errors, count = dict.fromkeys(indexes, detached(error)), 0
+        self._result.errors.update(plan.errors)
+        self._plan, self._operations, self._unsubmitted_count = plan, plan.operations(), count
+        # If the topic gains partitions, the proposer can reroute only operations with one message. If the plan has
+        # larger ones, reroute all its operations here instead, so that the messages keep their order.
+        self._keeps_route = plan.has_shared_operations
+        self._step()
+
+    def _creation(self) -> SetTopic | None:
+        batch = self._batch
+        return self._engine.creation(batch.topic, wants_work_queue=batch.wants_work_queue) if batch.may_create else None
+
+    def _create_topic(self, creation: SetTopic, indexes: Sequence[int]) -> None:
+        """Creates the topic, and then plans the messages again. Raises: FalconQError."""
+        engine, topic = self._engine, self._batch.topic
+        refusal: FalconQError | None = None
+
+        def applied(proposal: ProposalResult) -> None:
+            nonlocal refusal
+            refusal = engine.creation_error(topic, proposal)
+            resume(True)
+
+        def start(is_fresh: bool) -> None:  # noqa: FBT001
+            if refusal is None:
+                self._start(indexes, is_fresh)
+            elif self._waiters:
+                self._record(refusal, 0, indexes)
+                self._advance()
+            else:
+                self._finish(refusal)
+
+        engine.submit(creation, deadline_ms=self._deadline_ms, done=applied)
+        resume = self._planner.gate.join(topic, start)
+
+    def _step(self) -> None:
+        """Submits the operations of one loop iteration."""
+        self._is_step_due = False
+        work = 0
+        while self._unsubmitted_count and work < WORK_PER_ITERATION and self._outstanding_count < OUTSTANDING_MAX:
+            append, indexes = next(self._operations)
+            work += OPERATION_WORK + len(indexes)
+            self._unsubmitted_count -= 1
+            operation = (
+                self._wrap(append, indexes) if self._wrap is not None and isinstance(append, AppendMany) else append
+            )
+            done = partial(self._applied, indexes)
+            try:
+                waiter = self._engine.submit(
+                    operation,
+                    deadline_ms=self._deadline_ms,
+                    done=done,
+                    is_promised=True,
+                    claim=self._batch.claim,
+                )
+            except FalconQError as error:
+                self._engine.proposer.withdraw(1)
+                if error.code.code == "not_ready" and not self._waiters:
+                    self._finish(detached(error))
+                self._record(detached(error), 0, indexes)
+            else:
+                waiter.keeps_route = self._keeps_route
+                self._waiters.append(waiter)
+                self._outstanding_count += 1
+        self._advance()
+
+    def _applied(self, indexes: Sequence[int], applied: ProposalResult) -> None:
+        self._outstanding_count -= 1
+        result = applied.result
+        if type(result) is Refused and (result.code == PARTITIONS_CHANGED or self._has_lost_topic(result)):
+            self._misrouted += indexes
+        else:
+            self._record(result, applied.index, indexes)
+        self._advance()
+
+    def _has_lost_topic(self, refusal: Refused) -> bool:
+        """Whether the topic was deleted after the batch was planned, and has to be or has been created again."""
+        if refusal.code != "topic_not_found" or not self._batch.may_create:
+            return False
+        topic = self._engine.topic_row(self._batch.topic)
+        return self._creation() is not None if topic is None else topic is not self._plan.topic
+
+    def _advance(self) -> None:
+        if self._unsubmitted_count:
+            if not self._is_step_due and self._outstanding_count < OUTSTANDING_MAX:
+                self._is_step_due = True
+                self._engine.clock.call_later(0, self._step)
+        elif self._outstanding_count:
+            return
+        elif self._misrouted:
+            misrouted, self._misrouted = sorted(self._misrouted), []
+            self._start(misrouted)
+        elif self._batch.is_atomic and self._result.errors:
+            self._finish(self._result.errors[0])
+        else:
+            self._finish(self._result)
+
+    def _finish(self, result: PublishResult | FalconQError) -> None:
+        done, self._done = self._done, None
+        if self._unsubmitted_count:
+            self.cancel()
+        if done is not None:
+            done(result)
+
+    def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
+        """Adds the result of one operation's messages to the batch's result."""
+        if isinstance(result, _APPENDED):
+            self._add_ranges(result, log_index, indexes)
+        elif isinstance(result, AppendedKeyed):
+            others = result.others
+            if result.appended is not None:
+                new = [index for number, index in enumerate(indexes) if number not in others] if others else indexes
+                self._add_ranges(result.appended, log_index, new)
+            for number, other in others.items():
+                self._record(other, log_index, indexes[number : number + 1])
+        elif isinstance(result, Duplicate) and result.first is not None:
+            self._add_ranges(result.first, log_index, indexes, result.first_index)
+        elif isinstance(result, Duplicate):
+            forgotten = Published(result.topic, None, None, None, None, log_index, None, duplicate=True)
+            self._result.ranges.append(PublishedRange(forgotten, indexes))
+        else:
+            assert isinstance(result, Refused | FalconQError)
+            error = error_of(result) if isinstance(result, Refused) else result
+            self._result.errors.update(dict.fromkeys(indexes, error))
+
+    def _add_ranges(
+        self, appended: Appended | AppendedMany, log_index: int, indexes: Sequence[int], first_index: int = 0
+    ) -> None:
+        """Adds the positions of appended messages to the batch's result.
+
+        For a duplicate, `first_index` is the number before the dot in the ids that the earlier publish gave. Otherwise
+        it is 0.
+        """
+        id_index = first_index or log_index + self._engine.views().state.imports.id_shift
+        index, uniqueness, start = min(log_index, id_index), None, 0
+        if type(appended) is AppendedUnique:
+            id_index, index, uniqueness = appended.id_index, log_index, appended.uniqueness
+        for part in appended.places if isinstance(appended, AppendedMany) else (appended,):
+            first = Published(
+                appended.topic,
+                part.partition,
+                None if part.due_ms else part.base_offset,
+                self._plan.config.levels[part.level],
+                f"{id_index}.{appended.first_id + start}",
+                index,
+                appended.timestamp_ms,
+                part.due_ms or None,
+                first_index > 0,
+                part.level,
+                uniqueness,
+            )
+            self._result.ranges.append(PublishedRange(first, indexes[start : start + part.count]))
+            start += part.count

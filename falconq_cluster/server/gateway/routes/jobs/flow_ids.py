@@ -1,0 +1,44 @@
+"""How a route of steps names its flow: by the first job's id, or by that job's unique key."""
+
+from __future__ import annotations
+
+from falconq_cluster.common.errors import bad_field
+from falconq_cluster.server.broker.api.message import LookupRequest
+from falconq_cluster.server.broker.broker import Broker
+from falconq_cluster.server.gateway.declarations import MESSAGE_ID_PATTERN, Text
+from falconq_cluster.server.gateway.http.routing import Request
+from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, read_message_id
+from falconq_cluster.server.machine.commands.append import UNIQUE_KEY_CHARS_MAX
+
+BY_KEY = "-"
+FIRST_JOB = Text(
+    name="id",
+    text="The job's id, or `-` together with `uniqueKey`.",
+    is_required=True,
+    pattern=f"^(-|{MESSAGE_ID_PATTERN})$",
+    example="9.0",
+)
+UNIQUE_KEY = Text(name="uniqueKey", text="With the id `-`, the job is the latest one with this unique key.")
+
+
+async def first_job(service: Broker, request: Request, consumer: str | None = None, wait_ms: int = 0) -> LookupRequest:
+    """Returns the lookup of the job that the request names. Raises: bad_request, topic_not_found, message_not_found."""
+    name, key = request.variable("id"), request.parameters.text(UNIQUE_KEY)
+    if (name == BY_KEY) != (key is not None):
+        raise bad_field("uniqueKey", "name the job by its id, or by the id '-' and the parameter 'uniqueKey'")
+    if key is None:
+        job_id = read_message_id(name)
+    elif 1 <= len(key) <= UNIQUE_KEY_CHARS_MAX:
+        job_id, *_ = await service.unique_jobs(request.topic, key, request.deadline_ms)
+    else:
+        raise bad_field("uniqueKey", f"parameter 'uniqueKey' must have 1 to {UNIQUE_KEY_CHARS_MAX} characters")
+    return LookupRequest(
+        topic=request.topic,
+        id=service.steps.kept_id(request.topic, job_id),
+        consumer=consumer,
+        partition_key=request.parameters.text(PARTITION_KEY),
+        deadline_ms=request.deadline_ms,
+        wait_ms=wait_ms,
+        wait=request.wait,
+        token_quota=request.caller.token_quota,
+    )

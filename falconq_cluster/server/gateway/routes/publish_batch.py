@@ -1,0 +1,283 @@
+"""The route that publishes a batch: /v1/topics/{topic}/messages:batch.
+
+Each message is validated, appended or refused by itself, unless `atomic=true` makes the batch all or nothing. Messages
+of one partition and priority are appended in their order. An `Idempotency-Key` gives each message the key
+`<key> <index>`, so a retried batch appends no message twice; the space keeps these apart from the keys of single
+messages. A message with its own `idempotencyKey` has that key instead, as if it were published alone.
+
+Batches queue before they are parsed. One that has queued for `publish_wait_ms_max` is refused with 429, so overload
+neither lengthens the wait of the others nor spends CPU time on batches that are refused. The same time limit applies to
+a batch's two later waits: for CPU time to parse it (the load gate), and for earlier batches to leave the broker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+from falconq_cluster.common.errors import bad_field
+from falconq_cluster.server.auth.roles import Role
+from falconq_cluster.server.broker.api.publish import PublishBatch, PublishResult
+from falconq_cluster.server.broker.api.response import JSON, PublishedBatch, Response
+from falconq_cluster.server.gateway.declarations import (
+    COMPACT,
+    IDEMPOTENCY_KEY,
+    JSONL,
+    MIN_INDEX,
+    NDJSON,
+    Body,
+    Choice,
+    HttpOperation,
+    HttpReply,
+    Text,
+    reference,
+)
+from falconq_cluster.server.gateway.http.gate import LoadGate
+from falconq_cluster.server.gateway.http.routing import Request, Route
+from falconq_cluster.server.gateway.parsing.batch import AT_ONCE_BYTES_MAX, read_at_once, read_in_steps
+from falconq_cluster.server.gateway.parsing.bodies import utf8_body
+from falconq_cluster.server.gateway.parsing.cloudevents import (
+    CLOUDEVENT,
+    CLOUDEVENT_BATCH_JSON,
+    STRUCTURED_SCHEMA,
+    batch_key,
+    check_structured,
+    error_of_event,
+    read_structured,
+    refuse_key,
+)
+from falconq_cluster.server.gateway.parsing.compact import read_compact
+from falconq_cluster.server.gateway.parsing.fields import check_content_type, check_encoding, media_type
+from falconq_cluster.server.gateway.parsing.publish import (
+    IDEMPOTENCY_KEY_CHARS_MAX,
+    TRACEPARENT,
+    TRACESTATE,
+    PublishBody,
+    read_idempotency_key,
+    read_message,
+)
+from falconq_cluster.server.gateway.parsing.query import Query
+from falconq_cluster.server.gateway.parsing.raw import level_of_text
+from falconq_cluster.server.gateway.rendering import answers
+from falconq_cluster.server.gateway.rendering.shapes import BatchResultsAnswer
+from falconq_cluster.server.gateway.routes.base import Backend, Routes, prefers
+from falconq_cluster.server.gateway.routes.publish import (
+    PROBLEMS_OF_PUBLISHES,
+    PUBLISH_EXAMPLE,
+    RAW_HEADERS,
+    USE_RESERVE,
+    refuse_raw_headers,
+    traced_batch,
+)
+
+_EMPTY_ARRAY = re.compile(rb"\s*\[\s*\]\s*")
+BATCH_MESSAGES_MAX = 10_000
+ATOMIC_MESSAGES_MAX = 1_000
+"""The most messages in an atomic batch. Making one operation of this many takes 5 ms of a single loop iteration."""
+KEY_CHARS_MAX = IDEMPOTENCY_KEY_CHARS_MAX - 6
+"""The longest idempotency key of a batch. It leaves room for a message's suffix, up to ` 9999`, and one more."""
+ATOMIC_KEY_SUFFIX = " all"
+
+ADMITTED_BYTES = 4 * 1024 * 1024
+"""The limit on the total body size of the batches in progress. One batch counts as at most half of this limit."""
+IN_FLIGHT_UNITS = 1_000
+"""The limit on the total cost of the batches that the broker handles at once. A unit is the cost of one publish.
+
+A batch that costs more than this runs alone. Applying this much can take 10 ms in one loop iteration, which is the
+longest that a single publish waits behind batches.
+"""
+MESSAGES_PER_UNIT, KEYED_MESSAGES_PER_UNIT = 10, 3
+"""A batch counts toward `IN_FLIGHT_UNITS` with one unit for this many messages, and one for each message with options.
+
+`KEYED_MESSAGES_PER_UNIT` applies if the batch has an idempotency key and is not atomic, which takes longer to apply.
+"""
+BYTES_PER_UNIT = 131_072
+"""This much of a body is decoded in about 1 ms, which is one unit of the load gate."""
+RANGES_PER_ITERATION = 200
+"""Encoding a batch's response yields to the loop after this many ranges of messages. Short ones take 0.5 ms in all."""
+ENCODE_MS = 60_000
+"""How long past its deadline a request may wait to encode its response, so that a stored batch still gets one."""
+
+PREFER = Text(
+    name="Prefer",
+    text="With `return=minimal` (RFC 7240) the response has ranges of positions instead of one result per message, "
+    "unless a message is refused, delayed or a duplicate.",
+)
+MINIMAL = {"Preference-Applied": "return=minimal"}
+
+_LINES = (NDJSON, JSONL)
+_COMPACT_REFUSALS = ("unknown_priority", "topic_not_found")
+"""These errors concern the whole of a compact batch, so they become the status of the response."""
+
+ATOMIC = Choice(
+    name="atomic",
+    text=f"`true` appends all messages, at most {ATOMIC_MESSAGES_MAX}, in one log entry, or none; an "
+    "`Idempotency-Key` then applies to the whole batch.",
+    choices=("false", "true"),
+)
+
+PRIORITY = Text(
+    name="priority",
+    text=f"Level of all messages of a body in `{COMPACT}`, by name or number; default: the least urgent.",
+)
+
+BATCH = HttpOperation(
+    id="createMessages",
+    is_hot=True,
+    summary="Publish up to 10,000 messages, with one result each",
+    on_retry="the first result, with an `Idempotency-Key`",
+    tag="Messages",
+    role=Role.PUBLISH,
+    publishes=True,
+    creates_topic=True,
+    text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a retried "
+    "batch appends no message twice. The key of a batch is never that of a single message, but a message's own "
+    "`idempotencyKey` is, and takes the place of the batch's. If every message has its own key and the batch has none, "
+    "a rate quota accepts only the first messages that it allows, so send only the refused ones again.",
+    parameters=(ATOMIC, PRIORITY),
+    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, PREFER, USE_RESERVE),
+    refused_headers=RAW_HEADERS,
+    body=Body(
+        content={
+            JSON: {
+                "type": "array",
+                "items": reference(PublishBody),
+                "maxItems": BATCH_MESSAGES_MAX,
+            },
+            NDJSON: {"type": "string"},
+            JSONL: {"type": "string"},
+            CLOUDEVENT_BATCH_JSON: {
+                "type": "array",
+                "items": STRUCTURED_SCHEMA,
+                "minItems": 1,
+                "maxItems": BATCH_MESSAGES_MAX,
+            },
+        },
+        text="An array of messages, one message per line, or an array of CloudEvents. An atomic batch of events has "
+        f"one key, built from all sources and ids in their order. Binary records are sent as `{COMPACT}` "
+        "(docs/reference/formats.md).",
+        examples={JSON: [PUBLISH_EXAMPLE, {"message": "second"}]},
+    ),
+    replies=(
+        HttpReply(
+            text="The result of each message; with `Prefer: return=minimal` their positions, in ranges.",
+            body=BatchResultsAnswer,
+            headers=("Idempotency-Replayed", "Preference-Applied"),
+        ),
+    ),
+    problems=PROBLEMS_OF_PUBLISHES,
+)
+
+
+class BatchRoutes(Routes):
+    """The handler of batch publishes."""
+
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        self._admitted = LoadGate(self._clock, units=ADMITTED_BYTES)
+        self._in_flight = LoadGate(self._clock, units=IN_FLIGHT_UNITS)
+
+    def routes(self) -> list[Route]:
+        pattern = "/v1/topics/{topic}/messages:batch"
+        return [Route(("POST",), pattern, self.publish, BATCH, body_bytes_max=self._limits.batch_bytes_max)]
+
+    async def publish(self, request: Request) -> Response:
+        """Responds with 200 and one result per message. An atomic batch succeeds or fails as a whole."""
+        batch = traced_batch(request)
+        query = request.parameters
+        batch.is_atomic = query.choice(ATOMIC) == "true"
+        kind = media_type(request.header("Content-Type") or JSON)
+        batch.idempotency_key = _read_key(request, is_atomic=batch.is_atomic)
+        self._service.check_room(0, request.caller)
+        _check_form(request, kind, query)
+        body = await request.body()
+        if kind == JSON and _EMPTY_ARRAY.fullmatch(body):
+            return Response(answers.join_results({}))
+        self._service.check_room(len(body), request.caller)
+        await self._wait_min_index(request)
+        async with self._admitted.passed(min(len(body), ADMITTED_BYTES // 2), deadline_ms=self._queue_until(request)):
+            await self._read(request, batch, body, kind, query)
+            batch.is_divisible = _is_divisible(batch, kind)
+            per_unit = (
+                MESSAGES_PER_UNIT if batch.idempotency_key is None or batch.is_atomic else KEYED_MESSAGES_PER_UNIT
+            )
+            units = 1 + len(batch.options) + len(batch.records) // per_unit
+            async with self._in_flight.passed(units, deadline_ms=self._queue_until(request)):
+                result = await self._service.publish(batch, account=request.caller, deadline_ms=request.deadline_ms)
+        if kind == COMPACT and not result.ranges and result.errors[0].code.code in _COMPACT_REFUSALS:
+            raise result.errors[0]
+        return await self._respond(request, batch, result)
+
+    def _queue_until(self, request: Request) -> int:
+        wait_ms = self._limits.publish_wait_ms_max
+        return min(request.deadline_ms, self._clock.monotonic_ms() + wait_ms) if wait_ms else request.deadline_ms
+
+    async def _read(self, request: Request, batch: PublishBatch, body: bytes, kind: str, query: Query) -> None:
+        count_max = ATOMIC_MESSAGES_MAX if batch.is_atomic else BATCH_MESSAGES_MAX
+        depth_max, is_lines, has_events = self._limits.json_depth_max, kind in _LINES, kind.startswith(CLOUDEVENT)
+        if kind != COMPACT:
+            body = utf8_body(body)
+        if kind != COMPACT and not has_events and len(body) <= AT_ONCE_BYTES_MAX:
+            async with self._gate.passed(1 + len(body) // BYTES_PER_UNIT, deadline_ms=self._queue_until(request)):
+                if read_at_once(batch, body, is_lines=is_lines, count_max=count_max, depth_max=depth_max):
+                    return
+        async with self._gate.passed(1, deadline_ms=self._queue_until(request)):
+            if kind == COMPACT:
+                batch.traceparent = None  # Compact records are stored exactly as they are sent.
+                priority = level_of_text(query.text(PRIORITY))
+                await read_compact(batch, body, priority, count_max=count_max, depth_max=depth_max)
+            else:
+                read = read_structured if has_events else read_message
+                await read_in_steps(batch, body, read, is_lines=is_lines, count_max=count_max, depth_max=depth_max)
+        if has_events and batch.is_atomic:
+            batch.idempotency_key = batch_key(batch)
+
+    async def _respond(self, request: Request, batch: PublishBatch, result: PublishResult) -> Response:
+        firsts = [each.first for each in result.ranges]
+        index, about = max((each.index for each in firsts), default=None), PublishedBatch(len(batch.records))
+        if (
+            prefers(request, "return=minimal")
+            and not result.errors
+            and not any(each.duplicate or each.due_ms or each.uniqueness for each in firsts)
+        ):
+            return Response(answers.encode_ranges(result.ranges), index=index, headers=MINIMAL, about=about)
+        errors = {failed: error_of_event(error, batch.key_of(failed)) for failed, error in result.errors.items()}
+        if (first := min(errors, default=None)) is not None:  # In each result, the explanation would fill the response.
+            errors[first] = self._service.explained(errors[first], request.caller)
+        texts: dict[int, bytes] = {}
+        async with self._gate.passed(1, deadline_ms=request.deadline_ms + ENCODE_MS):
+            for number, part in enumerate(answers.result_texts(PublishResult(result.ranges, errors)), 1):
+                texts.update(part)
+                if number % RANGES_PER_ITERATION == 0:
+                    await asyncio.sleep(0)
+        headers = answers.REPLAYED if batch.is_atomic and firsts[0].duplicate else {}
+        return Response(answers.join_results(texts), index=index, headers=headers, about=about)
+
+
+def _is_divisible(batch: PublishBatch, kind: str) -> bool:
+    """Whether the batch stands for single publishes, each with its own key. A sender of events reads no results."""
+    if batch.is_atomic or batch.idempotency_key is not None or kind.startswith(CLOUDEVENT):
+        return False
+    keyed_count = sum(each.idempotency_key is not None for each in batch.options.values())
+    return keyed_count >= len(batch.records) - len(batch.errors)
+
+
+def _read_key(request: Request, *, is_atomic: bool) -> str | None:
+    key = read_idempotency_key(request.headers(IDEMPOTENCY_KEY.name))
+    if key is not None and len(key) > KEY_CHARS_MAX:
+        raise bad_field("Idempotency-Key", f"the key of a batch may have at most {KEY_CHARS_MAX} characters")
+    return key + ATOMIC_KEY_SUFFIX if key is not None and is_atomic else key
+
+
+def _check_form(request: Request, kind: str, query: Query) -> None:
+    """Raises: bad_request or unsupported_media_type if headers or parameters do not fit the kind of body."""
+    refuse_raw_headers(request)
+    if kind != COMPACT and query.text(PRIORITY) is not None:
+        raise bad_field("priority", "parameter 'priority' is for the compact form; in JSON, each message has its own")
+    content_type = request.header("Content-Type")
+    check_encoding(request.header("Content-Encoding"))
+    if kind.startswith(CLOUDEVENT):
+        refuse_key(request.headers(IDEMPOTENCY_KEY.name))
+        check_structured(content_type or "", CLOUDEVENT_BATCH_JSON)
+    elif kind != COMPACT and kind not in _LINES:
+        check_content_type(content_type, None)

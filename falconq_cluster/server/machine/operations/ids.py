@@ -1,0 +1,27 @@
+"""Makes this shard's future message ids higher than those that another shard has issued for the same topics (P14)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from falconq_cluster.server.machine.commands.base import Done, Refused
+from falconq_cluster.server.machine.commands.cluster import RaiseIds
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.operations.preamble import expired
+from falconq_cluster.server.machine.transaction import Transaction
+
+RAISED_INDEX_MAX = 9 * 10**12
+"""The log index in message ids can be raised to at most this. An SQS sequence number has 13 digits for that index, so
+10^12 further entries still fit."""
+
+
+def raise_ids(tx: Transaction, operation: RaiseIds) -> Done | Refused:
+    if tx.is_expired(operation.not_after_ms):
+        return expired(tx, operation.not_after_ms)
+    if operation.id_index > RAISED_INDEX_MAX:
+        return Refused("precondition_failed", f"ids can't be raised to {operation.id_index}, beyond {RAISED_INDEX_MAX}")
+    if operation.id_index > tx.id_index:
+        tx.id_index = operation.id_index
+        tx.state.imports = replace(tx.state.imports, id_shift=tx.id_index - tx.index)
+        tx.put(keys.IMPORTS, tx.state.imports)
+    return Done()

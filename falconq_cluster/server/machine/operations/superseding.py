@@ -1,0 +1,115 @@
+"""Keeps a consumer from running a unique key's replaced content after it has received the newer content (P28).
+
+The key's row records the newest job that each consumer has received, and every delivery is checked against it. So it
+does not matter why an older job is delivered late, as after a retry or a redrive.
+
+A job that comes back is also left out if the same pull has its replacement, as at the end of a pause or an outage. The
+two would start together, and the older could end last. A replacement that only waits cancels nothing, because it may
+still expire or be cancelled, and then no job would run.
+
+A seek makes the consumer forget what it has received, so that it can replay the history of a key. But a job that has
+ended as superseded stays so.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from falconq_cluster.server.machine.delivery.queue import Taken
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.job_rows import DeadRow, UniqueRow
+from falconq_cluster.server.machine.format.records import (
+    JOB_ID,
+    UNIQUE_KEY,
+    batch_records,
+    read_batch_header,
+    read_headers,
+)
+from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.operations.unique_rows import read_row, write_row
+from falconq_cluster.server.machine.state.key_holders import is_ranked
+from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
+from falconq_cluster.server.machine.transaction import Transaction
+from falconq_cluster.server.storage.store import Reader
+
+_ID = re.compile(r"([0-9]{1,19})\.([0-9]{1,9})")
+_HEADER_NAME = UNIQUE_KEY.encode()
+
+
+class _UniqueJob(NamedTuple):
+    position: tuple[int, int]
+    key: str
+    id: tuple[int, int]
+    """The id that its publish has returned."""
+    comes_back: bool
+    """Whether it is redelivered or redriven. That does not count in an ordered key, whose jobs never run together."""
+
+
+def superseded_in(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, taken: Taken
+) -> dict[tuple[int, int], str]:
+    """Returns the positions of the pull's superseded unique jobs, each with the id of the newer job.
+
+    For the other unique jobs, it records in the key's row the newest one that the consumer has received.
+    """
+    outdated: dict[tuple[int, int], str] = {}
+    # Jobs that come back are checked last, so that they are compared with all first deliveries of this pull.
+    for position, key, job_id, _ in sorted(_unique_jobs(tx, topic, taken), key=attrgetter("comes_back")):
+        if (row := read_row(tx, topic, key)) is None or not row.older_count:
+            continue
+        newest = row.received_by(consumer.number)
+        if job_id < min(newest, row.replacing):
+            outdated[position] = "{}.{}".format(*newest)
+        elif job_id < row.replacing and (successor := _earlier_successor(tx, topic, consumer, position[1], job_id)):
+            outdated[position] = successor
+        elif job_id > newest:
+            numbers = {each.number for each in topic.consumers.values() if each is not consumer} if row.received else ()
+            received = (*(each for each in row.received if each[0] in numbers), (consumer.number, *job_id))
+            write_row(tx, topic, key, replace(row, received=received))
+    return outdated
+
+
+def _earlier_successor(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, offset: int, job_id: tuple[int, int]
+) -> str:
+    """Returns the id of the job for which this one was cancelled before a seek, or an empty string."""
+    key = keys.job_key(keys.DEAD_JOB, topic.number, *job_id, consumer.name)
+    value = tx.key_store.rows.get(key) if offset < consumer.replays_below else None
+    return "" if value is None else decode_row(value, DeadRow).successor
+
+
+def received_successor(reader: Reader, topic: TopicState, consumer: ConsumerState, key: str, job_id: str) -> str | None:
+    """Returns the id of the job that supersedes this one of the unique key, if the consumer has received such a job."""
+    if (value := reader.get(keys.unique_key(topic.number, key))) is None or (match := _ID.fullmatch(job_id)) is None:
+        return None
+    row = decode_row(value, UniqueRow)
+    newest = row.received_by(consumer.number)
+    return "{}.{}".format(*newest) if (int(match[1]), int(match[2])) < min(newest, row.replacing) else None
+
+
+def _unique_jobs(tx: Transaction, topic: TopicState, taken: Taken) -> Iterator[_UniqueJob]:
+    """Yields the unique jobs of a pull in the order of delivery."""
+    plain: dict[tuple[int, int, int], int] = {}
+    """The end offsets of the record batches that have no unique job, by partition, level and first offset."""
+    for each in taken.ranges:
+        if each.offset < plain.get(start := (each.partition, each.level, each.batch_offset), 0):
+            continue
+        level = topic.partitions[each.partition].levels[each.level]
+        batch = level.batch_of(tx.reader, each.batch_offset, each.offset)
+        if _HEADER_NAME not in (value := tx.stored(keys.batch_key(level.prefix, batch))):
+            plain[start] = batch.end if batch.base == each.batch_offset else 0
+            continue
+        header, records = read_batch_header(value), batch_records(value, skip=each.offset - batch.base)
+        for offset, record in zip(range(each.offset, each.offset + each.count), records, strict=False):
+            if key := (headers := read_headers(record.headers)).get(UNIQUE_KEY):
+                own_id, named = (header.log_index, header.first_id + offset - batch.base), headers.get(JOB_ID, "")
+                position, redriven = (each.partition, offset), _ID.fullmatch(named)
+                before = taken.returned.get(position)
+                is_ordered = is_ranked(taken.order_keys.get(position, b"") if before is None else before.order_key)
+                job_id = (int(redriven[1]), int(redriven[2])) if redriven else own_id
+                yield _UniqueJob(position, key, job_id, comes_back=bool(before or redriven) and not is_ordered)

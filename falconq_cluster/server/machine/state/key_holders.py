@@ -1,0 +1,71 @@
+"""The messages in flight of each key, for consumers that are ordered or have a limit for each key (P16).
+
+Such a message's `order_key` is the hash of its key, followed by its rank. Ranks of an ordered key rise in the order of
+first delivery, and only the message with the lowest one may be redelivered. Unordered messages have no rank: they only
+count toward their key's limit.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+
+from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
+
+UNRANKED = bytes(8)
+
+Holder = tuple[bytes, int, int]
+"""(rank, partition, offset)."""
+
+
+def is_held_by_key(order_key: bytes) -> bool:
+    """Whether the ordering key has a rank or `UNRANKED` after its hash, so that `KeyHolders` tracks its message.
+
+    Ordering keys from before cluster version 8 are only a hash.
+    """
+    return len(order_key) > KEY_HASH_BYTES
+
+
+def is_ranked(order_key: bytes) -> bool:
+    """Whether the ordering key has a real rank after its hash, which means that its key's messages go in order.
+
+    That is never so for ordering keys from before cluster version 8.
+    """
+    return len(order_key) > KEY_HASH_BYTES and order_key[KEY_HASH_BYTES:] != UNRANKED
+
+
+class KeyHolders:
+    """The messages in flight of one consumer, by key."""
+
+    __slots__ = ("_holders",)
+
+    def __init__(self) -> None:
+        self._holders: dict[bytes, list[Holder]] = {}
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yields the keys that have messages in flight."""
+        return iter(self._holders)
+
+    def of(self, key: bytes) -> Sequence[Holder]:
+        """Returns the key's messages in flight, in order."""
+        return self._holders.get(key, ())
+
+    def add(self, order_key: bytes, partition: int, offset: int) -> int:
+        """Adds the message unless it is known; returns the number of messages that must be settled before it."""
+        holders = self._holders.setdefault(order_key[:KEY_HASH_BYTES], [])
+        holder = order_key[KEY_HASH_BYTES:], partition, offset
+        position = bisect_left(holders, holder)
+        if position == len(holders) or holders[position] != holder:
+            holders.insert(position, holder)
+        return 0 if holder[0] == UNRANKED else position
+
+    def remove(self, order_key: bytes, partition: int, offset: int) -> None:
+        """Removes a known message."""
+        key = order_key[:KEY_HASH_BYTES]
+        holders = self._holders[key]
+        del holders[bisect_left(holders, (order_key[KEY_HASH_BYTES:], partition, offset))]
+        if not holders:
+            del self._holders[key]
+
+    def clear(self) -> None:
+        self._holders.clear()
