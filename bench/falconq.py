@@ -78,7 +78,7 @@ class FalconQ(Servers):
     def start(self) -> None:
         ports = free_ports(3 * len(MEMBERS))
         sqs_addresses = [f"127.0.0.1:{port}" for port in ports[2 * len(MEMBERS) :]]
-        has_sqs = (self._tree / "falconq_cluster/server/sqs").exists()
+        has_sqs = any(self._tree.glob("falconq_cluster/**/sqs/endpoint.py"))
         self._ports = ports[: len(self._members)]
         peers = ",".join(f"n{each}=127.0.0.1:{ports[len(MEMBERS) + each]}" for each in self._members)
         for member in self._members:

@@ -15,15 +15,17 @@ from typing import Any
 
 import uvloop
 
-import falconq_cluster.server.sqs.endpoint  # noqa: F401 (a node would import it later)
 from bench.cost.loads import Connection, Ports, RefusedError
 from bench.cost.paths import PATHS
 from bench.cost.world import HOST, clock, give_turns
+from bench.layout import product_module
 from bench.servers import MEMBERS
-from falconq_cluster.server.config.settings import load_settings
-from falconq_cluster.server.node.open_files import raise_limit
-from falconq_cluster.server.process import _Process
-from falconq_cluster.server.telemetry import configure_logging
+
+Process = product_module("server.process")._Process  # noqa: SLF001
+load_settings = product_module("server.config.settings").load_settings
+raise_limit = product_module("server.node.open_files").raise_limit
+configure_logging = product_module("server.telemetry").configure_logging
+product_module("server.sqs.endpoint")  # A node would import it later.
 
 HTTP_PORT, SQS_PORT, RAFT_PORT = 8000, 8100, 8200
 # All times are virtual.
@@ -116,7 +118,7 @@ async def start_cluster(directory: Path) -> Ports:
         (data_dir := directory / f"n{member}").mkdir()
         addresses = {"http_address": f"{HOST}:{HTTP_PORT + member}", "sqs_address": f"{HOST}:{SQS_PORT + member}"}
         settings = load_settings({"node_id": f"n{member}", "data_dir": data_dir, "peers": peers, **addresses})
-        nodes.append(asyncio.create_task(_Process(settings, raise_limit()).run()))
+        nodes.append(asyncio.create_task(Process(settings, raise_limit()).run()))
     while True:
         await asyncio.sleep(0.2)
         for node in filter(asyncio.Task.done, nodes):

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TextIO
 
-from falconq_cluster.cli import entry
+from bench.layout import product_module
 
 TICK_S, SAMPLE_S = 0.001, 0.004
 RECORDED_MS_MIN = 3
@@ -81,27 +81,27 @@ def _names(frame: FrameType | None) -> list[str]:
     """Returns the node's functions on the stack, from the innermost to the loop."""
     names = []
     while frame is not None:
-        module = frame.f_code.co_filename.partition(PACKAGE)[2].removesuffix(".py")
-        if module and module not in ("app", "entry", "cli/commands/serve"):
+        module = frame.f_code.co_filename.partition(PACKAGE)[2].removeprefix("server/").removesuffix(".py")
+        if module and module not in ("process", "app", "cli/entry", "entry", "cli/commands/serve"):
             names.append(f"{module}:{frame.f_code.co_name}")
         frame = frame.f_back
     return names
 
 
 def main() -> None:
+    entry = product_module("cli.entry")
     entry.import_node()
-    from falconq_cluster.server.node.node import Node  # noqa: PLC0415 (the node imports its libraries in its own way)
-
-    start = Node.start
+    node_class = product_module("server.node.node").Node  # Only now: a node imports its libraries in its own way.
+    start = node_class.start
     with Path(sys.argv[1]).open("a") as output:
         sys.argv[1:] = sys.argv[sys.argv.index("serve") :]
 
-        def start_with_meter(node: Node) -> None:
+        def start_with_meter(node: object) -> None:
             """Loading the state comes before this, and keeps nobody waiting: the node is not a member yet."""
             Meter(output).start()
             start(node)
 
-        Node.start = start_with_meter  # type: ignore[method-assign,assignment]
+        node_class.start = start_with_meter
         entry.main()
 
 

@@ -68,15 +68,17 @@ def record() -> Iterator[History]:
 
 
 def main() -> None:
-    if "--here" in sys.argv:
-        with lzma.open(ARCHIVE, "xb") as file:
+    if sys.argv[1:2] == ["--into"]:
+        with lzma.open(sys.argv[2], "xb") as file:
             file.write(msgspec.msgpack.encode(list(record())))
         return
     from tests.history import RELEASE_0_8_0, export  # noqa: PLC0415 (that release has no such name)
 
     with TemporaryDirectory() as directory:
         tree = export(RELEASE_0_8_0, Path(directory), "falconq_cluster", "tests")
-        subprocess.run([sys.executable, "-P", __file__, "--here"], env={"PYTHONPATH": str(tree)}, check=True)
+        copy = tree / "record.py"  # That release has no folder `server/`.
+        copy.write_text(Path(__file__).read_text().replace(".server.", "."))
+        subprocess.run([sys.executable, copy, "--into", ARCHIVE], env={}, check=True)
 
 
 if __name__ == "__main__":

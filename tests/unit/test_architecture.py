@@ -21,100 +21,86 @@ PACKAGE = "falconq_cluster"
 LAYERS = (
     # From the lowest to the highest; a module imports from its own layer or from those before it. Anything new has to
     # be placed here.
-    "errors",
-    "exit_codes",
-    "min_release",
-    "text",
-    "times",
-    "environment",
-    "installation",
-    "node_requirements",
-    "units",
-    "only_consumer",
-    "sockets",
-    "local_node",
+    "common",
     "client",
-    "clock",
-    "stalls",
-    "tls",
-    "telemetry",
-    "defaults",
-    "config",
     "supervisor",
     "outbox",
     "tasks",
     "celery",
-    "storage",
-    "machine/times",
-    "machine/stored_settings",
-    "machine/room/rule",
-    "machine/limits",
-    "machine/versions",
-    "machine/later_settings",
-    "machine/commands",
-    "machine/events",
-    "machine/format",
-    "machine/state",
-    "machine/transaction",
-    "machine/rolling_hash",
-    "machine/delivery",
-    "machine/operations",
-    "machine/machine",
-    "machine/legacy",
-    "machine/views",
-    "raft",
-    "broker",
-    "shards",
-    "auth",
-    "gateway",
-    "sqs",
-    "declarations",
-    "node",
-    "dev",
     "testing",
-    "assembly",
-    "app",
+    "server/clock",
+    "server/stalls",
+    "server/tls",
+    "server/telemetry",
+    "server/defaults",
+    "server/config",
+    "server/storage",
+    "server/machine/times",
+    "server/machine/stored_settings",
+    "server/machine/room/rule",
+    "server/machine/limits",
+    "server/machine/versions",
+    "server/machine/later_settings",
+    "server/machine/commands",
+    "server/machine/events",
+    "server/machine/format",
+    "server/machine/state",
+    "server/machine/transaction",
+    "server/machine/rolling_hash",
+    "server/machine/delivery",
+    "server/machine/operations",
+    "server/machine/machine",
+    "server/machine/legacy",
+    "server/machine/views",
+    "server/raft",
+    "server/broker",
+    "server/shards",
+    "server/auth",
+    "server/gateway",
+    "server/sqs",
+    "server/topic_defaults",
+    "server/node",
+    "server/assembly",
+    "server/process",
+    "declarations",
     "cli",
-    "entry",
     "__main__",
 )
-PEERS = {"machine/room": "machine/operations"}
+PEERS = {"server/machine/room": "server/machine/operations"}
 """Packages that share another one's layer. Operations ask for room, and the answer depends on retention."""
 IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "outbox", "testing")
 """These packages run in a user's program."""
-IN_NODES = ("storage", "machine", "raft", "broker", "shards", "auth", "gateway", "sqs", "node", "assembly", "app")
-"""These run in a node. All other parts are either commands, or helpers that both sides use."""
 LOADED_ON_USE = {("client/declaring", "declarations/applying")}
 """`Client.apply` validates with a node's own code, which it loads on use."""
 ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
-    "aiohttp": ("gateway",),
+    "aiohttp": ("server/gateway",),
     "httptools": ("client/connections/wire",),
-    "plyvel": ("storage/library",),
-    "plyvel_next": ("storage/library",),
-    "pysyncobj": ("raft",),
-    "prometheus_client": ("telemetry", "app"),
+    "plyvel": ("server/storage/library",),
+    "plyvel_next": ("server/storage/library",),
+    "pysyncobj": ("server/raft",),
+    "prometheus_client": ("server/telemetry", "server/process"),
     "pytest": ("testing",),
     "typer": ("cli",),
-    "rich": ("cli", "dev"),
-    "pydantic": ("config", "cli/commands/serve", "client/typed/decoders"),
-    "pydantic_settings": ("config",),
-    "uvloop": ("app", "cli/bench/load"),
+    "rich": ("cli",),
+    "pydantic": ("server/config", "cli/commands/serve", "client/typed/decoders"),
+    "pydantic_settings": ("server/config",),
+    "uvloop": ("server/process", "cli/bench/load"),
     "yaml": ("declarations/yaml_documents",),
     "psycopg": ("outbox/address", "outbox/table"),
     "sqlalchemy": ("client/outbox_rows", "client/outbox_statement", "client/queue"),
     "watchfiles": ("supervisor/supervisor",),
-    "cronsim": ("broker/schedules/cron",),
-    "cryptography": ("cli/certificate_authority", "tls"),
-    "google_crc32c": ("storage/checksums",),
-    "opentelemetry": ("gateway/telemetry/tracing", "client/tracing"),
+    "cronsim": ("server/broker/schedules/cron",),
+    "cryptography": ("cli/certificate_authority", "server/tls"),
+    "google_crc32c": ("server/storage/checksums",),
+    "opentelemetry": ("server/gateway/telemetry/tracing", "client/tracing"),
     "dramatiq": ("tasks/dramatiq",),
     "taskiq": ("tasks/taskiq",),
     "django": ("tasks/django",),
     "django_tasks": ("tasks/django/api",),
     "kombu": ("celery",),
     "celery": ("celery",),
-    "jwt": ("auth/jwks", "auth/jwt"),
+    "jwt": ("server/auth/jwks", "server/auth/jwt"),
 }
 MACHINE_MAY_IMPORT = frozenset(
     [
@@ -138,24 +124,24 @@ MACHINE_MAY_IMPORT = frozenset(
         "zlib",
     ]
 ) | {"msgspec", PACKAGE}
-MACHINE_MAY_IMPORT_OF_OURS = frozenset(("defaults", "errors", "__version__", "storage.store"))
+MACHINE_MAY_IMPORT_OF_OURS = frozenset(("server.defaults", "common.errors", "__version__", "server.storage.store"))
 """Any other module outside `machine/` could hand it a clock, a setting or a file, which differ between nodes."""
 NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec", "__import__"))
-CALLBACK_LAYERS = ("machine", "storage", "broker", "raft")
+CALLBACK_LAYERS = ("server/machine", "server/storage", "server/broker", "server/raft")
 MAY_AWAIT = (
-    "broker/broker",
-    "broker/async_engine",
-    "broker/consumers",
-    "broker/jobs/tallies",
-    "broker/quotas/publishes_in_progress",
-    "broker/pacing",
-    "broker/reads/shared_reads",
-    "raft/transport",
-    "raft/disk_worker",
+    "server/broker/broker",
+    "server/broker/async_engine",
+    "server/broker/consumers",
+    "server/broker/jobs/tallies",
+    "server/broker/quotas/publishes_in_progress",
+    "server/broker/pacing",
+    "server/broker/reads/shared_reads",
+    "server/raft/transport",
+    "server/raft/disk_worker",
 )
 """Below the gateway, only what faces the event loop knows asyncio: the simulation runs all the rest."""
 CLOCK_READERS = (
-    "clock",
+    "server/clock",
     "client",
     "tasks",
     "celery",
@@ -168,11 +154,11 @@ CLOCK_READERS = (
     "outbox/passing",
     "outbox/relay",
     "cli/bench/load",
-    "dev",
+    "cli/dev",
     "testing",
-    "raft/disk_worker",
-    "node/probe",
-    "storage/lock",
+    "server/raft/disk_worker",
+    "server/node/probe",
+    "server/storage/lock",
 )
 """`node/probe`, `storage/lock`, `supervisor`, `dev` and `testing` wait for other processes, `raft/disk_worker` times a
 job on another thread, `client`, `celery`, `outbox` and `cli` run in programs of others; all else asks the Clock."""
@@ -181,7 +167,7 @@ METRIC_NAME = re.compile(r"(falconq|process)(_[a-z]+){2,}")
 
 
 def part_of(path: Path) -> str:
-    """`broker/service` for falconq_cluster/server/broker/service.py."""
+    """`server/broker/engine` for falconq_cluster/server/broker/engine.py."""
     return path.relative_to(ROOT / PACKAGE).with_suffix("").as_posix()
 
 
@@ -212,8 +198,10 @@ def _imports_of(path: Path) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}: imports are absolute"
-            yield node.module
-            yield from (f"{node.module}.{alias.name}" for alias in node.names if node.module == PACKAGE)
+            if node.module in (PACKAGE, f"{PACKAGE}.common", f"{PACKAGE}.server"):
+                yield from (f"{node.module}.{alias.name}" for alias in node.names)
+            else:
+                yield node.module
 
 
 def imported_modules(path: Path) -> Iterator[str]:
@@ -258,13 +246,21 @@ def test_imports_go_down_only(path: Path) -> None:
             )
 
 
+def test_the_top_of_the_package_has_only_the_two_products_and_what_they_share() -> None:
+    tops = {part_of(path).partition("/")[0] for path in MODULES}
+    assert tops == {*IN_APPLICATIONS, "server", "common", "declarations", "cli", "__main__"}
+
+
 @by_part
-def test_a_node_and_an_application_do_not_import_each_other(path: Path) -> None:
-    side = part_of(path).partition("/")[0]
-    others = IN_NODES if side in IN_APPLICATIONS else IN_APPLICATIONS if side in IN_NODES else ()
+def test_a_node_and_an_application_share_only_common_which_imports_neither(path: Path) -> None:
+    top = part_of(path).partition("/")[0]
+    if top in ("declarations", "cli", "__main__"):
+        return
+    own = IN_APPLICATIONS if top in IN_APPLICATIONS else (top,)
     for name in imports_of(path):
         library, _, module = name.partition(".")
-        assert library != PACKAGE or module.partition(".")[0] not in others, f"{part_of(path)} imports {name}"
+        if library == PACKAGE and (part_of(path), module.replace(".", "/")) not in LOADED_ON_USE:
+            assert module.partition(".")[0] in (*own, "common", "__version__"), f"{part_of(path)} imports {name}"
 
 
 @pytest.mark.slow
@@ -290,12 +286,12 @@ def test_each_library_has_its_place(path: Path) -> None:
 def test_the_machine_is_pure(path: Path) -> None:
     """The same rules hold for the modules that the machine imports, so nothing reaches it through them."""
     part = part_of(path)
-    if not part.startswith("machine/") and part.replace("/", ".") not in MACHINE_MAY_IMPORT_OF_OURS:
+    if not part.startswith("server/machine/") and part.replace("/", ".") not in MACHINE_MAY_IMPORT_OF_OURS:
         return
     for name in imports_of(path):
         library, _, module = name.partition(".")
         assert library in MACHINE_MAY_IMPORT, f"{path.name} imports {name}"
-        if library == PACKAGE and module and module.partition(".")[0] != "machine":
+        if library == PACKAGE and module and not module.startswith("server.machine"):
             assert module in MACHINE_MAY_IMPORT_OF_OURS, f"{path.name} imports {name}"
     for node in ast.walk(tree_of(path)):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
@@ -306,7 +302,7 @@ def test_the_machine_is_pure(path: Path) -> None:
 @by_part
 def test_below_the_gateway_only_what_faces_the_loop_knows_asyncio(path: Path) -> None:
     part = part_of(path)
-    if part.split("/", 1)[0] not in CALLBACK_LAYERS or is_within(part, MAY_AWAIT):
+    if not is_within(part, CALLBACK_LAYERS) or is_within(part, MAY_AWAIT):
         return
     assert "asyncio" not in {name.split(".")[0] for name in imports_of(path)}, path
 
@@ -347,7 +343,7 @@ def test_operations_loop_over_no_table_whose_order_a_restart_changes() -> None:
     unordered = {"in_flight"} | {
         node.target.id
         for path in MODULES
-        if part_of(path).startswith("machine/state/")
+        if part_of(path).startswith("server/machine/state/")
         for owner in tree_of(path).body
         if isinstance(owner, ast.ClassDef)
         for node in owner.body
@@ -356,7 +352,7 @@ def test_operations_loop_over_no_table_whose_order_a_restart_changes() -> None:
     }
     loop = re.compile(rf"(state|topic|consumer|directory|queues)\.({'|'.join(unordered)})(\.(keys|values|items)\(\))?")
     for path in MODULES:
-        if part_of(path).startswith(("machine/operations/", "machine/delivery/")):
+        if part_of(path).startswith(("server/machine/operations/", "server/machine/delivery/")):
             nodes = list(ast.walk(tree_of(path)))
             calls = [node for node in nodes if isinstance(node, ast.Call)]
             in_sorted = {inner for call in calls if ast.unparse(call.func) == "sorted" for inner in ast.walk(call)}

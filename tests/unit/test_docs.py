@@ -187,7 +187,7 @@ def test_paths_of_code_in_documents_exist() -> None:
             if not path.endswith(".py") and not (path.endswith("/") and document.name in OF_THE_CODE):
                 continue
             found += 1
-            places = (ROOT / path, ROOT / "falconq_cluster" / path)
+            places = (ROOT / path, ROOT / "falconq_cluster" / path, ROOT / "falconq_cluster/server" / path)
             assert any(place.exists() for place in places), f"{document.name} names {path}, which is not there"
     assert found > 10
 

@@ -111,7 +111,7 @@ function fieldsOf(thrown: object): string {
   return `an object with the fields [${Object.keys(fields).join(", ")}]`;
 }
 
-/** Each request names this client's release, and an older node refuses it. `falconq_cluster/common/min_release.py` says how. */
+/** Each request names this client's release, and an older node refuses it. `common/min_release.py` says how. */
 export const MIN_RELEASE = { header: "FalconQ-Min-Release", value: "0.9" };
 
 export function errorOfProblem({ code, detail, status, retryable, details }: Problem): FalconQError {

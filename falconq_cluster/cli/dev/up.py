@@ -78,7 +78,7 @@ def up(
 def _ignored_variables() -> list[str]:
     if not any(name.startswith(PREFIX) for name in os.environ):
         return []
-    from falconq_cluster.server.config.settings import Settings  # noqa: PLC0415 (it would delay the start of the nodes)
+    from falconq_cluster.server.config.settings import Settings  # At the top, it would delay the nodes' start.
 
     names = (PREFIX + setting.upper() for setting in Settings.model_fields)
     return [f"These nodes ignore {name}; to try it, use 'falconq serve'." for name in names if name in os.environ]

@@ -562,7 +562,8 @@ UNREACHED: dict[str, str] = {
     "S10": "the disks' faults (full_disk, failing_sync, bit_flip, torn groups) run against the journal in every sweep",
     "S11": "links are in order: an answer of an earlier term would have to outlive two elections; test_guards.py",
     "S12": "links repeat nothing, so no vote comes twice; tests/unit/server/raft/test_guards.py",
-    "S13": "the simulated handshake knows its peers; tests/unit/server/raft/test_handshake.py, test_transport_non_members.py",
+    "S13": "the simulated handshake knows its peers; tests/unit/server/raft/test_handshake.py, "
+    "test_transport_non_members.py",
     "S14": "the real machine never raises; a unit test has its mark",
     "S15": "as S14; a second apply of an index is refused by the machine and ends the run",
     "S16": "one opaque command; golden bytes in tests/unit/server/machine",
@@ -571,13 +572,13 @@ UNREACHED: dict[str, str] = {
     "L3": "costs frames; a unit test has its mark",
     "L4": "commands stay below the size that it needs; a unit test has its mark",
     "P3": "as S10; a damaged or torn group is what tests/unit/server/raft/test_journal_damage.py is about",
-    "P9": "disabled by S17; the origin's side is held by tests/unit/server/broker/test_proposer.py and test_histories.py",
+    "P9": "disabled by S17; for the origin's side, see tests/unit/server/broker/test_proposer.py and test_histories.py",
     "P10": "a client that was told 504 expects either; tests/cluster/replication/test_network_partitions.py looks",
-    "P12": "costs time, not safety; bounds of each command are held by the tests of its module in tests/unit/server/machine",
+    "P12": "costs time, not safety; each command's bounds have tests in tests/unit/server/machine",
     "P17": "disabled by S18",
-    "P18-hashes": "replicas of one deterministic machine never differ; tests/unit/server/raft/test_divergence.py makes them",
+    "P18-hashes": "deterministic replicas never differ; tests/unit/server/raft/test_divergence.py makes them",
     "P19": "costs entries, not safety; tests/unit/server/broker/test_pulls.py counts them",
-    "P8": "a node that pulls gets no entries, so there is no tail but under S22; tests/unit/server/raft/test_installing.py",
+    "P8": "a node that pulls gets no entries, so only S22 leaves a tail; tests/unit/server/raft/test_installing.py",
 }
 """For each other guard, why no seed or story can show its absence, and which test does."""
 

@@ -21,15 +21,13 @@ from falconq_cluster.client.producers.accumulator import COUNT_MAX, Collected, R
 from falconq_cluster.client.reading import reader
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 
-SERVER = ("broker", "machine", "raft", "gateway", "node", "storage", "config", "telemetry", "cli", "app")
-
 
 def test_importing_the_client_pulls_in_no_module_of_the_server() -> None:
     program = "import sys, falconq_cluster.client; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     loaded = set(done.stdout.split())
     assert "falconq_cluster.client.async_client" in loaded
-    assert not [name for name in SERVER if f"falconq_cluster.{name}" in loaded]
+    assert not loaded & {"falconq_cluster.server", "falconq_cluster.cli", "falconq_cluster.outbox"}
     assert not loaded & {"plyvel", "pysyncobj", "prometheus_client", "pydantic", "typer", "uvloop"}
 
 

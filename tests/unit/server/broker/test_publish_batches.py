@@ -244,7 +244,8 @@ async def test_a_token_adds_no_keys_beyond_its_quota_and_may_retry_its_own() -> 
 
 @pytest.mark.slow
 def test_these_tests_need_no_gateway() -> None:
-    check = "import sys, tests.unit.server.broker.test_publish_batches; assert 'falconq_cluster.server.gateway' not in sys.modules"
+    check = "import sys, tests.unit.server.broker.test_publish_batches; "
+    check += "assert 'falconq_cluster.server.gateway' not in sys.modules"
     subprocess.run([sys.executable, "-c", check], check=True)
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.server.config import platform
-from tests.unit.test_architecture import IN_NODES
 
 
 class Emulated(socket.socket):
@@ -51,8 +50,8 @@ def test_a_file_is_synced_also_without_fdatasync_and_a_failure_is_raised(monkeyp
 
 
 def test_no_other_module_of_a_node_asks_for_the_system_or_uses_a_call_of_linux():
-    package = Path(platform.__file__).parents[1]
-    files = [file for file in package.rglob("*.py") if Path(file.relative_to(package).parts[0]).stem in IN_NODES]
+    own = Path(platform.__file__)
+    files = [file for file in own.parents[1].rglob("*.py") if file != own]
     asks = re.compile(r"sys\.platform|platform\.\w+\(|os\.(fdatasync|posix_|sched_)|select\.\w|socket\.TCP_")
     assert files
     assert [file.name for file in files if asks.search(file.read_text())] == []
