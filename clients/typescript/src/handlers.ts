@@ -23,7 +23,7 @@ import { WAIT_MS, type Worker } from "./worker/worker.js";
 
 /** With more queues than this, the long polls are proportionally longer, so that many idle queues cost little. */
 const QUEUES_AT_FULL_PACE = 50;
-const SLOWDOWN_MAX = 5;
+const SLOWDOWN_MAX = 6;
 
 /** The options of the worker for one queue. */
 export interface HandlerOptions extends WorkerOptions {

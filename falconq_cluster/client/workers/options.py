@@ -18,7 +18,7 @@ LEASE_MS = 30_000
 """The default lease duration of topics. A worker uses it until it has read its consumer's or topic's setting."""
 WAIT_MS = 1_000
 """The long poll is short, because a stopping worker waits for it to end."""
-QUEUES_AT_FULL_PACE, SLOWDOWN_MAX = 50, 5
+QUEUES_AT_FULL_PACE, SLOWDOWN_MAX = 50, 6
 """A process with more queues than this polls proportionally longer and reports less often, up to this factor."""
 STOP_S = 25.0
 """Kubernetes, ECS and Heroku kill a process 30 s after SIGTERM, and its jobs must be released before that."""

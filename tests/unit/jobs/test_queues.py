@@ -160,7 +160,7 @@ def test_a_drain_finds_the_jobs_of_many_queues_with_the_longest_names(client):
     assert handlers.drain(client) == 3
 
 
-@pytest.mark.parametrize(("queue_count", "wait_ms"), [(2, 1000), (100, 2000), (1000, 5000)])
+@pytest.mark.parametrize(("queue_count", "wait_ms"), [(2, 1000), (100, 2000), (1000, 6000)])
 def test_many_queues_share_their_connections_and_poll_longer_unless_they_have_a_wait(client, queue_count, wait_ms):
     handlers = handling(TEXTS, print, wait_ms=70)
     for number in range(1, queue_count):
