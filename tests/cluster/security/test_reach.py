@@ -431,6 +431,22 @@ def test_the_role_manage_cancels_a_flow_only_at_the_admin_address_and_the_log_na
     )
 
 
+@pytest.mark.parametrize("action", ["cancel", "retry"])
+def test_the_log_names_the_job_of_a_flow_that_a_request_names_by_its_unique_key(node, url, admin, action):
+    admin.put_topic("apps", QUEUE)
+    job = admin.publish("apps", 1, unique_key="customer-7").id
+    path = f"topics/apps/messages/-/steps/{action}?uniqueKey=customer-7"
+    assert send(url, token_with(admin, "manage:apps"), "POST", path)[0] == 200
+
+    def logged_ids():
+        lines = [json.loads(line) for line in node.log.read_text().splitlines() if line.endswith("}")]
+        return {each.get("id") for each in lines if each.get("request") == f"{action}Flow"}
+
+    wait_for("the log has the request", lambda: logged_ids() & {job, "-"})
+    assert "-" not in logged_ids()
+    assert "customer-7" not in node.log.read_text()
+
+
 def test_the_role_metrics_reads_the_workload_and_neither_reads_nor_cancels_a_job(node, url, admin):
     admin.put_topic("apps", QUEUE)
     job, token = admin.publish("apps", 1).id, token_with(admin, "metrics")

@@ -33,6 +33,7 @@ async def audited(rig: Rig, ask: Ask) -> tuple[int, dict[str, Any]]:
             {"token_name": "new", "roles": ["publish:a", "metrics"]},
         ),
         (("DELETE", "/v1/tokens/app", None), {"token_name": "app"}),
+        (("DELETE", "/v1/tokens/app?mode=withdraw", None), {"token_name": "app", "mode": "withdraw"}),
         (
             ("POST", "/v1/cluster/members", {"id": "n4", "address": "10.0.0.4:7000", "replaces": "n3"}),
             {"member": "n4", "member_address": "10.0.0.4:7000", "replaces": "n3"},

@@ -6,6 +6,7 @@ from falconq_cluster.common.errors import bad_field
 from falconq_cluster.server.broker.api.message import LookupRequest
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.gateway.declarations import MESSAGE_ID_PATTERN, Text
+from falconq_cluster.server.gateway.http.audit import acts_on
 from falconq_cluster.server.gateway.http.routing import Request
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, read_message_id
 from falconq_cluster.server.machine.commands.append import UNIQUE_KEY_CHARS_MAX
@@ -30,6 +31,7 @@ async def first_job(service: Broker, request: Request, consumer: str | None = No
         job_id = read_message_id(name)
     elif 1 <= len(key) <= UNIQUE_KEY_CHARS_MAX:
         job_id, *_ = await service.unique_jobs(request.topic, key, request.deadline_ms)
+        acts_on(id=str(job_id))
     else:
         raise bad_field("uniqueKey", f"parameter 'uniqueKey' must have 1 to {UNIQUE_KEY_CHARS_MAX} characters")
     return LookupRequest(

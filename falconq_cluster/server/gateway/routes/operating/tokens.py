@@ -351,6 +351,7 @@ class TokenRoutes(Routes):
     async def revoke(self, request: Request) -> Response:
         """Revokes or withdraws one token."""
         is_withdrawal = request.parameters.choice(MODE) == "withdraw"
+        acts_on(mode="withdraw" if is_withdrawal else None)
         name = request.variable("token")
         await refuse_body(request)
         await self._wait_min_index(request)
