@@ -51,6 +51,7 @@ class Feed:
             self._ahead.pace.forget()
             self._untaken_count = 0
         count, was_idle = min(1 + self._ahead.count(time.monotonic()), LEASES_MAX), not self._running
+        count = max(count, self.leases.unanswered_count(self.source))
         try:
             pulled = [each for _, each in self.leases.pull(self._client, [self.source], count=count, wait_s=wait_s)]
         except ProblemError as error:

@@ -44,8 +44,8 @@ APART_S = 60.0
 """After a node has refused the acks in a pull of several topics, acks are sent in separate requests for this long."""
 POLL_S = 0.002
 
-_Pull = tuple[str, dict[str, str]]
-"""A pull's id, and the header that names its worker. A node needs both to find the pull's leases."""
+_Pull = tuple[str, dict[str, str], int]
+"""A pull's id, the header that names its worker, and its count. A node needs these to find all the pull's leases."""
 Unanswered = dict[frozenset[Source], list[_Pull]]
 """The pulls that got no response but may have leased messages. Later pulls are sent as their retries."""
 
@@ -139,6 +139,10 @@ class LeaseKeeper:
             _start_os_thread(run)
         return self._first_of_each_key(pulled)
 
+    def unanswered_count(self, source: Source) -> int:
+        """Returns how many messages the next pull must ask for, to get all that a lost one may have leased."""
+        return max((count for *_, count in self._unanswered.get(frozenset([source]), ())), default=0)
+
     def _first_of_each_key(self, pulled: list[tuple[Source, Message]]) -> list[tuple[Source, Message]]:
         """Releases the later messages of an ordered key, which the cluster holds back until the first is settled."""
         kept = []
@@ -218,7 +222,7 @@ class LeaseKeeper:
         A pull that carries acks does not long-poll, because only its response tells whether they succeeded.
         """
         earlier, is_single = self._take_unanswered(frozenset(sources)), len(sources) == 1
-        (pull_id, header), is_retry = earlier or (new_key(), self._header), earlier is not None
+        (pull_id, header, _), is_retry = earlier or (new_key(), self._header, count), earlier is not None
         may_carry = not is_retry and (is_single or time.monotonic() >= self._carries_from)
         carried = self._take_acks(sources) if may_carry else {}
         failed = {each for _, acks in carried.values() for each in acks}
@@ -239,7 +243,7 @@ class LeaseKeeper:
             if any(each.code == "wrong_shard" for each in batch.failed):
                 self._carries_from = time.monotonic() + APART_S
         except Exception:  # Each library has errors of its own, which don't tell whether the request was sent.
-            self._unanswered.setdefault(frozenset(sources), []).append((pull_id, header))
+            self._unanswered.setdefault(frozenset(sources), []).append((pull_id, header, count))
             raise
         finally:
             for source, (lane, acks) in carried.items():

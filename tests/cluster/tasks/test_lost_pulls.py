@@ -8,6 +8,8 @@ from kombu import Connection
 from falconq_cluster.celery.transport import session_of
 from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.tasks import leases
+from falconq_cluster.tasks.feed import Feed
 from falconq_cluster.tasks.leases import LeaseKeeper
 from tests.clients.workers.link import link
 from tests.cluster.support.single import single_node
@@ -43,3 +45,23 @@ def test_the_next_connection_of_celery_gets_them_on_their_first_try(tmp_path):
         pulled = new.leases.pull(client.within(DEADLINE_SECONDS), sources)
         new.leases.close()
     assert [(each.message, each.delivery_count) for _, each in pulled] == [("m0", 1)]
+
+
+def test_a_new_feed_gets_all_tasks_that_the_lost_pull_had_leased_ahead(tmp_path, monkeypatch):
+    monkeypatch.setattr(leases, "OVERDUE_S", 3_600)
+    source, names = Source("tasks", "taskiq"), ["m0", "m1", "m2"]
+    with single_node(tmp_path) as node, link(node.http_port) as lossy, Client(lossy.url) as client:
+        client.publish_batch("tasks", names)
+        keeper = LeaseKeeper(partial(Client, node.url), 3_600_000)
+        lossy.loses_delivery = True
+        while lossy.refusal is None:
+            with pytest.raises(ProblemError):
+                keeper.pull(client.within(1), [source], count=len(names))
+        feed = Feed(client.within(1), keeper, source, lease_ahead=True)
+        with pytest.raises(ProblemError):
+            feed.pull(0)
+        lossy.refusal = None
+        feed = Feed(client.within(DEADLINE_SECONDS), keeper, source, lease_ahead=True)  # Dramatiq makes a new one.
+        pulled = [feed.pull(0), *iter(feed.take, None)]
+        keeper.close()
+    assert [(each.message, each.delivery_count) for each in pulled] == [(name, 1) for name in names]
