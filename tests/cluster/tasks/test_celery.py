@@ -15,6 +15,8 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from celery import Celery
+from celery.app.task import Context
 from kombu import Connection, Consumer, Exchange, Producer, Queue, pools
 
 import falconq_cluster.celery  # noqa: F401 (registers falconq://)
@@ -229,6 +231,28 @@ def test_a_publisher_outlives_the_deletion_of_its_topic(broker: str, node: Node)
         client.delete_topic("deleted")
         put(connection, queue_of("deleted"), "urgent", priority=9)
         assert bodies(connection, queue_of("deleted")) == ["urgent"]
+
+
+async def test_unread_replies_and_events_expire_in_topics_that_keep_everything(
+    broker: str, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("falconq_cluster.celery.channel.UNREAD_MS", 1)
+    app = Celery(broker=f"{broker[:-1]}unread", backend="rpc://", set_as_current=False)
+    with app, app.connection() as connection, Client(node.url) as client:
+        client.put_topic("unread.celeryev.exchange", {})  # A publish creates a deleted topic like this.
+        put(connection, Queue("plain", routing_key="plain"), "kept", correlation_id="order", delivery_mode=1)
+        with app.events.default_dispatcher() as dispatcher:
+            dispatcher.send("worker-heartbeat")
+        app.backend.mark_as_done("task", 1, request=Context(reply_to=app.thread_oid, correlation_id="task"))
+        topics = ["unread.celeryev.exchange", f"unread.{app.thread_oid}"]
+
+        async def have_expired() -> bool:
+            return not any(client.topic(each).stored_count for each in topics)
+
+        assert not await have_expired()
+        await until("the event and the reply are removed", have_expired)
+        assert bodies(connection, Queue("plain", routing_key="plain")) == ["kept"]
+        pools.reset()
 
 
 def test_a_requeued_message_is_redelivered_at_once_and_delayed_the_second_time(broker: str, node: Node) -> None:
