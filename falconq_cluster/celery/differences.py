@@ -39,6 +39,11 @@ def chord_expires(backend: Any) -> float | None:
     return found
 
 
+def acks_on_failure(task: Any) -> bool:
+    """Returns whether a worker acknowledges the task after it has raised. Before 5.7, timeouts share that option."""
+    return bool(task.acks_on_failure if celery.VERSION >= (5, 7) else task.acks_on_failure_or_timeout)
+
+
 def send_body(app: Any, body: Any, results: list[Any]) -> None:
     """Sends a chord's body as Celery does, which from 5.7 on pauses between the retries of that publish."""
     if (retrying := getattr(app.amqp, "_retry_publish", None)) is None:

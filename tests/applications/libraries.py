@@ -133,4 +133,4 @@ def test_celery_batches_runs_each_task_once_after_an_outage(tmp_path):
     run(tool("uv"), "pip", "install", "--quiet", "--python", sys.executable, "--target", tmp_path, *pins)
     tests = ("-k", "batches", "tests/cluster/tasks/test_celery_room.py")
     shown = run(sys.executable, "-m", "pytest", "-q", *tests, timeout=INSTALL_SECONDS, PYTHONPATH=str(tmp_path))
-    assert "2 passed" in shown
+    assert "3 passed" in shown

@@ -47,6 +47,7 @@ def _flush(pool: Any, task: Any, flush: Callable[..., Any], requests: Sequence[A
             _keep(held)
             accept_callback(*details)
 
+        options.setdefault("error_callback", partial(_fail, held))
         return pool.apply_async(*args, accept_callback=on_accepted, **options)
 
     vars(task)["_pool"] = SimpleNamespace(apply_async=apply)
@@ -54,6 +55,13 @@ def _flush(pool: Any, task: Any, flush: Callable[..., Any], requests: Sequence[A
         return flush(held)
     finally:
         vars(task)["_pool"] = pool
+
+
+def _fail(requests: Sequence[Any], exc_info: Any) -> None:
+    """Settles a batch whose process was killed. The library settles only a batch that returns."""
+    for each in requests:
+        if each.task.acks_late:
+            each.on_failure(exc_info)
 
 
 def _keep(requests: Sequence[Any]) -> None:

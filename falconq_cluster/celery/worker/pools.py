@@ -19,6 +19,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
+from billiard.einfo import ExceptionInfo
+from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import WorkerTerminate
 from celery.utils.log import current_process_index
@@ -113,9 +115,29 @@ def adapt_pool(pool: Any) -> None:
         source = source_of_lease(request.message.delivery_tag)
         shared = [] if source is None else request.message.channel.shared_sources()
         run = partial(run_task, request.id, source, shared, clocks.path_for(options), limit_s, target)
+        if request.task.acks_late and not isinstance(pool, PreforkPool):
+            run = partial(_run_and_report_error, options["error_callback"], run)
+            options["callback"] = partial(_report_end, options["callback"], options["error_callback"])
         return apply_async(run, args, kwargs, **options)
 
     pool.apply_async = apply
+
+
+def _run_and_report_error(on_failure: Callable[[Any], None], run: Callable[..., Any], *args: Any) -> Any:
+    """Reports an error outside the task's function, such as that of a result backend which can't store the failure.
+
+    Only the prefork pool does so itself. In the others, the task would keep its lease and its place for ever.
+    """
+    try:
+        return run(*args)
+    except Exception:
+        on_failure(ExceptionInfo())
+        raise
+
+
+def _report_end(on_success: Callable[[Any], None], on_failure: Callable[[Any], None], result: Any) -> None:
+    """Reports a task that has called `sys.exit` or was cancelled as lost. Celery would fail to read that result."""
+    (on_failure if isinstance(result, ExceptionInfo) else on_success)(result)
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
 from falconq_cluster.celery.channel import TopicChannel, note_failure
+from falconq_cluster.celery.differences import acks_on_failure
 from falconq_cluster.celery.outages import keep_through_outages
 from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle, write
 
@@ -53,6 +54,12 @@ class RequestMixin(Request):
         with handling(self.message):
             if isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt):
                 _take_over_chord(self)
+            elif isinstance(error, MemoryError) and self.task.acks_late:
+                # Celery raises this error again without settling the task, which would then end each worker in turn.
+                if kwargs.get("return_ok") and acks_on_failure(self.task):
+                    self.acknowledge()
+                else:
+                    self.reject(requeue=False)
             super().on_failure(exc_info, *args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 (Celery)

@@ -93,6 +93,23 @@ async def test_a_stopping_worker_releases_its_prefetched_tasks_while_its_last_ta
     assert [message.delivery_count for message in left] == [1, 1, 1]
 
 
+@pytest.mark.parametrize("pool", ["threads", "gevent", "eventlet"])
+async def test_a_task_whose_error_escapes_celery_frees_its_place_in_the_worker(application, pool):
+    for task in ("lacks_memory", "loses_backend", "exits_once", "note"):
+        application.send(task, task)
+    with application.worker(f"-P {pool} -c 1 --prefetch-multiplier 1 --without-mingle"):
+        await application.until("all are settled", lambda: not application.client.topic(application.topic).stored_count)
+    assert sorted(application.ran()) == ["exits_once", "exits_once", "lacks_memory", "loses_backend", "note"]
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+async def test_a_task_that_fails_with_a_memory_error_does_not_end_the_next_worker_too(application, pool):
+    application.send("lacks_memory", "large")
+    with application.worker(f"-P {pool} -c 1 --without-mingle", LEASE_S="600"):
+        await application.until("it is settled", lambda: not application.client.topic(application.topic).stored_count)
+    assert application.ran() == ["large"]
+
+
 async def test_a_revoked_task_does_not_run_after_a_rolling_restart(application):
     control = application.app.control
     revoked = application.send("note", "revoked", countdown=3600)

@@ -462,6 +462,15 @@ def test_running_waiting_and_incomplete_batches_run_once_after_an_outage(applica
     assert application.noted("ran") == task_ids
 
 
+@pytest.mark.skipif(not find_spec("celery_batches"), reason="`make applications` installs the library and runs this.")
+def test_batches_run_again_if_their_process_is_killed(application):
+    task_ids = [application.task("killed_once", f"task{number}").delay().id for number in range(2)]
+    application.go()
+    with application.worker("-c 1 --prefetch-multiplier 9 -I tests.cluster.support.task_apps.batches_app"):
+        application.settle()
+    assert application.noted("ran") == task_ids
+
+
 @pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
 def test_a_send_from_a_thread_or_greenlet_of_a_task_waits_too(application, pool):
     application.task("spawns").delay(pool)

@@ -2,9 +2,11 @@
 
 import os
 import signal
+import sys
 from ctypes import CDLL
 
 from celery import Celery
+from celery.backends.base import DisabledBackend
 from celery.exceptions import Reject
 
 from tests.cluster.support.task_apps.work import record, wait_for_file, work
@@ -82,3 +84,26 @@ def block(name):
     """Waits as a C extension does, without yielding to other greenlets."""
     record(name)
     wait_for_file(name, lambda seconds: CDLL(None).usleep(int(seconds * 1e6)))
+
+
+@app.task(name="lacks_memory")
+def lacks_memory(name):
+    record(name)
+    raise MemoryError
+
+
+@app.task(name="exits_once", bind=True)
+def exits_once(self, name):
+    record(name)
+    if not self.request.delivery_info["redelivered"]:
+        sys.exit(1)
+
+
+class UnreachableBackend(DisabledBackend):
+    def store_result(self, *_args, **_kwargs):
+        raise ConnectionError("the database is away")
+
+
+@app.task(name="loses_backend", backend=UnreachableBackend(app))
+def loses_backend(name):
+    record(name)
