@@ -8,11 +8,12 @@
  * 2. The output's fields with the input's values, for a schema that converts a field, such as euros to cents.
  * 3. The fields of the input that the schema reads, for a schema that gives the whole another shape.
  *
- * If none arrives equal, the value is refused.
+ * If none arrives equal, the value is refused. So is one of which a union has stripped a field that it declares.
  */
 
 import { fromJson, toJson } from "./json.js";
 import { type Checking, Misfit, outputOf, placeOf, readStored, type StandardSchema } from "./schema.js";
+import { checkUnions } from "./unions.js";
 import {
   copyOf,
   type Difference,
@@ -48,6 +49,7 @@ export function* roundTrip(given: unknown, schema: StandardSchema | undefined): 
   // The caller may change its object while an asynchronous schema runs, and a schema may change its input.
   const input = copyOf(given);
   const output = yield* outputOf(schema, copyOf(given));
+  yield* checkUnions(schema, input, output);
   try {
     if (isTransparent(output)) return yield* compared(output, output);
   } catch {

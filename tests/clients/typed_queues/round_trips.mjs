@@ -56,6 +56,28 @@ const cases = {
     }
   },
 
+  async a_union_does_not_strip_a_field_that_another_of_its_members_keeps() {
+    for (const library of ["zod", "zod/v3", "zod/mini"]) {
+      const { z } = await import(library);
+      const [Refund, Partial] = [z.object({ id: z.number() }), z.object({ id: z.number(), amount: z.number() })];
+      const places = [
+        [(schema) => schema, (value) => value, "amount"],
+        [(schema) => z.object({ all: z.optional(z.array(schema)) }), (value) => ({ all: [value] }), "all.0.amount"],
+        [(schema) => z.record(z.string(), z.lazy(() => schema)), (value) => ({ a: value }), "a.amount"],
+        [(schema) => z.union([z.string(), z.tuple([schema])]), (value) => [value], "0.amount"],
+      ];
+      for (const [around, at, field] of places) {
+        const wrong = queueOf(around(z.union([Refund, Partial])));
+        await assert.rejects(wrong.publish(client, at({ id: 1, amount: 5 })), new RegExp(`^TypeError: .*: ${field} would be lost`));
+        assert.deepEqual((await delivered(wrong, at({ id: 1, undeclared: 2 }))).message, at({ id: 1 }));
+        const right = queueOf(around(z.union([Partial, Refund])));
+        assert.deepEqual((await delivered(right, at({ id: 1, amount: 5, undeclared: 2 }))).message, at({ id: 1, amount: 5 }));
+      }
+    }
+    const tagged = z.union([z.object({ kind: z.literal("all") }), z.object({ kind: z.literal("part"), amount: z.number() })]);
+    assert.deepEqual((await delivered(queueOf(tagged), { kind: "all", amount: 5 })).message, { kind: "all" });
+  },
+
   async steps_and_final_jobs_make_the_same_round_trip() {
     const Step = z.object({ id: z.bigint(), price: Cents });
     const [first, steps, final] = [queueOf({ keepOutcomeMs: "1h" }), queueOf(Step), queueOf(Step)];
