@@ -271,6 +271,7 @@ def full_queue():
     assert client.topic(topic).stored_count == 2
     settings = client.topic(topic).settings
     assert (settings["workQueue"], settings["retention"].get("ms")) == (True, None)
+    assert settings["defaultPriority"] == "0"
 
 
 def commits():

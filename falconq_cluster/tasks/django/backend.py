@@ -125,9 +125,8 @@ class Backend(BaseTaskBackend):
             **QUEUE_SETTINGS,
             "levels": list(LEVELS),
             "maxDeliveries": max(DELIVERIES_MAX, self.config.max_attempts),
+            "defaultPriority": "0",  # An outbox row names no level while the levels are unknown, and must not starve.
         }
-        if self.config.outbox_database:  # A row names no level while the levels are unknown, and must not starve.
-            settings["defaultPriority"] = "0"
         return ensure_queue(client or self.client, self.source(queue_name), settings)
 
     def validate_task(self, task: Any) -> None:
