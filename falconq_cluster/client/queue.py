@@ -490,7 +490,6 @@ class Queue(Generic[Body, Result]):
     ) -> Schedule | Coroutine[Any, Any, Schedule]:
         """Works like `Client.put_schedule`, with the queue's partition key and default options, except for its delay.
 
-        A run's outcome is kept only if the call, the queue or the topic names a time.
         Raises: ValueError if the queue derives a unique key from the message, because a schedule can't have one.
         """
 
@@ -500,7 +499,7 @@ class Queue(Generic[Body, Result]):
             new = self._new(message, given)
             if new.unique_key is not None:
                 raise ValueError(f"queue {self.name} gives this message a unique key, which a schedule can't have")
-            template = replace(new, delay_ms=None, keep_outcome=None, keep_outcome_ms=new.keep_outcome_ms or None)
+            template = replace(new, delay_ms=None, keep_outcome_ms=new.keep_outcome_ms or None)
             return of_schedules.put_schedule(self.name, name, template, **timing)
 
         return send(client, call)

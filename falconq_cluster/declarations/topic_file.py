@@ -211,6 +211,8 @@ def _schedule(topic: str, name: str, typed: object, set_name: str | None) -> Wan
         check_name(name)
         if "workQueue" in settings:
             raise ValueError("'workQueue' is a setting of the topic; move it there")
+        if "keepOutcome" in settings:
+            raise ValueError("a file names the time; replace 'keepOutcome' with 'keepOutcomeMs'")
         if set_name is not None:
             settings["headers"] = as_mapping(settings.get("headers"), "'headers'") | {SET_HEADER: set_name}
         settings |= converted({field: value for field, value in settings.items() if field in _CONVERTED_OF_SCHEDULES})

@@ -1550,6 +1550,8 @@ export interface components {
             ttlMs?: number | string | null;
             /** @description How long the outcome of each run is kept after its end, in ms; the default is not at all. */
             keepOutcomeMs?: number | string | null;
+            /** @description `true` sets `keepOutcomeMs` to a day unless the schedule or the topic has one; default `false`. */
+            keepOutcome?: boolean | null;
             /** @description `true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`. */
             workQueue?: boolean | null;
         };

@@ -214,17 +214,16 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
 
   /**
    * Works like `Client.putSchedule`, with the queue's partition key and default options, except for its delay.
-   * A run's outcome is kept only if the call, the queue or the topic names a time. It throws a `TypeError` if the
-   * queue derives a unique key from the message, because a schedule can't have one.
+   * It throws a `TypeError` if the queue derives a unique key from the message, because a schedule can't have one.
    */
   async putSchedule(
     client: Client,
     name: string,
     message: MessageInput,
-    options: WithUnits<Omit<ScheduleOptions, "workQueue">>,
+    options: WithUnits<Omit<ScheduleOptions, "workQueue" | "keepOutcome">>,
   ): Promise<Schedule> {
     const checked = await awaiting(this.#checked(message, options as QueueMessageOptions));
-    const { message: copy, uniqueKey, delayMs: _, keepOutcomeMs, ...fields } = checked;
+    const { message: copy, uniqueKey, delayMs: _, keepOutcomeMs, ...fields } = this.#keepingResult(checked);
     if (uniqueKey !== undefined) {
       throw new TypeError(`queue ${this.name} gives this message a unique key, which a schedule can't have`);
     }

@@ -329,6 +329,15 @@ const cases = {
     assert.equal(await handlers.drain(client), 1);
   },
 
+  async a_scheduled_job_keeps_its_result() {
+    const queue = new Queue("apps", Build, Build);
+    await queue.putSchedule(client, "nightly", { number: 17 }, { cron: "@daily" });
+    const { lastRun } = await queue.runSchedule(client, "nightly");
+    handlers.on(queue, (job) => job.message);
+    await handlers.drain(client);
+    assert.equal((await queue.wait(client, lastRun.id)).result.number, 17);
+  },
+
   async many_workers_share_one_listener() {
     for (let at = 0; at < 12; at++) handlers.on(new Queue(`apps${at}`), () => {});
     const running = handlers.run(client, { signals: ["SIGTERM"] });

@@ -102,6 +102,19 @@ async def test_a_schedule_creates_a_work_queue_and_has_the_queue_s_options(clien
     assert queue.wait(client, run.id).result == UUID(int=7)
 
 
+@pytest.mark.parametrize(
+    ("of_topic", "kept_ms"), [({}, 86_400_000), ({"keepOutcomeMs": "1h"}, 3_600_000)], ids=["day", "topic's time"]
+)
+async def test_a_scheduled_job_keeps_its_result_like_a_published_one(client, url, of_topic, kept_ms):
+    client.put_topic("exports", of_topic)
+    queue = Queue("exports", Export, UUID)
+    queue.put_schedule(client, "nightly", Export(7), cron="@daily")
+    run = queue.run_schedule(client, "nightly").last_run
+    assert await drain(url, lambda job: UUID(int=job.message.account)) == 1
+    job = queue.wait(client, run.id)
+    assert (job.result, job.keep_outcome_ms) == (UUID(int=7), kept_ms)
+
+
 def test_a_schedule_leaves_an_existing_topic_as_it_is(client):
     client.put_topic("exports")
     UNIQUE.put_schedule(client, "nightly", Export(0), cron="@daily")

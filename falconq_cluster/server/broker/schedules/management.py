@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from falconq_cluster.common.errors import FalconQError, bad_field
+from falconq_cluster.server.broker.api.publish import KEEP_OUTCOME_MS
 from falconq_cluster.server.broker.api.schedules import ScheduleAccount, ScheduleInfo, ScheduleSettings, keeps_skipping
 from falconq_cluster.server.broker.async_engine import AsyncEngine
 from falconq_cluster.server.broker.delivery.results import check_home, known_topic
@@ -200,7 +201,10 @@ class Schedules:
         message = msgspec.msgpack.encode(replace(settings.message, quotas=account and account.quotas))
         owner = None if account is None else account.owner
         fields = *head, message, next_ms, limits.schedules_max, owner, self._share(account), expected
-        return SetKeptSchedule(*fields, keep_ms=settings.keep_ms)
+        keep_ms = settings.keep_ms
+        if settings.keeps_outcome and not (keep_ms or found.later.keep_outcome_ms):
+            keep_ms = min(KEEP_OUTCOME_MS, limits.keep_outcome_ms_max)
+        return SetKeptSchedule(*fields, keep_ms=keep_ms)
 
     def _share(self, account: ScheduleAccount | None) -> int:
         """Returns how many schedules the token may have.

@@ -68,6 +68,10 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
         Annotated[int, msgspec.Meta(ge=1, le=KEEP_MS_MAX)] | None,
         describe("How long the outcome of each run is kept after its end, in ms; the default is not at all."),
     ] = None
+    keep_outcome: Annotated[
+        bool | None,
+        describe("`true` sets `keepOutcomeMs` to a day unless the schedule or the topic has one; default `false`."),
+    ] = None
     work_queue: Annotated[
         bool | None,
         describe("`true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`."),
@@ -96,5 +100,6 @@ def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
         ScheduleOptions(body.missed == "skip", body.skip_if_unsettled),
         MessageTemplate(message, *placement, tuple(sorted(headers.items())), body.ttl_ms or 0),
         body.keep_outcome_ms or 0,
+        keeps_outcome=bool(body.keep_outcome),
         wants_work_queue=bool(body.work_queue),
     )
