@@ -164,11 +164,13 @@ class Forwards:
 
     def begin(self, job: Job, leases: Leases) -> None:
         """Sends what the job's handler has forwarded. `leases` goes on extending its lease."""
+        source = self._state.source_of(job.topic)
         if job.keeps_outcome and job.result is not None:
-            log.warning("The result of message %s is not stored, because its job forwards messages.", job.id)
+            text = "The result of message %s of topic %s is not stored, because its job forwards messages."
+            log.warning(text, job.id, source.topic)
         # Steps and a final job may have different topics. One that this worker consumes counts as the target.
         target = max(targets_of(job), key=self._own_topics.__contains__)
-        self._forwards[job.lease.id] = forward = _Forward(job, self._state.source_of(job.topic), target)
+        self._forwards[job.lease.id] = forward = _Forward(job, source, target)
         forward.task = asyncio.create_task(self._send(forward, leases))
         forward.task.add_done_callback(partial(self._ended, forward, leases))
 
