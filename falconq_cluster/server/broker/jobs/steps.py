@@ -342,7 +342,7 @@ class StepLookups:
         published = MessageId.of(job.facts.job_id or own.id)
         published_as = replace(own, log_index=published.log_index, number=published.number)
         if (start := job.facts.awaited if request.is_awaited else Awaited(Steps.of(own), ())) is None:
-            text = f"job {own.id} of topic {own.topic!r} is no final job, which a forward names with 'finalJob'"
+            text = f"job {own.id} of topic {own.topic!r} is not a final job, so it has no steps to read"
             raise FalconQError("precondition_failed", text)
         return start, job.facts.first or published_as
 
