@@ -79,11 +79,17 @@ def this_exit() -> Exit:
 
 
 @cache
-def _exit_of(_process_id: int) -> Exit:
+def _exit_of(process_id: int) -> Exit:
+    def flush_at_end_of_child(ending: Exit) -> None:
+        if os.getpid() == process_id and sys.modules["multiprocessing"].parent_process() is not None:
+            util.Finalize(None, ending.flush, exitpriority=0)
+
     made = Exit()
-    processes = sys.modules.get("multiprocessing")
-    if processes is not None and processes.parent_process() is not None:
-        processes.util.Finalize(None, made.flush, exitpriority=0)
+    util: Any = sys.modules.get("multiprocessing.util")
+    if util is not None:
+        flush_at_end_of_child(made)
+        # A child of a fork server imports its modules first. Only then does it get a parent, and empty finalizers.
+        util.register_after_fork(made, flush_at_end_of_child)
     return made
 
 

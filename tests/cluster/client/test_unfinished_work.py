@@ -415,6 +415,29 @@ def test_a_worker_of_a_pool_collects_messages_inside_a_block(url, topic):
     assert (done.returncode, done.stderr) == (0, "")
 
 
+MODULES_PRODUCER = """
+import multiprocessing, sys
+from concurrent.futures import ProcessPoolExecutor
+from falconq_cluster.client import Client
+url, topic, method = sys.argv[1:]
+producer = Client(url).producer(topic, linger_ms="1h")
+
+def publish(number):
+    producer.publish(number)
+
+if __name__ == "__main__":
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as executor:
+        list(executor.map(publish, range(3)))
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_a_child_flushes_a_producer_that_its_module_has_made(url, client, topic, tmp_path, method):
+    (program := tmp_path / "program.py").write_text(MODULES_PRODUCER)
+    subprocess.run([sys.executable, program, url, topic, method], check=True, timeout=DEADLINE_SECONDS)
+    assert stored(client, topic) == [0, 1, 2]
+
+
 SLOW_EXIT = """
 import asyncio, sys
 from falconq_cluster.client import AsyncClient, Client
