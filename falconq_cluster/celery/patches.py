@@ -25,6 +25,7 @@ PATCHES = (
     (REQUEST, "acknowledge reject", ALL, "A task is settled only after its end is stored."),
     (REQUEST, "on_accepted cancel", ALL, "A running task keeps its lease through a lost connection."),
     (REQUEST, "._apply_result", ALL, "A shutdown releases the tasks that the pool has not started."),
+    (REQUEST, "_already_revoked _already_cancelled", BEFORE_5_7, "A pool process that exits must not lose its task."),
     (CONSUMER, "on_unknown_task on_invalid_task", ALL, "The dead letter gets its reason."),
     (CONSUMER, "connection_for_read", ALL, "A worker's connection goes on without a queue that is down."),
     (CONSUMER, "on_ready", ALL, "The writer needs its timer again after a lost connection."),

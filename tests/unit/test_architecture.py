@@ -99,6 +99,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "django": ("tasks/django",),
     "django_tasks": ("tasks/django/api",),
     "kombu": ("celery",),
+    "billiard": ("celery",),
     "celery": ("celery",),
     "jwt": ("server/auth/jwks", "server/auth/jwt"),
 }

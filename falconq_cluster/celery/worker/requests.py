@@ -7,7 +7,9 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from celery.exceptions import NotRegistered, Reject, TimeLimitExceeded, WorkerLostError
+import celery
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import NotRegistered, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
@@ -60,6 +62,8 @@ class RequestMixin(Request):
                     self.acknowledge()
                 else:
                     self.reject(requeue=False)
+            if isinstance(error, SystemExit | KeyboardInterrupt) and celery.VERSION < (5, 7):
+                exc_info = _as_lost_process(error, was_ended=self._already_revoked or self._already_cancelled)
             super().on_failure(exc_info, *args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 (Celery)
@@ -92,6 +96,18 @@ class RequestMixin(Request):
 
     def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (Celery)
         settle(self.message, partial(super().reject, requeue=requeue))
+
+
+def _as_lost_process(error: BaseException, *, was_ended: bool) -> Any:
+    """Billiard 4.3 reports the exit of a pool process as its task's failure, which an older Celery acknowledges.
+
+    `was_ended` says whether the worker itself has ended the process, to revoke or cancel the task.
+    """
+    kind = Terminated if was_ended else WorkerLostError
+    try:
+        raise kind(f"Worker exited prematurely: {error!r}.")
+    except kind:
+        return ExceptionInfo()
 
 
 def _take_over_chord(request: Request) -> None:

@@ -153,6 +153,14 @@ async def test_the_task_of_a_killed_worker_runs_again_unless_it_asks_for_early_a
     assert timings().run.median_ms is None  # The leases of such a worker don't show how long its tasks run.
 
 
+async def test_a_task_whose_pool_process_exits_runs_again(application):
+    """With billiard 4.3.0, a pool process that gets SIGTERM reports the same SystemExit."""
+    application.send("exits_once", "kept")
+    with application.worker("-P prefork -c 1"):
+        await application.until("all is settled", lambda: not application.client.topic(application.topic).stored_count)
+    assert application.ran() == ["kept", "kept"]
+
+
 def test_a_task_that_is_due_in_more_than_a_year_is_refused(application):
     with pytest.raises(BadRequest, match="delayMs"):
         application.send("note", "late", countdown=366 * 86_400)
