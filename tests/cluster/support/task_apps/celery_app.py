@@ -63,13 +63,6 @@ def is_killed():
     signal.raise_signal(signal.SIGKILL)
 
 
-@app.task(name="exits_once", bind=True)
-def exits_once(self, name):
-    record(name)
-    if not self.request.delivery_info.get("redelivered"):
-        raise SystemExit(1)
-
-
 @app.task(name="fails_for_good", acks_on_failure=False, acks_on_failure_or_timeout=False)
 def fails_for_good():
     raise ValueError("no such branch")
