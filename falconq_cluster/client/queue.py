@@ -499,7 +499,16 @@ class Queue(Generic[Body, Result]):
             new = self._new(message, given)
             if new.unique_key is not None:
                 raise ValueError(f"queue {self.name} gives this message a unique key, which a schedule can't have")
-            template = replace(new, delay_ms=None, keep_outcome_ms=new.keep_outcome_ms or None)
+            # The next run waits for the steps of the last one only if that has a kept outcome.
+            is_awaited = bool(timing.get("skip_if_unsettled")) and new.keep_outcome_ms is None
+            template = replace(
+                new,
+                delay_ms=None,
+                if_waiting=None,
+                replace_within_ms=None,
+                keep_outcome=is_awaited or new.keep_outcome,
+                keep_outcome_ms=new.keep_outcome_ms or None,
+            )
             return of_schedules.put_schedule(self.name, name, template, **timing)
 
         return send(client, call)

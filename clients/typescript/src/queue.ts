@@ -223,11 +223,14 @@ export class Queue<in out Message, in out Result = void, in out MessageInput = M
     options: WithUnits<Omit<ScheduleOptions, "workQueue" | "keepOutcome">>,
   ): Promise<Schedule> {
     const checked = await awaiting(this.#checked(message, options as QueueMessageOptions));
-    const { message: copy, uniqueKey, delayMs: _, keepOutcomeMs, ...fields } = this.#keepingResult(checked);
+    const { message: copy, uniqueKey, keepOutcomeMs, ...fields } = this.#keepingResult(checked);
     if (uniqueKey !== undefined) {
       throw new TypeError(`queue ${this.name} gives this message a unique key, which a schedule can't have`);
     }
-    const settings = { ...fields, keepOutcomeMs: keepOutcomeMs || undefined } as ScheduleOptions;
+    // The next run waits for the steps of the last one only if that has a kept outcome.
+    if (options.skipIfUnsettled && keepOutcomeMs == null) fields.keepOutcome = true;
+    const unused = { delayMs: undefined, ifWaiting: undefined, replaceWithinMs: undefined };
+    const settings = { ...fields, ...unused, keepOutcomeMs: keepOutcomeMs || undefined } as ScheduleOptions;
     return await checkedClient(client).putSchedule(this.name, name, copy, settings);
   }
 

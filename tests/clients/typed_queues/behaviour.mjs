@@ -338,6 +338,14 @@ const cases = {
     assert.equal((await queue.wait(client, lastRun.id)).result.number, 17);
   },
 
+  async a_run_keeps_its_outcome_so_that_the_next_one_can_wait_for_its_steps() {
+    const queue = new Queue("apps", { ifWaiting: "replace", replaceWithinMs: "1m" });
+    const kept = async (options) =>
+      (await queue.putSchedule(client, "nightly", "a", { cron: "@daily", ...options })).keepOutcomeMs ?? 0;
+    assert.deepEqual([await kept(), await kept({ skipIfUnsettled: true })], [0, 86_400_000]);
+    assert.equal(await kept({ skipIfUnsettled: true, keepOutcomeMs: 0 }), 0);
+  },
+
   async many_workers_share_one_listener() {
     for (let at = 0; at < 12; at++) handlers.on(new Queue(`apps${at}`), () => {});
     const running = handlers.run(client, { signals: ["SIGTERM"] });

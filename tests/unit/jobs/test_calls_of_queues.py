@@ -20,6 +20,7 @@ class Export:
 
 EXPORTS = Queue("exports", Export, UUID, partition_key=lambda each: each.customer)
 UNIQUE = Queue("exports", Export, UUID, unique_key=lambda each: each.account or None, if_waiting="replace")
+PLAIN = Queue("exports", Export)
 
 
 @pytest.fixture(params=["blocking", "async"])
@@ -113,6 +114,21 @@ async def test_a_scheduled_job_keeps_its_result_like_a_published_one(client, url
     assert await drain(url, lambda job: UUID(int=job.message.account)) == 1
     job = queue.wait(client, run.id)
     assert (job.result, job.keep_outcome_ms) == (UUID(int=7), kept_ms)
+
+
+@pytest.mark.parametrize(
+    ("options", "kept_ms"),
+    [({}, 0), ({"skip_if_unsettled": True}, 86_400_000), ({"skip_if_unsettled": True, "keep_outcome_ms": 0}, 0)],
+)
+def test_a_run_keeps_its_outcome_so_that_the_next_one_can_wait_for_its_steps(client, options, kept_ms):
+    PLAIN.put_schedule(client, "nightly", Export(7), cron="@daily", **options)
+    run = PLAIN.run_schedule(client, "nightly").last_run
+    assert (PLAIN.job(client, run.id).keep_outcome_ms or 0) == kept_ms
+
+
+def test_a_schedule_ignores_what_the_queue_says_about_unique_keys(client):
+    queue = Queue("exports", Export, if_waiting="replace", delay_ms="5s", replace_within_ms="1m")
+    assert queue.put_schedule(client, "nightly", Export(7), cron="@daily").message["account"] == 7
 
 
 def test_a_schedule_leaves_an_existing_topic_as_it_is(client):
