@@ -92,6 +92,14 @@ async def test_only_its_customer_retries_or_cancels_a_flow(client, either, url):
     assert await drain(url, lambda _: UUID(int=0)) == 1
 
 
+def test_a_waiting_job_without_a_kept_outcome_is_not_said_to_be_gone(client):
+    job_id = PLAIN.publish(client, Export(7)).id
+    for call in (PLAIN.cancel_flow, PLAIN.retry_flow, PLAIN.flow_progress):
+        with pytest.raises(MessageNotFound, match=r"keeps no outcome for job .* may still run"):
+            call(client, job_id)
+    assert PLAIN.job(client, job_id).status == "waiting"
+
+
 async def test_a_schedule_creates_a_work_queue_and_has_the_queue_s_options(client, either, url):
     defaults = {"priority": "high", "headers": {"a": "1"}, "delay_ms": "1h", "keep_outcome_ms": "1h"}
     queue = Queue("exports", Export, UUID, partition_key=lambda each: each.customer, **defaults)

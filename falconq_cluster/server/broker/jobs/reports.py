@@ -109,6 +109,15 @@ def not_found(topic: str, message: MessageId) -> FalconQError:
     return FalconQError("message_not_found", text, details={JOB_STATUS: "unknown"})
 
 
+def not_kept(topic: str, message: MessageId) -> FalconQError:
+    """Returns the error of a request about a flow, which finds a job only by its kept outcome."""
+    text = (
+        f"topic {topic!r} keeps no outcome for job {message}, and this request needs one: that time is over, the id "
+        "is wrong, or the job was published without 'keepOutcomeMs', in which case it may still run"
+    )
+    return FalconQError("message_not_found", text, details={JOB_STATUS: "unknown"})
+
+
 def _check_outlives_message(request: LookupRequest, job: JobView) -> None:
     """Checks that there is something to report about a job whose message has expired or is gone.
 

@@ -26,10 +26,10 @@ from falconq_cluster.server.broker.api.steps import (
     StepsRequest,
 )
 from falconq_cluster.server.broker.async_engine import AsyncEngine
-from falconq_cluster.server.broker.delivery.results import check_home
+from falconq_cluster.server.broker.delivery.results import check_home, known_topic
 from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.broker.jobs.lookups import Lookups
-from falconq_cluster.server.broker.jobs.reports import Reports, check_known, consumer_not_found, has_consumer, not_found
+from falconq_cluster.server.broker.jobs.reports import Reports, consumer_not_found, has_consumer, not_found, not_kept
 from falconq_cluster.server.broker.jobs.tallies import POLL_WAIT_MS, Tallies, Tally
 from falconq_cluster.server.broker.proposals.waiters import error_of
 from falconq_cluster.server.broker.quotas.token_quotas import Account
@@ -350,7 +350,9 @@ class StepLookups:
         """Raises: FalconQError, if the topic has moved, or the job's outcome is not kept."""
         check_home(self._engine.views(), request.topic)
         request = replace(request, is_only_kept=True, consumer=None)
-        job = check_known(self._engine.views(), request, self._lookups.follow(request))
+        if (job := self._lookups.follow(request)) is None:
+            known_topic(self._engine.views(), request.topic)
+            raise not_kept(request.topic, request.id)
         if not job.facts.published_ms:
             text = f"job {request.id} was stored without a record of its steps, so they are not known"
             raise FalconQError("precondition_failed", text)
