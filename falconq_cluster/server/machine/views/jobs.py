@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import islice
 from operator import attrgetter
-from typing import Literal, TypeVar, get_args
+from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -238,6 +238,21 @@ class JobViews:
         self.passed_ms = max(passed_ms, machine.log_time_ms)
         self.messages = MessageViews(machine.state, machine.reader)
         self.store = KeyStore(machine.reader)
+        self._read: dict[tuple[bytes, int, int, int], dict[str, Any]] | None = None
+
+    def caching(self) -> JobViews:
+        """Returns views that read the consumers' rows of each page once, and are valid only until the next entry."""
+        views = JobViews(self.machine, self.elapsed_ms, self.passed_ms)
+        views._read = {}
+        return views
+
+    def rows(self, table: bytes, topic: TopicState, log_index: int, number: int, kind: type[RowT]) -> dict[str, RowT]:
+        """Returns the consumers' rows of a job or a page, by the consumers' names. The caller must not change them."""
+        read, where = {} if self._read is None else self._read, (table, topic.number, log_index, number)
+        if where not in read:
+            pairs = self.machine.reader.scan(*keys.job_range(*where))
+            read[where] = {keys.read_job_consumer(key): decode_row(value, kind) for key, value in pairs}
+        return read[where]
 
     @property
     def pauses(self) -> PauseViews:
@@ -707,8 +722,7 @@ class _Message:
         return self._rows(keys.DEAD_JOB, self._number, DeadRow) if self._topic.outcomes.next_ms else {}
 
     def _rows(self, prefix: bytes, number: int, kind: type[RowT]) -> dict[str, RowT]:
-        pairs = self._machine.reader.scan(*keys.job_range(prefix, self._topic.number, self._log_index, number))
-        return {keys.read_job_consumer(key): decode_row(value, kind) for key, value in pairs}
+        return self._views.rows(prefix, self._topic, self._log_index, number, kind)
 
 
 def _of_death(consumer: str, dead: DeadRow) -> JobState:

@@ -248,7 +248,7 @@ class StepViews:
     """
 
     def __init__(self, jobs: JobViews, consumer: str | None = None) -> None:
-        self._jobs, self._consumer = jobs, consumer
+        self._jobs, self._consumer = jobs.caching(), consumer
         self._state, self._reader = jobs.machine.state, jobs.machine.reader
         self.log_time_ms = jobs.passed_ms
         self.work = 0
@@ -453,7 +453,6 @@ class StepViews:
 
     def _rows(self, topic: TopicState, table: bytes, log_index: int, number: int, kind: type[RowT]) -> dict[str, RowT]:
         """Returns the rows of the consumers that count, by their names."""
-        pairs = self._reader.scan(*keys.job_range(table, topic.number, log_index, number))
-        rows = {keys.read_job_consumer(key): value for key, value in pairs}
+        rows = self._jobs.rows(table, topic, log_index, number, kind)
         only = self._consumer if self._consumer in topic.consumers else None
-        return {name: decode_row(value, kind) for name, value in rows.items() if only in (None, name)}
+        return {name: row for name, row in rows.items() if only in (None, name)}
