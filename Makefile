@@ -111,10 +111,13 @@ site: $(VENV)/.installed ## Build the manual into build/site
 # This does not install the project, because the old lock file may contradict pyproject.toml. PySyncObj has no wheel.
 lock: COMPILE = $(BIN)/uv pip compile --universal --python-version 3.11 --only-binary :all: --no-binary pysyncobj \
   --system-certs --quiet --no-annotate --custom-compile-command 'make lock'
+# Without this bound, uv would give every system the old version of cryptography that Intel Macs need.
+lock: NOT_FOR_INTEL_MACS = cryptography>=49; sys_platform != 'darwin' or platform_machine != 'x86_64'
 lock: FOR_IMAGE = $(COMPILE) --constraint $(LOCK) --generate-hashes
 lock: | $(BIN)/pip3 ## Renew the lock files; ARGS="-P NAME" for one package
 	@$(PIP_INSTALL) --quiet uv
-	$(COMPILE) pyproject.toml --extra dev --group build --output-file $(LOCK) $(or $(ARGS),--upgrade)
+	echo "$(NOT_FOR_INTEL_MACS)" | \
+	  $(COMPILE) pyproject.toml --constraint - --extra dev --group build --output-file $(LOCK) $(or $(ARGS),--upgrade)
 	$(FOR_IMAGE) pyproject.toml --extra jwt --extra otel --output-file deploy/docker/requirements.txt
 	$(FOR_IMAGE) --group build --output-file deploy/docker/requirements-build.txt
 
