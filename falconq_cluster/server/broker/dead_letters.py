@@ -6,7 +6,7 @@ queue, the list has the messages of its dead-letter topic first, and then those 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
@@ -29,13 +29,14 @@ from falconq_cluster.server.broker.dead_letter_queues import (
 from falconq_cluster.server.broker.delivery.results import known_topic
 from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.broker.listings import is_beyond
+from falconq_cluster.server.broker.settings_operations import why_not_dead_letter_topic
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.consumers import NOTHING, Redrive, RedriveToFailed
 from falconq_cluster.server.machine.format.records import read_headers
 from falconq_cluster.server.machine.operations.dead_letters import dead_letters as marks
 from falconq_cluster.server.machine.operations.topics import dead_letter_count
 from falconq_cluster.server.machine.state.state import TopicState
-from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, NEW_TOPIC, dead_letter_topic
+from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
 from falconq_cluster.server.machine.views.reading import DeliveredMessage, ReadUnfinishedError
 from falconq_cluster.server.machine.views.topics import Views
 
@@ -106,20 +107,6 @@ async def check_may_take(engine: BrokerEngine, waits: AsyncEngine, topic: str, n
         await waits.confirm()  # Its owner may just have been created through another node.
     if reason := why_not_dead_letter_topic(engine.views().state.topics.get, topic, name):
         raise bad_field("deadLetterTopic", reason)
-
-
-def why_not_dead_letter_topic(find: Callable[[str], TopicState | None], topic: str, name: str) -> str | None:
-    """Returns why `topic` can't take `name` as its dead-letter topic, or None. A stored setting stays valid."""
-    own = find(topic)
-    if name in (dead_letter_topic(topic, NEW_TOPIC), own and own.config.dead_letter_topic):
-        return None
-    if name.endswith(DEAD_SUFFIX) and (owner := find(name.removesuffix(DEAD_SUFFIX))) is not None:
-        return f"'deadLetterTopic' is {name!r}, which belongs to the topic {owner.name!r}; choose another name"
-    if (found := find(name)) is not None and found.schedules:
-        return (
-            f"'deadLetterTopic' is {name!r}, a topic with schedules; name a new topic or an existing dead-letter topic"
-        )
-    return None
 
 
 async def check_none_hidden(engine: BrokerEngine, waits: AsyncEngine, name: str, new_target: str) -> None:

@@ -21,14 +21,24 @@ from falconq_cluster.client.producers.accumulator import COUNT_MAX, Collected, R
 from falconq_cluster.client.reading import reader
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 
+NOT_IN_THE_CLIENTS_PACKAGE = {"aiohttp", "plyvel", "pysyncobj", "prometheus_client", "pydantic", "typer", "uvloop"}
+
+
+def loaded_by(module: str) -> set[str]:
+    program = f"import sys, {module}; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
+    return set(done.stdout.split())
+
 
 def test_importing_the_client_pulls_in_no_module_of_the_server() -> None:
-    program = "import sys, falconq_cluster.client; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
-    loaded = set(done.stdout.split())
+    loaded = loaded_by("falconq_cluster.client")
     assert "falconq_cluster.client.async_client" in loaded
     assert not loaded & {"falconq_cluster.server", "falconq_cluster.cli", "falconq_cluster.outbox"}
-    assert not loaded & {"plyvel", "pysyncobj", "prometheus_client", "pydantic", "typer", "uvloop"}
+    assert not loaded & NOT_IN_THE_CLIENTS_PACKAGE
+
+
+def test_applying_a_topic_file_needs_no_library_of_the_server() -> None:
+    assert not loaded_by("falconq_cluster.declarations.applying") & NOT_IN_THE_CLIENTS_PACKAGE
 
 
 def methods_of(client: type) -> dict[str, inspect.Signature]:
