@@ -409,6 +409,8 @@ class Outcomes:
         if job.is_kept_late and "unknown" in allowed and (own := job.ends.get(name)) and not own.keep_ms:
             # Nothing was stored of an earlier end that a seek has hidden, or of what has followed a redrive.
             allowed |= {"skipped", own.status}
+            if consumer is not None and consumer.seek_count:  # It may have been removed while it was owed again.
+                allowed |= self._without_end(job, consumer, now_ms)
         copies = [each.copy for each in job.deaths.values() if each.copy and not each.copy.message.only_for]
         gone = [each.copy for each in job.deaths.values() if each.copy and each.copy.removal]
         if gone and "skipped" in allowed and not job.keep_ms:
