@@ -389,8 +389,8 @@ OF_THE_NODE = (
     Call(
         "answerFlow",
         body={"topic": "reviews", "answer": "x" * 16_000},
-        variables=lambda c: {"id": c.item},
-        prepare=_published(keepOutcomeMs=HOUR_MS),
+        variables=lambda c: {"topic": "answered", "id": c.item},
+        prepare=lambda topic, count: _published(keepOutcomeMs=HOUR_MS)(Topic(topic.node, "answered"), count),
     ),
     Call("deleteTopic", "new", variables=_own("topic")),
     Call(f"{SQS}CreateQueue", body=lambda c: {"QueueName": f"queue-{c.number}"}),
