@@ -40,7 +40,7 @@ OF_MSGSPEC = {"_get_class_mro_and_typevar_mappings.<locals>.inner", "_collect_co
 """It makes these cycles when it first inspects a type. They are garbage within that call, so they are never frozen."""
 OF_REQUESTS = (Request, Wait, Pending, PendingPublish, PendingRequest, JobWait, Waiter, BaseException)
 """These are counted too, because the collector does not see a cycle through a struct with `gc=False`."""
-NEVER_SUCCEED = {"removeShard", "splitShard", "adoptShards", "sqsCancelMessageMoveTask"}
+NEVER_SUCCEED = {"removeShard", "adoptShards", "sqsCancelMessageMoveTask"}
 """These need another shard, a restore or a running task, so only their refusals are tested."""
 
 

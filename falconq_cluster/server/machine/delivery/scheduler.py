@@ -425,6 +425,7 @@ class _KeyChoice(_Choice):
 
     def close(self) -> None:
         self.turns.close()
+        del self.turns  # The turns refer back to this object, and a node must not depend on the garbage collector.
 
     def waiting(self, number: int, last_partition: int) -> _Level:  # noqa: ARG002
         return _KeyLevel(number, self.room, deque(), self.consumer.in_flight.ready_count(number), turns=self.turns)
