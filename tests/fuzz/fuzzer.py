@@ -69,7 +69,6 @@ ALWAYS_REFUSED = frozenset(
         "patchShard",
         "placeFamily",
         "removeShard",
-        "splitShard",
         "getTokenKeys",
     )
 )
