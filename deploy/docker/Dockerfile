@@ -18,12 +18,11 @@ RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index
     && python -m venv --without-pip /opt/falconq \
     && /build/tools/bin/pip --python /opt/falconq/bin/python install --quiet --no-deps --no-index wheels/*.whl \
     && find /opt/falconq -type f \( -name '*.pyx' -o -name '*.px[di]' -o -name '*.pyi' -o -name '*.[ch]' \) -delete \
-    && find /opt/falconq -path '*/pygments/lexers/*.pyc' ! -name '__init__.*' ! -name '_mapping.*' -delete \
+    && find /opt/falconq -type f -path '*/pygments/lexers/*' ! -name '__init__.*' ! -name '_mapping.*' -delete \
     && find /opt/falconq \( -path '*/pydantic/v1/*.pyc' -o -path '*/google/api/*.pyc' \) -delete \
     && find /opt/falconq \( -path '*/cffi/*.pyc' -o -path '*/pycparser/*.pyc' \) -delete \
     && find /opt/falconq/lib/python*/site-packages/falconq_cluster/celery /opt/falconq/lib/python*/site-packages/falconq_cluster/tasks \
-        /opt/falconq/lib/python*/site-packages/falconq_cluster/testing -name '*.pyc' -delete \
-    && find /opt/falconq -path '*/pygments/lexers/_*_builtins.py' -delete
+        /opt/falconq/lib/python*/site-packages/falconq_cluster/testing -name '*.pyc' -delete
 
 FROM python:3.11-slim-bookworm
 ARG VERSION=0.9.0.dev0
