@@ -82,8 +82,10 @@ async def move(world: World, shards: Shards) -> Cluster:
     await _administer(world, "POST", "/v1/shards", {"name": TARGET})
     path = f"/v1/shards/{TARGET}/moves"
     await _administer(world, "POST", path, {"families": MOVED_FAMILIES, "force": True})
-    while not await _has_moved(world):
+    while True:
         await _administer(world, "GET", path, None)
+        if await _has_moved(world):
+            break
         await asyncio.sleep(0.2)
     path, timeout = f"/v1/cluster/backup?shard={TARGET}&consistency=linearizable", aiohttp.ClientTimeout(BACKUP_SECONDS)
     required(await world.retry("GET", path, "backup", headers=world.admin, timeout=timeout))
