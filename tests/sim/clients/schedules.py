@@ -9,7 +9,7 @@ some runs the topic has no room for a while.
 - It still runs after the faults, and no schedule stays far ahead.
 - No leader gives the tenant more runs than its rate allows.
 - No schedule publishes twice for one time, and each run keeps its outcome for as long as its schedule says.
-- A schedule with `skipIfUnsettled` publishes no run while a step of its previous one is unfinished.
+- From cluster version 14 on, a schedule with `skipIfUnsettled` waits for the steps of its previous run.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
 
@@ -32,6 +32,7 @@ from falconq_cluster.server.machine.commands.schedules import (
     DeleteSchedule,
     DeleteScheduleVersion,
     PauseSchedule,
+    RunOutcome,
     RunSchedule,
     ScheduleOptions,
     ScheduleOwner,
@@ -46,7 +47,7 @@ from falconq_cluster.server.machine.events import SchedulesRan
 from falconq_cluster.server.machine.format.records import iter_records, pack_record
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.server.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION, OLDEST_SERVED_VERSION
 from falconq_cluster.server.machine.views.jobs import ENDED
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
@@ -224,7 +225,7 @@ class Schedules(Workload):
         ran = {name for event in applied.events if isinstance(event, SchedulesRan) for _, name, _, _ in event.runs}
         for _ in ran.intersection(OF_TENANT):
             self._ran_for_tenant(applied)
-        if SPLIT in ran:
+        if SPLIT in ran and views.state.cluster.version >= FLOW_LIVES_VERSION:
             self._check_overlap(applied, views)
         for name in ran.intersection(CHANGED):
             self._check_keeping(applied, views, name)
@@ -241,7 +242,10 @@ class Schedules(Workload):
                         self._delivered(record.key, KEY_RATE, at_ms)
 
     def _check_overlap(self, applied, views):
-        before, self._last_split = self._last_split, views.state.topics[TOPIC].schedules[SPLIT].last_id
+        row = views.state.topics[TOPIC].schedules[SPLIT]
+        if row.last is None or row.last.outcome is not RunOutcome.PUBLISHED:
+            return
+        before, self._last_split = self._last_split, row.last_id
         jobs = views.jobs(applied.elapsed_ms)
         if before not in (None, self._last_split) and (run := jobs.follow(TOPIC, *before, None)).together.forwarded:
             steps = run.together.forwarded.steps

@@ -64,6 +64,12 @@ class Job:
     """The handler forwards these, which all have the same topic."""
     publishes: bool = False
     """Whether the handler publishes its steps as accepted work instead, and then acknowledges, as Celery's does."""
+    is_discarded: bool = False
+    """Whether its publish was refused, so that it never runs."""
+
+    def flow(self) -> list[Job]:
+        """Returns this job and all the steps that follow from its forward."""
+        return [self, *(each for step in self.steps if not self.publishes for each in step.flow())]
 
     @property
     def body(self) -> bytes:
@@ -185,4 +191,5 @@ class Plan:
         """Gives the rejections among refused jobs to later ones, so that dead letters don't depend on luck."""
         for job in jobs:
             self._rejections_left += job.is_rejected
+            job.is_discarded = True
             self.discard(job.steps)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from falconq_cluster.server.machine.state.state import State, TopicState
-from tests.sim.room.plan import JOB_BYTES, PROGRESS, Job, Plan, Queue
+from tests.sim.room.plan import JOB_BYTES, PROGRESS, RESULT, Job, Plan, Queue
 
 RESERVE_SHARE = 0.5
 REMAINS_FACTOR_MAX = 4
@@ -66,7 +66,9 @@ def stored_bytes(plan: Plan, state: State) -> int:
 
 
 def held_beyond_dead_jobs(plan: Plan, state: State) -> bool:
-    """Whether a queue whose jobs have all ended holds more than its dead jobs need."""
+    """Whether a queue whose jobs have all ended holds more than its dead jobs need. A failed flow stays whole."""
+    flows = (job.flow() for job in plan.jobs.values() if job.is_kept and not job.is_discarded)
+    held = {job.name: job for flow in flows if any(job.is_rejected for job in flow) for job in flow}
     for queue in plan.queues.values():
         topic, *dead = _with_dead_letters(state, queue)
         has_progress = any(job.is_rejected and job.has_progress for job in plan.jobs.values())
@@ -74,6 +76,11 @@ def held_beyond_dead_jobs(plan: Plan, state: State) -> bool:
         has_limit = bool(state.byte_limits_of(topic))
         dead_count = sum(each.retained_count + (0 if has_limit else each.lost_count) for each in dead)
         own_bytes = dead_count * (DEAD_JOB_BYTES + len(PROGRESS) * has_progress)
+        own_bytes += sum(
+            DEAD_JOB_BYTES + len(PROGRESS) * job.has_progress + len(RESULT) * job.has_result
+            for job in held.values()
+            if job.topic == queue.name and not job.is_rejected
+        )
         if topic.retained_count or _size(topic) > own_bytes:
             return True
     return False
