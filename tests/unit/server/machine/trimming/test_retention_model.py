@@ -11,13 +11,13 @@ from hypothesis.stateful import invariant, precondition, rule
 
 from falconq_cluster.server.machine.commands.append import Appended
 from falconq_cluster.server.machine.commands.base import Refused
-from falconq_cluster.server.machine.commands.topics import Purge, Purged, SetTopic
+from falconq_cluster.server.machine.commands.topics import ApplyRetention, DropOverflow, Purge, Purged, SetTopic
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.stored_settings import DROP_LOWEST, REJECT, Retention, TopicSettings
 from tests.unit.server.machine.helpers import Node, append
 from tests.unit.server.machine.list_model import LEVELS, LIMITS, PARTITIONS, MachineAndModel, Message, Model
-from tests.unit.server.machine.scans import is_due, trim_now
+from tests.unit.server.machine.scans import is_due, remove_settled_now, trim_now
 
 SMALL = MachineLimits(
     attempts_per_consumer_max=LIMITS.attempts_per_consumer_max,
@@ -101,7 +101,7 @@ class RetentionAndModel(MachineAndModel):
     @rule()
     def trim_a_little(self) -> None:
         gone = self.model.too_much()
-        self.send(trim_now(self.node.machine, ["t"], self.node.now_ms))
+        self.send(self.next_trim())
         for partition in range(PARTITIONS):
             found = {m.offset for m in self.node.views.peek("t", partition=partition, offset=0, count=10_000)}
             trimmed = {(partition, m.offset) for m in self.model.retained(partition) if m.offset not in found}
@@ -112,7 +112,7 @@ class RetentionAndModel(MachineAndModel):
     def trim_all(self) -> None:
         gone = self.model.too_much()
         while self.is_due():
-            self.send(trim_now(self.node.machine, ["t"], self.node.now_ms))
+            self.send(self.next_trim())
         self.model.trimmed |= gone
 
     @rule()
@@ -121,8 +121,13 @@ class RetentionAndModel(MachineAndModel):
         assert self.send(Purge(0, "t")) == [Purged(len(kept))]
         self.model.trimmed |= set(kept)
 
+    def next_trim(self) -> ApplyRetention | DropOverflow:
+        """In a topic that removes settled messages, only a `DropOverflow` drops others for size."""
+        removal = remove_settled_now(self.node.machine, "t", self.node.now_ms)
+        return removal if isinstance(removal, DropOverflow) else trim_now(self.node.machine, ["t"], self.node.now_ms)
+
     def is_due(self) -> bool:
-        return is_due(self.node.machine, "t", self.node.now_ms)
+        return self.next_trim() != ApplyRetention([])
 
     @invariant()
     def counters_add_up(self) -> None:
