@@ -79,6 +79,11 @@ class Experiment:
         return self.annotations.get("clients") == "relayed"
 
     @property
+    def has_random_elections(self) -> bool:
+        """Whether the fault makes even a sound cluster hold an election now and then."""
+        return self.annotations.get("elections") == "random"
+
+    @property
     def effect_seconds(self) -> float:
         """The least time for which the fault must delay a publish. If it does not, it has had no effect."""
         return duration(self.annotations.get("effect", "200ms"))

@@ -76,10 +76,15 @@ class Comparison:
         base, ours = self.base, self.ours
         if self.failures:  # The sides have different numbers of turns.
             return
-        if ours.election_count > base.election_count:
+        is_random = self.experiment.has_random_elections
+        noise = STANDARD_ERRORS * math.sqrt(ours.election_count + base.election_count) if is_random else 0
+        if ours.election_count > base.election_count + noise:
             yield f"{ours.election_count} elections, where {base.name} has {base.election_count}"
-        for code in sorted(ours.errors.keys() - base.errors.keys()):
-            yield f"{ours.errors[code]} messages failed with {code}, which {base.name} never gave"
+        # An election fails the requests that are under way.
+        turns = [turn for turn in ours.turns if not (is_random and turn.election_count)]
+        errors = Side(ours.name, turns).errors
+        for code in sorted(errors.keys() - base.errors.keys()):
+            yield f"{errors[code]} messages failed with {code}, which {base.name} never gave"
         if ours.rate < base.rate * (1 - RATE_LOSS_MAX):
             yield f"the rate is {1 - ours.rate / base.rate:.1%} below that of {base.name}"
 

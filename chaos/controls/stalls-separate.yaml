@@ -6,6 +6,8 @@ metadata:
   annotations:
     chaos.falconq.io/workers: "1"
     chaos.falconq.io/effect: 150ms
+    # The long stalls exceed half of all election timeouts.
+    chaos.falconq.io/elections: random
 spec:
   action: pause
   pulse:

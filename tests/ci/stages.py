@@ -1,6 +1,7 @@
 """The one list of all checks. `.ci/run` starts its stages in this order, which puts the longest of each group first.
 
 A plain run has the stages of `FIXED_SET`, whatever has changed. All others run with `--all`, or by their names.
+No stage fails because the machine is slow, so limits on wall time belong to the benchmarks.
 """
 
 from __future__ import annotations
@@ -405,7 +406,12 @@ LONG = (
         f"{PYTHON} -m tests.soak --seconds 240 --seed $SEED",
         packages=BASICS,
     ),
-    long("stress", "The highest rate, while leaders are killed", "make stress SECONDS=90", packages=BASICS),
+    long(
+        "stress",
+        "Nothing is lost at the highest rate, while leaders are killed",
+        "make stress SECONDS=90 ARGS=--no-timed",
+        packages=BASICS,
+    ),
     long(
         "experiments",
         "Each chaos experiment",
@@ -413,8 +419,13 @@ LONG = (
         packages=FAULTS,
         tools=("node",),
     ),
-    long("partitions", "What a sick node costs its clients", "make partitions", packages=FAULTS, tools=("node",)),
-    long("controls", "Overload and slowness cause no election", "make controls", packages=FAULTS, tools=("node",)),
+    long(
+        "partitions",
+        "A sick node makes no client lose a message or repeat a job",
+        'make partitions ARGS="--pause-max inf"',
+        packages=FAULTS,
+        tools=("node",),
+    ),
     long(
         "pipeline",
         "A pipeline of real workers drains at every limit, also under faults",

@@ -23,10 +23,12 @@ def main(
     rate: Annotated[int, typer.Option(min=100, help="Messages a second.")] = 25_000,
     kills: Annotated[int, typer.Option(min=0, help="How often the leader is killed.")] = 5,
     target: Annotated[Path, typer.Option(help="The folder for the report and its pictures.")] = TARGET,
+    *,
+    timed: Annotated[bool, typer.Option(help="Fail if the rate is missed, or a message is late.")] = True,
 ) -> None:
     """Run the stress test. The exit code is 1 if a promise was broken or a goal was missed."""
     target.mkdir(parents=True, exist_ok=True)
-    plan = Plan(seconds, rate, kills)
+    plan = Plan(seconds, rate, kills, timed)
     with tempfile.TemporaryDirectory(prefix="falconq-stress-") as directory:
         report = uvloop.run(run(Path(directory) / "data", target, plan, console))
     write_samples(target / "resources.csv", report.samples)

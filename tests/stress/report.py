@@ -131,10 +131,12 @@ def failures(report: Report) -> list[str]:
     urgent, normal = (report.latencies[level].operations() for level in (URGENT, NORMAL))
     whole = report.latencies["handled-from-due"].operations()
     goal = MINUTE_S * plan.rate
-    goals = {
+    timed = {
         f"fewer than {goal:,} messages a minute were held": held_a_minute(report) >= goal,
         f"a message took longer than {LATENCY_MS_MAX:,} ms": all(each.max_ms <= LATENCY_MS_MAX for each in whole),
         "the backlog grew": backlog[1] <= backlog[0] + BACKLOG_GROWTH_S * plan.rate,
+    }
+    goals = (timed if plan.is_timed else {}) | {
         "the nodes' memory grew": is_memory_level(report),
         # Priorities matter only while there is a backlog, which the 99th percentile shows and the median does not.
         "urgent messages did not wait less than others": urgent and normal and urgent[0].p99_ms < normal[0].p99_ms,
@@ -144,7 +146,7 @@ def failures(report: Report) -> list[str]:
 
 def table_of(report: Report) -> str:
     """Returns the verdict and the figures as Markdown."""
-    passed = "**Passed:** nothing acknowledged was lost, the backlog and memory stayed level, and the stores are equal."
+    passed = "**Passed:** nothing acknowledged was lost, the memory stayed level, and the stores are equal."
     pause = longest(report.latencies["stored-from-sent"].pauses)
     lines = [
         *([f"**Failed:** {text}.\n" for text in failures(report)] or [f"{passed}\n"]),

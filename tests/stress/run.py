@@ -45,6 +45,8 @@ class Plan:
     rate: int
     """The number of messages a second that must be published and handled."""
     kills: int
+    is_timed: bool = True
+    """Whether the run fails if it is too slow."""
 
 
 class Counts(NamedTuple):

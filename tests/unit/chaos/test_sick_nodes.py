@@ -95,6 +95,19 @@ def test_a_control_allows_no_new_election_or_error_and_five_percent_of_the_rate(
 
 
 @pytest.mark.parametrize(
+    ("changes", "kind"),
+    [
+        ({"election_count": TURN.election_count + 2, "errors": {"outcome_unknown": 1}}, "valid"),
+        ({"election_count": TURN.election_count + 20}, "invalid"),
+        ({"election_count": 0, "errors": {"outcome_unknown": 1}}, "invalid"),
+    ],
+)
+def test_a_control_with_long_stalls_allows_a_few_elections_and_their_errors(changes, kind):
+    sides = Side("base", [TURN]), Side("ours", [replace(TURN, **changes)])
+    assert Comparison(load(CHAOS / "controls/stalls-common.yaml"), *sides).kind == kind
+
+
+@pytest.mark.parametrize(
     ("counts", "is_close"),
     [([1000, 990, 1010], False), ([900, 890, 910], False), ([1100, 850, 1050], True), ([1000, 800, 900], True)],
 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from chaos.cluster.resources import MIB, Sample
@@ -82,6 +84,13 @@ def report(
 def test_each_missed_goal_is_noticed(change, failure):
     assert failures(report(**change)) == [failure]
     assert f"**Failed:** {failure}." in page_of(report(**change))
+
+
+def test_a_run_that_is_not_timed_may_be_slow_but_must_not_leak_or_lose():
+    made = report(rate=101, slowest_s=3.1, last_backlog=300, last_mib=130)
+    made.plan = replace(made.plan, is_timed=False)
+    made.broken.append("2 acknowledged messages were lost")
+    assert failures(made) == ["2 acknowledged messages were lost", "the nodes' memory grew"]
 
 
 def test_the_page_has_the_run_and_its_pictures(tmp_path):
