@@ -385,12 +385,12 @@ LONG = (
     long(
         "prove",
         "Fresh seeds of the simulation, in which each feature must occur",
-        f"{HUGE_PAGES} {SIMULATION} --complete --kept all --seeds $SEED-$((SEED + 100000)) --seconds 1200",
+        f"{HUGE_PAGES} {SIMULATION} --complete --kept all --seeds $SEED-$((SEED + 600)) --seconds 1200",
     ),
     long(
         "fresh-model",
         "Fresh seeds of the model, in which each operation must take effect",
-        f"{HUGE_PAGES} {MODEL} $SEED-$((SEED + 100000)) --complete --seconds 600",
+        f"{HUGE_PAGES} {MODEL} $SEED-$((SEED + 3000)) --complete --seconds 600",
     ),
     long(
         "fuzz",

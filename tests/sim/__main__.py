@@ -103,7 +103,7 @@ def main(
     kept: Annotated[str, typer.Option(help="First run this kept seed with its own profile, or 'all' of them.")] = "",
     added: Annotated[str, typer.Option("--with", help="Add these kinds to each seed, separated by commas.")] = "",
     only: Annotated[str | None, typer.Option(help="Use these kinds instead of the drawn ones.")] = None,
-    complete: Annotated[bool, typer.Option(help="Fail if a kind or an operation never ran.")] = False,
+    complete: Annotated[bool, typer.Option(help="Each kind and operation must run, even after --seconds.")] = False,
     jobs: Annotated[int, typer.Option(help="The number of processes.")] = 2,
     seconds: Annotated[float, typer.Option(help="Stop after this many seconds; 0 runs all seeds.")] = 0,
     disabled: Annotated[str, typer.Option("--disable", help="Disable a guard: " + ", ".join(ABLATIONS))] = "",
@@ -131,7 +131,7 @@ def main(
             if trace:
                 console.print(f"seed {report.seed} trace {report.digest}")
             progress.update(bar, advance=1, description=f"{len(failures)} failed")
-            if seconds and time.monotonic() - started > seconds:
+            if seconds and time.monotonic() - started > seconds and not (complete and coverage.missing()):
                 break
     coverage.show(console)
     liveness_count = sum(report.is_liveness for report in failures)

@@ -62,7 +62,7 @@ def run_seed(disabled, seed):
 
 def main(
     seeds: Annotated[str, typer.Argument(help="One seed, or FIRST-LAST.")],
-    complete: Annotated[bool, typer.Option(help="Fail if an operation never took effect.")] = False,
+    complete: Annotated[bool, typer.Option(help="Each operation must take effect, even after --seconds.")] = False,
     jobs: Annotated[int, typer.Option(help="The number of processes.")] = 2,
     seconds: Annotated[float, typer.Option(help="Stop after this many seconds; 0 runs all seeds.")] = 0,
     disabled: Annotated[str, typer.Option("--disable", help="Disable a guard of tests/sim/ablations.")] = "",
@@ -71,6 +71,7 @@ def main(
     first, _, last = seeds.partition("-")
     chosen = range(int(first), int(last or first) + 1)
     started, effects, failed, count = time.monotonic(), Counter(), [], 0
+    names = missing = sorted(kind.__name__ for kind in OPERATIONS)
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
         for seed, own_effects, failure in pool.imap(partial(run_seed, disabled), chosen):
             count += 1
@@ -78,13 +79,12 @@ def main(
             if failure:
                 failed.append(seed)
                 print(failure if len(failed) <= SHOWN_FAILURES else f"Seed {seed} failed too.", flush=True)
-            if seconds and time.monotonic() - started > seconds:
+            missing = [name for name in names if complete and not effects[name]]
+            if seconds and time.monotonic() - started > seconds and not missing:
                 break
-    names = sorted(kind.__name__ for kind in OPERATIONS)
     print("Operations that took effect:", ", ".join(f"{name} {effects[name]}" for name in names))
     print("Final jobs that the leader has released:", effects["released final jobs"])
     print(f"{len(failed)} of {count} seeds failed.", *failed)
-    missing = [name for name in names if complete and not effects[name]]
     if missing:
         print("These never took effect:", ", ".join(missing))
     raise typer.Exit(1 if failed or missing else 0)
