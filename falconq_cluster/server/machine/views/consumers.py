@@ -224,7 +224,8 @@ def _consumer_view(
             waiting = cursor.left_count(level)
             if waiting:
                 lag[number] += waiting
-                batch = level.first_batch(reader, max(cursor.batch_offset, level.trimmed_base))
+                base = cursor.batch_offset if cursor.delivered_count > level.trimmed_count else level.trimmed_base
+                batch = level.first_batch(reader, max(base, level.trimmed_base))
                 stamp_ms, known_ms = batch.stamp_ms, oldest[number]
                 oldest[number] = stamp_ms if known_ms is None else min(known_ms, stamp_ms)
     in_flight, errors = consumer.in_flight, last_errors(BufferedRows(reader), topic, consumer)

@@ -348,3 +348,16 @@ def test_the_row_of_a_cursor_behind_trimming_is_the_same_whether_or_not_the_node
         return node.everything()
 
     assert rows(looks=True) == rows(looks=False)
+
+
+def test_a_consumer_can_be_shown_while_its_cursor_is_among_the_trimmed_messages_of_a_batch():
+    node = keyed_node("key", retention=Retention(messages=4), overflow="drop-oldest")
+    worker, published_ms = Worker(node), node.now_ms
+    node.command(put("a1", "a2", "a3", "a4", "b1", "b2"))
+    assert worker.pull(2) == ["a1", "b1"]
+    node.command(trim_now(node.machine, ["t"], node.now_ms))
+    topic = node.machine.state.topics["t"]
+    level, cursor = topic.partitions[0].levels[0], topic.consumers["c"].cursors[0][0]
+    assert cursor.delivered_count < level.trimmed_count
+    cursor.forget_trimmed_batch(level)  # Any entry that stores this partition's cursors does that.
+    assert node.views.consumers.consumer("t", "c").oldest_ms[0] == published_ms
