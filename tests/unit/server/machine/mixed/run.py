@@ -508,6 +508,7 @@ class Run:
             self._apply(write_directory(w, own, [Home(0, family, own) for family in families]))
         self._apply(*(PauseConsumer(0, topic, name, is_paused=False) for topic, name, _ in self._consumers()))
         self.node.now_ms += state.clock.offset_ms  # A late operation can name a due time from before a step back.
+        self._catch_up()  # No final job is released while a reset of the clock still moves delayed messages.
         idle_count, acks = 0, []
         while self._owed() or (self._advance_flows() and self._owed()):
             if not acks:
