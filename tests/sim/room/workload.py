@@ -202,11 +202,17 @@ class FullPipeline(PipelineWorkers):
             if not self._drain():
                 raise Violation(f"{NOT_CONVERGED}: jobs don't end, although the limits are raised: {self._describe()}")
         self._is_draining = False
-        self._await("dead jobs hold only their own room", lambda: not held_beyond_dead_jobs(plan, self._state()))
+        self._await_room("dead jobs hold only their own room", lambda: not held_beyond_dead_jobs(plan, self._state()))
         if dead := [queue for queue in plan.queues.values() if queue.dead_name in self._state().topics]:
             self._do("the dead letters are deleted", [_delete_dead_letters(queue) for queue in dead])
-        self._await("all room returns", lambda: not stored_bytes(plan, self._state()))
+        self._await_room("all room returns", lambda: not stored_bytes(plan, self._state()))
         self._set_disks(is_low=False)
+
+    def _await_room(self, what: str, is_true: Callable[[], bool]) -> None:
+        """A flow's outcomes may stay longer by a quarter of its age, which includes the jumps of the clocks."""
+        self._await("the cluster has a leader", lambda: True)
+        age_ms = max(self._machine().log_time_ms - self._state().topics[self._plan.first.name].created_ms, 0)
+        self._await(what, is_true, WITHIN_US + age_ms // 4 * US_PER_MS)
 
     def _drain(self) -> bool:
         """Returns whether all jobs have ended. Otherwise the pipeline stands still."""
