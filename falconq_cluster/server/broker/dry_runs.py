@@ -176,7 +176,7 @@ async def _positions(engine: BrokerEngine, waits: AsyncEngine, name: str, start:
 
 def _position(reader: Reader, level: LevelState, offset: int) -> int:
     batch = level.last_batch(reader, offset) if offset > level.trimmed_to else None
-    if batch is None:
+    if batch is None or batch.end <= level.trimmed_to:  # A trimmed batch may be erased already.
         return level.trimmed_count
     header = read_batch_header(reader.get(batch_key(level.prefix, batch)) or b"")
     return header.before_count + min(offset, batch.end) - batch.base
