@@ -729,8 +729,17 @@ class Model:
             self.superseding.published(topic, key, topic.unique[key][0], replaces=operation.replaces)
 
     def _follow_latest(self, topic, operation, result, *, has_left):
-        """The latest job takes a publish in while it waits, until it is too old to be replaced."""
+        """The latest job takes a publish in while it waits, until it is too old to be replaced.
+
+        While its flow has an open question, it holds the key, and a publish returns it unchanged.
+        """
         now_ms, (job, first_ms) = self._tx.log_time_ms, topic.unique.get(operation.unique_key, (None, 0))
+        if job is not None and self.questions.has_open(job):
+            if result.uniqueness is Uniqueness.KEPT:
+                assert not operation.replaces, f"{operation} was dropped for the open question of {job.message}"
+                assert (result.id_index, result.first_id) == job.message.id
+                return
+            assert not self.flows.is_running(self._tx, job), f"{operation} has ignored a question of {job.message}"
         old, is_waiting = job and topic.with_id(job.message.id), self._is_waiting(topic, job)
         is_over = operation.replaces and self._tx.elapsed_ms >= first_ms + operation.replace_within_ms
         is_over = is_over and is_waiting and not has_left

@@ -70,6 +70,11 @@ class Questions:
         assert is_true, f"{operation} was refused for a wrong reason: {refusal}"
         assert question.answer != operation.answer or not is_there, f"the repeat {operation} was refused"
 
+    def has_open(self, first):
+        """Whether the flow of this first job is not cancelled, and has an unanswered question whose step waits."""
+        steps = (each.step for (job, _, _), each in self.all.items() if job is first and each.answer is None)
+        return not first.is_flow_cancelled and any(step is not None and self._is_waiting(step) for step in steps)
+
     def is_due(self, step):
         return step in self._due
 
