@@ -22,6 +22,7 @@ from falconq_cluster.server.machine.versions import TOKEN_SETS_VERSION
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
+from tests.sim.shards.groups import Group
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.time import Violation
 
@@ -73,6 +74,8 @@ class TokenAdmin(Workload):
             if request.code == "token_not_found":
                 raise Violation(f"{name} was declared, and its withdrawal does not find it")
             if request.state == DONE:
+                if isinstance(self._cluster, Group):
+                    self._cluster.groups.declared_again.add(name)
                 self._submit(declaration, declared_again)
 
         del self._exists[name]

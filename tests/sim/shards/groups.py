@@ -139,6 +139,8 @@ class Groups:
         self._numbers = count(1)
         self.serving: dict[str, Serving] = {}
         """The parts of each host's latest process."""
+        self.declared_again: set[str] = set()
+        """The tokens that a client has withdrawn and then declared again. It does so at most once for each token."""
         self.key_secret = ""
         self.on_serving: Callable[[Serving], None] = lambda _node: None
         self.patience_s: Callable[[], float | None] = lambda: None
@@ -242,7 +244,7 @@ class Groups:
         )
         self.world.listeners[port] = loop, gateway._shared_server()
         self.world.listeners[port + 1] = loop, gateway.shard_connection
-        engine.listen(_CopyWatch(self.world, host).changed, frozenset((DirectoryChanged,)))
+        engine.listen(_CopyWatch(self.world, host, self.declared_again).changed, frozenset((DirectoryChanged,)))
         self.serving[host.name] = Serving(host.name, loop, service, shards, gateway)
         self.on_serving(self.serving[host.name])
         loop.call_soon(shards.start)
@@ -323,17 +325,26 @@ class _Reading(asyncio.Protocol):
 
 
 class _CopyWatch:
-    """Checks that no revoked token returns to a process. No story uses a token's name twice."""
+    """Checks that no revoked token returns to a process.
 
-    def __init__(self, world: AsyncWorld, host: Host) -> None:
+    No story uses a name for two tokens. A withdrawn token may return once, after its client has declared it again.
+    """
+
+    def __init__(self, world: AsyncWorld, host: Host, declared_again: set[str]) -> None:
         self._world, self._host = world, host
+        self._declared_again = declared_again
+        self._returned: set[str] = set()
         self._valid: set[str] = set()
         self._revoked: set[str] = set()
 
     def changed(self, _events: object) -> None:
         valid = set(state_of(self._host).tokens)
-        if returned := valid & self._revoked:
-            self._world.errors.append(f"the revoked tokens {sorted(returned)} have returned to {self._host.name}")
+        returned = valid & self._revoked
+        may_return = self._declared_again - self._returned
+        if forbidden := returned - may_return:
+            self._world.errors.append(f"the revoked tokens {sorted(forbidden)} have returned to {self._host.name}")
+        self._returned |= returned
+        self._revoked -= returned
         self._revoked |= self._valid - valid
         self._valid = valid
 
