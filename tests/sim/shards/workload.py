@@ -12,6 +12,8 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
+from msgspec import structs
+
 from falconq_cluster.server.config.shards import FIRST_SHARD
 from falconq_cluster.server.machine.commands.directory import FIRST, NOWHERE, ChangeDirectory, Home
 from falconq_cluster.server.machine.machine import Machine
@@ -102,8 +104,10 @@ class ShardClients(Workload):
             return False
         states = [group.state() for group in self.groups.groups.values()]
         first, topics = states[0], [name for state in states for name in state.topics]
+        # Only shard 0 knows to which set a declared token belongs.
+        tokens = {name: structs.replace(row, token_set="") for name, row in first.tokens.items()}
         is_copied = all(
-            (each.directory.entries, each.tokens) == (first.directory.entries, first.tokens) for each in states
+            (each.directory.entries, each.tokens) == (first.directory.entries, tokens) for each in states[1:]
         )
         # Only shard 0 gets the next release, and a move from there rightly waits until its target has that too.
         is_ahead, directory = first.cluster.version > LATEST_VERSION, first.directory
