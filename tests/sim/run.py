@@ -60,6 +60,8 @@ NARROW_SNAPSHOT_US = 120 * US_PER_S
 """A node whose flipped bit is detected late is wiped, and needs a snapshot of megabytes over the narrow link."""
 QUIET_US = 500 * US_PER_MS
 
+SweepId = tuple[str, int, int, int]
+
 
 @dataclass(slots=True)
 class Report:
@@ -219,22 +221,22 @@ class Run:
 
     def _expect_trimming(self) -> None:
         """An entry handles only a few keys here, so there is more time while the stores shrink or a sweep advances."""
-        furthest: dict[str, tuple[object, ...]] = {}
+        furthest: dict[SweepId, tuple[object, ...]] = {}
         while not self._all_trimmed():
             before_count = self._key_count()
             is_done = self.world.run(self.world.now_us + CONVERGED_WITHIN_US, stop=self._all_trimmed)
             if is_done or self._key_count() < before_count:
                 furthest.clear()
-            elif advanced := {name: at for name, at in self._sweeps().items() if at > furthest.get(name, ())}:
+            elif advanced := {sweep: at for sweep, at in self._sweeps().items() if at > furthest.get(sweep, ())}:
                 furthest |= advanced
             else:
                 raise Violation(f"{NOT_CONVERGED}: deleted topics are no longer being trimmed: {self.states()}")
 
-    def _sweeps(self) -> dict[str, tuple[object, ...]]:
+    def _sweeps(self) -> dict[SweepId, tuple[object, ...]]:
         """Returns how far the leader's sweeps have come. A pass that has deleted something is followed by another."""
         nodes = (node.node for host in self.cluster.hosts.values() if (node := _node(host)) is not None)
         topics = (topic for node in nodes if node.raft.is_leader for topic in node.machine.state.topics.values())
-        return {topic.name: _progress_of(topic.sweep) for topic in topics if topic.sweep}
+        return {_id_of(topic, topic.sweep): _progress_of(topic.sweep) for topic in topics if topic.sweep}
 
     def _key_count(self) -> int:
         stores = (node.node.store for host in self.cluster.hosts.values() if (node := _node(host)) is not None)
@@ -459,6 +461,14 @@ def _has_unscanned(machine: Machine, name: str) -> bool:
     return removes_settled(machine.state, topic) and any(
         each is None or each.term != machine.applied_term or each.recent or each.unvisited for each in records
     )
+
+
+def _id_of(topic: TopicState, sweep: Sweep) -> SweepId:
+    """Identifies a sweep by its cause, which is an operator's request or the number of messages that have left.
+
+    A sweep with a new cause rightly begins at the first row. One that restarts for the same cause makes no progress.
+    """
+    return topic.name, sweep.ended_ms, topic.letters_gone, topic.messages_gone
 
 
 def _progress_of(sweep: Sweep) -> tuple[object, ...]:
