@@ -1,10 +1,10 @@
-# Each target works alone on a machine that has Python 3.11 to 3.14.
-# PYTHON=... chooses one. The default is the first on the path that has such a version and runs, which a shim may not.
-IS_SUPPORTED := import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))
-SUPPORTED_PYTHON = $(shell IFS=:; for name in python3 python3.14 python3.13 python3.12 python3.11 python; do for folder in $$PATH; do \
+# Each target works alone on a machine that has Python 3.14. LevelDB has no ready package for a later one.
+# PYTHON=... chooses one. The default is the first on the path that has this version and runs, which a shim may not.
+IS_SUPPORTED := import sys; sys.exit(sys.version_info[:2] != (3, 14))
+SUPPORTED_PYTHON = $(shell IFS=:; for name in python3 python3.14 python; do for folder in $$PATH; do \
   "$$folder/$$name" -c '$(IS_SUPPORTED)' >/dev/null 2>&1 && { echo "'$$folder/$$name'"; exit; }; done; done)
 PYTHON ?= $(or $(SUPPORTED_PYTHON),python3)
-NO_PYTHON := Python 3.11 to 3.14 is needed, and none is on the path. Install one, or name it: make PYTHON=/path/to/python ...
+NO_PYTHON := Python 3.14 is needed, and it is not on the path. Install it, or name it: make PYTHON=/path/to/python ...
 VENV := .venv
 BIN := $(VENV)/bin
 # The versions of all dependencies. With LOCK=/dev/null, a new .venv gets the newest ones.
@@ -30,13 +30,11 @@ endef
 
 $(BIN)/python:
 	$(if $(filter file,$(origin PYTHON)),$(if $(SUPPORTED_PYTHON),,$(error $(NO_PYTHON))))
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "Python 3.11 or newer is needed and $(PYTHON) is older or does not run: make PYTHON=python3.12 ..." >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 15))' || \
-	  echo "LevelDB has no ready package for $(PYTHON): pip will compile it, or fail. Better: make PYTHON=python3.14 ..." >&2
+	@$(PYTHON) -c '$(IS_SUPPORTED)' || { \
+	  echo "Python 3.14 is needed, and $(PYTHON) has another version or does not run: make PYTHON=python3.14 ..." >&2; exit 1; }
 	@echo "Creating $(VENV) ..."
 	@$(PYTHON) -m venv $(VENV) || { rm -f $@; \
-	  echo "$(PYTHON) can't create an environment. On Debian and Ubuntu, install python3-venv and run make again."; exit 1; }
+	  echo "$(PYTHON) can't create an environment. On Debian and Ubuntu, install python3.14-venv and run make again."; exit 1; }
 
 # An environment that uv has created has no pip. ensurepip installs that program only as pip3.
 $(BIN)/pip3: | $(BIN)/python
@@ -109,15 +107,12 @@ site: $(VENV)/.installed ## Build the manual into build/site
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 
 # This does not install the project, because the old lock file may contradict pyproject.toml. PySyncObj has no wheel.
-lock: COMPILE = $(BIN)/uv pip compile --universal --python-version 3.11 --only-binary :all: --no-binary pysyncobj \
+lock: COMPILE = $(BIN)/uv pip compile --universal --python-version 3.14 --only-binary :all: --no-binary pysyncobj \
   --system-certs --quiet --no-annotate --custom-compile-command 'make lock'
-# Without this bound, uv would give every system the old version of cryptography that Intel Macs need.
-lock: NOT_FOR_INTEL_MACS = cryptography>=49; sys_platform != 'darwin' or platform_machine != 'x86_64'
 lock: FOR_IMAGE = $(COMPILE) --constraint $(LOCK) --generate-hashes
 lock: | $(BIN)/pip3 ## Renew the lock files; ARGS="-P NAME" for one package
 	@$(PIP_INSTALL) --quiet uv
-	echo "$(NOT_FOR_INTEL_MACS)" | \
-	  $(COMPILE) pyproject.toml --constraint - --extra dev --group build --output-file $(LOCK) $(or $(ARGS),--upgrade)
+	$(COMPILE) pyproject.toml --extra dev --group build --output-file $(LOCK) $(or $(ARGS),--upgrade)
 	$(FOR_IMAGE) pyproject.toml --extra jwt --extra otel --output-file deploy/docker/requirements.txt
 	$(FOR_IMAGE) --group build --output-file deploy/docker/requirements-build.txt
 

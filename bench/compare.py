@@ -63,7 +63,7 @@ LATENCIES = ((SEQUENTIAL, "p50"), (PUBLISH, "p50"), (PUBLISH, "p99"), (BATCHES, 
 
 
 @contextmanager
-def running(make: Callable[[Path], S]) -> Iterator[S]:
+def running[S: Servers](make: Callable[[Path], S]) -> Iterator[S]:
     with tempfile.TemporaryDirectory(prefix="falconq-bench-", ignore_cleanup_errors=True) as directory:
         servers = make(Path(directory))
         try:
@@ -117,7 +117,7 @@ def _fail_over(make: Callable[[Path], Servers]) -> float | None:
         return servers.fail_over()
 
 
-def in_turns(sides: Mapping[W, Callable[[], Figures]], rounds: int) -> dict[W, list[Figures]]:
+def in_turns[W](sides: Mapping[W, Callable[[], Figures]], rounds: int) -> dict[W, list[Figures]]:
     """Gives each side one turn in each round, in random order."""
     turns: dict[W, list[Figures]] = {name: [] for name in sides}
     for _ in range(rounds):
@@ -127,7 +127,7 @@ def in_turns(sides: Mapping[W, Callable[[], Figures]], rounds: int) -> dict[W, l
 
 
 @contextmanager
-def noting_failure(results: Mapping[str, dict[W, list[Figures]]], name: str, title: W) -> Iterator[None]:
+def noting_failure[W](results: Mapping[str, dict[W, list[Figures]]], name: str, title: W) -> Iterator[None]:
     """A work that fails costs only its own cell of the tables."""
     try:
         yield

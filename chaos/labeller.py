@@ -94,7 +94,7 @@ class Labeller:
     async def _status(self, url: str) -> Any:
         try:
             return await call(self._session, "GET", f"{url}/v1/cluster", timeout=aiohttp.ClientTimeout(STATUS_SECONDS))
-        except (AccessError, UnavailableError):
+        except AccessError, UnavailableError:
             return {}
 
     def _report(self, subject: str, problem: str) -> None:

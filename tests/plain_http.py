@@ -31,7 +31,7 @@ def call(method: str, port: int, path: str, body: dict[str, object] | None = Non
         response = connection.getresponse()
         content = json.loads(response.read())
         return Reply(response.status, content if isinstance(content, dict) else {})
-    except (OSError, http.client.HTTPException, ValueError):
+    except OSError, http.client.HTTPException, ValueError:
         return Reply(UNREACHABLE, {})
     finally:
         connection.close()

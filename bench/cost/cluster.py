@@ -127,7 +127,7 @@ async def start_cluster(directory: Path) -> Ports:
             for member in MEMBERS:
                 connection = await Connection.open(HTTP_PORT + member)
                 await connection.call("GET", "/readyz")
-        except (ConnectionRefusedError, RefusedError):
+        except ConnectionRefusedError, RefusedError:
             continue
         leader = int((await connection.call("GET", "/v1/cluster"))["leader"][1:])
         return Ports(HTTP_PORT + leader, SQS_PORT + leader)

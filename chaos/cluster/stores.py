@@ -16,13 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import plyvel_next as plyvel
 
 from chaos.cluster.pods import Pod
-
-try:
-    import plyvel_next as plyvel
-except ModuleNotFoundError:
-    import plyvel
 
 TABLE = ".ldb"
 COPY = "copy-of-store"

@@ -51,7 +51,7 @@ async def through_http(session: aiohttp.ClientSession, url: str, batch: list[int
         body = [{"message": message} for message in batch]
         async with session.post(f"{url}/v1/topics/{TOPIC}/messages:batch", json=body) as response:
             reply = await response.json(content_type=None)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return ["no response"] * len(batch)
     return [result.get("code", "") for result in reply.get("results") or [reply] * len(batch)]
 

@@ -57,7 +57,7 @@ class Balancer:
         try:
             async with aiohttp.request("GET", url, timeout=timeout) as response:
                 return response.status == HTTPStatus.OK
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
 
     async def _write_rules(self) -> None:

@@ -29,7 +29,7 @@ def report(event: str, name: str, **fields: object) -> None:
     os.write(1, json.dumps({"event": event, "user": name, "t": time.monotonic_ns(), **fields}).encode() + b"\n")
 
 
-def at_first_address(make: Callable[[], Made]) -> Made:
+def at_first_address[Made](make: Callable[[], Made]) -> Made:
     """Makes a client or a worker whose random choice of a node falls on the first."""
     chances = chain([0.0], iter(random.random, None))
     with patch.object(random.SystemRandom, "random", lambda _: next(chances)):

@@ -128,7 +128,7 @@ def _says(pod: Pod, words: bytes) -> bool:
     try:
         connection.request("GET", "/readyz")
         return words in connection.getresponse().read()
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
     finally:
         connection.close()

@@ -71,7 +71,7 @@ def accepted_task() -> AcceptedTask | None:
     return AcceptedTask(running.request.id) if running and not running.request.is_eager else None
 
 
-def patiently(action: Callable[[], T]) -> T:
+def patiently[T](action: Callable[[], T]) -> T:
     """Runs the action. For an accepted task, it is repeated until the cluster has done it."""
     return complete(accepted_task(), action)
 

@@ -32,7 +32,7 @@ def _count_waiting(session: Session, source: Source) -> dict[int, int]:
     """Returns the number of undelivered tasks for each urgency that has any. `PRIORITIES` stands for an unknown one."""
     try:
         consumer = session.client.consumer(*source)
-    except (ConsumerNotFound, TopicNotFound):  # The pull creates or reports it.
+    except ConsumerNotFound, TopicNotFound:  # The pull creates or reports it.
         return {PRIORITIES: 0}
     counts = [] if consumer.paused else list(consumer.lag.values())
     found = {((level + 1) * PRIORITIES - 1) // len(counts): number for level, number in enumerate(counts) if number}

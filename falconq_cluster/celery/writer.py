@@ -206,7 +206,7 @@ def write(action: Action) -> None:
         writer().add(*scope, action)
 
 
-def read(action: Callable[[], T]) -> T | None:
+def read[T](action: Callable[[], T]) -> T | None:
     """Returns the action's result. During an outage, a handler gets None, because an error would skip its errbacks."""
     if _scope.get() is None:
         return action()
@@ -218,7 +218,7 @@ def read(action: Callable[[], T]) -> T | None:
     return None
 
 
-def in_celerys_thread(function: Callable[[], T]) -> T:
+def in_celerys_thread[T](function: Callable[[], T]) -> T:
     """Runs a function that may reach the application's code. Only the writer's thread has to hand it back."""
     if threading.current_thread().name != THREAD_NAME:
         return function()

@@ -84,6 +84,6 @@ def _is_whole(folder: Path, run: list[BackupFile]) -> bool:
         try:
             with (folder / file.name).open("rb") as opened:
                 directories[file.shard] = read_directory(opened)
-        except (CorruptionError, OSError):
+        except CorruptionError, OSError:
             return False
     return not stale_backups(directories)

@@ -99,7 +99,7 @@ def names_in(file: Path) -> set[str]:
     """Returns the hosts of a node's certificate, and none if the file is missing or can't be read."""
     try:
         return set(next(read_certificates(file)).names)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
 
 

@@ -247,7 +247,7 @@ def _completions(ctx: typer.Context, incomplete: str, fetch: Callable[[Client, s
         with _client(_locate(target) or target, COMPLETION_TIMEOUT_S) as client:
             # Starting just before the prefix finds names beyond the first page.
             return [name for name in fetch(client, incomplete[:-1] or None) if name.startswith(incomplete)]
-    except (FalconQError, ValueError):
+    except FalconQError, ValueError:
         return []
 
 

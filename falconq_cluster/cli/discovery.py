@@ -72,5 +72,5 @@ def _is_node(url: str) -> bool:
                 return "FalconQ-Node" in response.headers
         except TimeoutError:
             return True  # Skipping a busy node could send the command to a different cluster.
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False

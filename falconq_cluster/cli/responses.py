@@ -18,7 +18,7 @@ T = TypeVar("T")
 M = TypeVar("M", bound="Message | DeadLetter | Schedule")
 
 
-def as_stored(message: M) -> M:
+def as_stored[M: "Message | DeadLetter | Schedule"](message: M) -> M:
     """Returns the message with its stored JSON, on one line, as its value. Decoding it would turn 19.90 into 19.9."""
     return msgspec.structs.replace(message, message=msgspec.Raw(msgspec.json.format(message.raw, indent=-1)))
 
@@ -78,7 +78,7 @@ def stored_job(target: str) -> Call[dict[str, Any]]:
     return Call("GET", target, read)
 
 
-def with_verb(call: Call[T]) -> Call[tuple[T, str]]:
+def with_verb[T](call: Call[T]) -> Call[tuple[T, str]]:
     """Adds to the result of a PUT whether the resource was "created" or "updated"."""
 
     def read(response: Any) -> tuple[T, str]:

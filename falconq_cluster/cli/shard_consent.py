@@ -17,7 +17,7 @@ Force = Annotated[
 ]
 
 
-def with_consent(send: Callable[..., T], *, force: bool, yes: bool) -> T:
+def with_consent[T](send: Callable[..., T], *, force: bool, yes: bool) -> T:
     """Calls `send(force=False)`. If that is refused and `force` is set, shows the losses, asks, and forces it."""
     from falconq_cluster.client.errors import PreconditionFailed
 

@@ -50,7 +50,7 @@ T = TypeVar("T")
 MEMORY_BYTES_MAX = 32 * 1024 * 1024
 
 
-def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
+def _asks[**P, T](build: Callable[P, Call[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     """Returns a client method that builds this call and sends it."""
 
     @described_as(build)
@@ -60,7 +60,7 @@ def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[AsyncClient, P], 
     return ask
 
 
-def _pulls(
+def _pulls[**P](
     build: Callable[P, Call[list[Message]]],
 ) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, list[AsyncLeasedMessage]]]:
     """Returns a client method that sends this pull, and gives the messages methods such as `ack`."""
@@ -72,7 +72,7 @@ def _pulls(
     return pull
 
 
-def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
+def _drives[**P, T](build: Callable[P, Calls[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     """Returns a client method that sends several calls, one after the other."""
 
     @described_as(build)
@@ -82,11 +82,11 @@ def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[AsyncClient, P
     return ask_all
 
 
-def _lists(build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[ListedJob, None]]:
+def _lists[**P](build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[ListedJob]]:
     """Returns a client method that yields the jobs of one page after the other."""
 
-    @described_as(build, returns=AsyncGenerator[ListedJob, None])
-    async def jobs(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[ListedJob, None]:
+    @described_as(build, returns=AsyncGenerator[ListedJob])
+    async def jobs(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[ListedJob]:
         call: Call[JobPage] | None = build(*args, **kwargs)
         while call is not None:
             page: JobPage = await self.ask(call)
@@ -97,7 +97,7 @@ def _lists(build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[AsyncClien
     return jobs
 
 
-def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
+def _waits[**P, T](build: Callable[P, Waiting[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
     """Returns a client method that waits for a job."""
 
     @described_as(build)
@@ -108,7 +108,7 @@ def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[AsyncClient, 
     return wait
 
 
-def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[AsyncClient, P], AsyncWorker[Body]]:
+def _works[**P](build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[AsyncClient, P], AsyncWorker[Body]]:
     """Returns the client method that creates a worker."""
 
     @described_as(build, returns=AsyncWorker[Body])
@@ -290,7 +290,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
 
     async def events(
         self, topic: str, consumer: str | None = None, *, lease_ms: Duration | None = None, shared: bool = False
-    ) -> AsyncGenerator[Message, None]:
+    ) -> AsyncGenerator[Message]:
         """Yields a consumer's messages as they arrive, and continues at another node when one fails.
 
         A message is acknowledged soon after the caller requests the next one. The stream ends when another stream
@@ -317,7 +317,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
             for call in following.last_calls():
                 await self.ask(call)
 
-    async def backup(self, *, shard: str | None = None) -> AsyncGenerator[bytes, None]:
+    async def backup(self, *, shard: str | None = None) -> AsyncGenerator[bytes]:
         """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""
         async with self._transport.open(of_cluster.backup(shard=shard), self._timeout_s) as stream:
             async for part in stream.parts():

@@ -50,7 +50,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
+def _asks[**P, T](build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
     """Returns a client method that builds this call and sends it."""
 
     @described_as(build)
@@ -60,7 +60,7 @@ def _asks(build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
     return ask
 
 
-def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Client, P], list[LeasedMessage]]:
+def _pulls[**P](build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Client, P], list[LeasedMessage]]:
     """Returns a client method that sends this pull, and gives the messages methods such as `ack`."""
 
     @described_as(build, returns=list[LeasedMessage])
@@ -70,7 +70,7 @@ def _pulls(build: Callable[P, Call[list[Message]]]) -> Callable[Concatenate[Clie
     return pull
 
 
-def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[Client, P], T]:
+def _drives[**P, T](build: Callable[P, Calls[T]]) -> Callable[Concatenate[Client, P], T]:
     """Returns a client method that sends several calls, one after the other."""
 
     @described_as(build)
@@ -80,11 +80,11 @@ def _drives(build: Callable[P, Calls[T]]) -> Callable[Concatenate[Client, P], T]
     return ask_all
 
 
-def _lists(build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[Client, P], Generator[ListedJob, None, None]]:
+def _lists[**P](build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[Client, P], Generator[ListedJob]]:
     """Returns a client method that yields the jobs of one page after the other."""
 
-    @described_as(build, returns=Generator[ListedJob, None, None])
-    def jobs(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Generator[ListedJob, None, None]:
+    @described_as(build, returns=Generator[ListedJob])
+    def jobs(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Generator[ListedJob]:
         call: Call[JobPage] | None = build(*args, **kwargs)
         while call is not None:
             page: JobPage = self.ask(call)
@@ -94,7 +94,7 @@ def _lists(build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[Client, P]
     return jobs
 
 
-def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Client, P], T]:
+def _waits[**P, T](build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Client, P], T]:
     """Returns a client method that waits for a job."""
 
     @described_as(build)
@@ -105,7 +105,7 @@ def _waits(build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Client, P], T
     return wait
 
 
-def _works(build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client, P], Worker[Body]]:
+def _works[**P](build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client, P], Worker[Body]]:
     """Returns the client method that creates a worker."""
 
     @described_as(build, returns=Worker[Body])
@@ -246,7 +246,7 @@ class Client(BaseClient[Transport]):
 
     def events(
         self, topic: str, consumer: str | None = None, *, lease_ms: Duration | None = None, shared: bool = False
-    ) -> Generator[Message, None, None]:
+    ) -> Generator[Message]:
         """Yields a consumer's messages as they arrive, and continues at another node when one fails.
 
         A message is acknowledged soon after the caller requests the next one. The stream ends when another stream
@@ -272,7 +272,7 @@ class Client(BaseClient[Transport]):
             for call in following.last_calls():
                 self.ask(call)
 
-    def backup(self, *, shard: str | None = None) -> Generator[bytes, None, None]:
+    def backup(self, *, shard: str | None = None) -> Generator[bytes]:
         """Yields the bytes of a backup. Verify the saved file with `falconq backup check`."""
         with self._transport.open(of_cluster.backup(shard=shard), self._timeout_s) as stream:
             yield from stream.parts()

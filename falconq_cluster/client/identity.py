@@ -34,7 +34,7 @@ def with_early_acks(header: dict[str, str]) -> dict[str, str]:
     return {name: f"{value}; acksEarly=true" for name, value in header.items()}
 
 
-def with_header(call: Call[T], header: dict[str, str]) -> Call[T]:
+def with_header[T](call: Call[T], header: dict[str, str]) -> Call[T]:
     """Returns the call with the worker's `Worker-Info` header added."""
     return replace(call, headers={**call.headers, **header})
 

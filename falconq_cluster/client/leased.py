@@ -155,7 +155,9 @@ class AsyncLeasedMessage(_Leased, frozen=True):
 Leased = TypeVar("Leased", bound=_Leased)
 
 
-def leased(kind: type[Leased], messages: list[Message], ask: Callable[[Call[None]], Any]) -> list[Leased]:
+def leased[Leased: _Leased](
+    kind: type[Leased], messages: list[Message], ask: Callable[[Call[None]], Any]
+) -> list[Leased]:
     """Returns the messages as `kind`, which settles through `ask`."""
     pulled_at = time.time()
     found = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from types import GenericAlias, UnionType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -90,7 +90,7 @@ class HasResult(Protocol[T_co]):
     def result_type(self) -> type[T_co]: ...
 
 
-class Queue(Generic[Body, Result]):
+class Queue[Body, Result]:
     """A kind of job: the name of its topic, the types of its messages and results, and its default options.
 
     It has no connection, so any module may import it. Each of its publishes, forwards, schedules, outbox rows and
@@ -604,7 +604,7 @@ class Queue(Generic[Body, Result]):
         return NewMessage(encoded, **fields, work_queue=True, keep_outcome=needs_outcome or None)
 
 
-def send(client: Client | AsyncClient, build: Callable[[], Call[T]]) -> T | Coroutine[Any, Any, T]:
+def send[T](client: Client | AsyncClient, build: Callable[[], Call[T]]) -> T | Coroutine[Any, Any, T]:
     """Builds the call and sends it. An `AsyncClient` does both when the result is awaited."""
 
     async def send_async(client: AsyncClient) -> T:

@@ -21,7 +21,7 @@ class _Stored(msgspec.Struct, gc=False):
     message: msgspec.Raw
 
 
-def reader(kind: type[T]) -> Callable[[bytes | str], T]:
+def reader[T](kind: type[T]) -> Callable[[bytes | str], T]:
     """Returns a function that decodes JSON of this type. That function raises ValueError."""
     decoder = msgspec.json.Decoder(kind)
 
@@ -35,7 +35,7 @@ def reader(kind: type[T]) -> Callable[[bytes | str], T]:
     return read
 
 
-def messages_reader(kind: type[T], field: str | None) -> Callable[[bytes | str], T]:
+def messages_reader[T](kind: type[T], field: str | None) -> Callable[[bytes | str], T]:
     """Like `reader`, and gives each message its `raw` bytes.
 
     `field` is the attribute of `kind` that lists the messages. It is None if `kind` is itself a message.

@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, Unpack
+from typing import Any, Self, TypeVar, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
 from falconq_cluster.client.log import log
@@ -61,7 +61,7 @@ class Spread:
         return self.topics[number]
 
 
-class _Producers(Generic[P]):
+class _Producers[P]:
     """One producer for each topic of a stream."""
 
     def __init__(self, spread: Spread, producer_of: Callable[[str], P]) -> None:

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from types import UnionType
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import force_setattr, replace
 
@@ -85,7 +85,7 @@ class Connections:
         yield None
 
 
-class Waiting(Generic[T]):
+class Waiting[T]:
     """The state of one call of `Client.wait`, whose result is a `T`."""
 
     _look_up: Callable[..., Call[Any]] = staticmethod(jobs.job)

@@ -416,7 +416,7 @@ class FalconQError(Exception):
 ErrorT = TypeVar("ErrorT", bound=FalconQError)
 
 
-def detached(error: ErrorT) -> ErrorT:
+def detached[ErrorT: FalconQError](error: ErrorT) -> ErrorT:
     """Drops the tracebacks of an error and its causes, and returns it. Call this to keep or pass on a caught error.
 
     A traceback refers to frames, whose variables may refer to the error. A node never frees such a cycle once it has
@@ -430,7 +430,7 @@ def detached(error: ErrorT) -> ErrorT:
     return error
 
 
-def copied(error: ErrorT) -> ErrorT:
+def copied[ErrorT: FalconQError](error: ErrorT) -> ErrorT:
     """Returns an equal error to raise in place of one that is kept, so that the kept one gets no traceback."""
     copy = type(error).__new__(type(error), *error.args)
     copy.__dict__.update(error.__dict__)

@@ -111,7 +111,7 @@ class LocalNode:
         """Returns what the running node is waiting for."""
         try:
             reasons = json.loads(_readiness(self.http_port)[1])["reasons"]
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return "it does not respond"
         return "; ".join(reasons) or "it became ready too late"
 
@@ -137,7 +137,7 @@ class LocalNode:
 def is_ready(port: int) -> bool:
     try:
         return _readiness(port)[0] == HTTPStatus.OK
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import os
-import platform
-import sys
 from importlib.util import find_spec
 
 from falconq_cluster.common.installation import is_client_alone
 
-_HAS_OFFICIAL_WHEELS = platform.system() == "Linux" and platform.machine() != "aarch64"
-LEVELDB = "plyvel_next" if sys.version_info >= ((3, 13) if _HAS_OFFICIAL_WHEELS else (3, 12)) else "plyvel"
-"""The module that pyproject.toml chooses for this interpreter and machine, because it has a wheel for them."""
-_LEVELDB_PACKAGE = "plyvel-next" if LEVELDB == "plyvel_next" else "plyvel" if _HAS_OFFICIAL_WHEELS else "plyvel-ci"
+_PACKAGES = {"plyvel_next": "plyvel-next", "uvloop": "uvloop"}
 
 
 def is_unix() -> bool:
@@ -29,7 +24,6 @@ def why_no_node() -> str | None:
         )
     if is_client_alone():
         return "only the client is installed; a node needs the distribution falconq-cluster"
-    packages = {LEVELDB: _LEVELDB_PACKAGE, "uvloop": "uvloop"}
-    if missing := " ".join(package for module, package in packages.items() if find_spec(module) is None):
-        return f"a node needs packages that are not installed; use Python 3.11 to 3.14, and run: pip install {missing}"
+    if missing := " ".join(package for module, package in _PACKAGES.items() if find_spec(module) is None):
+        return f"a node needs packages that are not installed; use Python 3.14, and run: pip install {missing}"
     return None

@@ -107,7 +107,7 @@ def parse_time(text: str) -> str:
         time = datetime.fromisoformat(text.strip().upper())
         if time.tzinfo is not None:
             return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise ValueError(f"{quoted(text)} is not a time with a time zone, such as 2026-01-31T12:00:00Z")
 

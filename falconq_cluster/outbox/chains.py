@@ -24,7 +24,7 @@ def keys_of(row: Row) -> list[Hashable]:
     try:
         values = msgspec.structs.astuple(msgspec.json.decode(row.body or "", type=_Keys))
         return [(row.topic, kind, str(value)) for kind, value in enumerate(values) if value is not None] or [row.key]
-    except (ValueError, RecursionError):  # Its publish will say what is wrong with it.
+    except ValueError, RecursionError:  # Its publish will say what is wrong with it.
         return [row.key]
 
 
@@ -32,7 +32,7 @@ def unique_key_of(row: Row) -> str | None:
     """Returns the row's unique key, or None if it has none or is unreadable."""
     try:
         key = msgspec.json.decode(row.body or "", type=_Keys).unique_key
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return None if key is None else str(key)
 

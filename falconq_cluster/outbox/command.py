@@ -93,7 +93,7 @@ def run(
         run_loop(running.run())
 
 
-def run_loop(work: Coroutine[Any, Any, T]) -> T:
+def run_loop[T](work: Coroutine[Any, Any, T]) -> T:
     """Works like `asyncio.run`, whose default loop on Windows psycopg can't use."""
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         return runner.run(work)

@@ -110,7 +110,7 @@ def due_ms(row: Row) -> int:
         if due.delay_ms:
             return round(row.created_s * 1000 + due.delay_ms)
         return round(datetime.fromisoformat(due.due_at.upper()).timestamp() * 1000) if due.due_at else 0
-    except (ValueError, OverflowError, RecursionError):
+    except ValueError, OverflowError, RecursionError:
         return 0
 
 

@@ -142,6 +142,6 @@ def _workers_of(name: str, given: BaseWorker[Any] | Handlers) -> Sequence[BaseWo
 def _takes_no_arguments(function: Any) -> bool:
     try:
         inspect.signature(function).bind()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

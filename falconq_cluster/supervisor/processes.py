@@ -58,7 +58,7 @@ def memory_file(size: int) -> IO[bytes]:
     file: IO[bytes]
     try:
         file = open(os.memfd_create("falconq-worker"), "r+b", buffering=0)  # noqa: SIM115, PTH123
-    except (AttributeError, OSError):  # Many builds of Python lack `os.memfd_create`.
+    except AttributeError, OSError:  # Many builds of Python lack `os.memfd_create`.
         # Prefer /dev/shm, because a container with a read-only root can't write to /tmp. It is only a fallback for
         # memfd, because it is small and applications fill it.
         folder = _MEMORY_FOLDER if os.access(_MEMORY_FOLDER, os.W_OK) else None

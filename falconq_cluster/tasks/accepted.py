@@ -142,7 +142,7 @@ def processing(task: AcceptedTask) -> Iterator[None]:
         current_task.reset(token)
 
 
-def complete(task: AcceptedTask | None, step: Callable[[], T]) -> T:
+def complete[T](task: AcceptedTask | None, step: Callable[[], T]) -> T:
     """Returns the step's result, however long that takes. Raises its errors that are not transient."""
     if task is None or attempt_s.get() is not None:
         return step()
@@ -153,7 +153,7 @@ def complete(task: AcceptedTask | None, step: Callable[[], T]) -> T:
             time.sleep(wait.pause_s())
 
 
-async def complete_async(task: AcceptedTask | None, step: Callable[[], Awaitable[T]]) -> T:
+async def complete_async[T](task: AcceptedTask | None, step: Callable[[], Awaitable[T]]) -> T:
     """Works like `complete`."""
     if task is None:
         return await step()

@@ -109,7 +109,7 @@ class TaskiqBroker(AsyncBroker):
                 delivery.finish(error)
             raise
 
-    async def listen(self) -> AsyncGenerator[AckableMessage, None]:
+    async def listen(self) -> AsyncGenerator[AckableMessage]:
         if not any(isinstance(each, _TaskHooks) for each in self.middlewares):
             # The hooks that follow a task run in reverse order, so the last middleware sees it end first.
             self.add_middlewares(_TaskHooks())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Generator, Mapping, Sequence
 from datetime import datetime
-from typing import Any, TypeAlias
+from typing import Any
 
 from falconq_cluster.client import (
     AsyncClient,
@@ -25,8 +25,8 @@ IDLE_S = 3.0
 _PAUSE_MS = 20
 _PAGE_COUNT = 1000
 
-Answers: TypeAlias = Mapping[Any, Any]
-_Requests: TypeAlias = Generator[Any, Any, FlowProgress]
+type Answers = Mapping[Any, Any]
+type _Requests = Generator[Any, Any, FlowProgress]
 """It yields what each call of the client has returned, and is sent its value, which an `AsyncClient` must await."""
 
 

@@ -17,7 +17,7 @@ def steps_for(stages: Sequence[Stage]) -> list[Stage]:
     """Returns the steps of a run in their order. `make test` ends before any optional tool is installed."""
     packages = " ".join(sorted({name for stage in stages for name in stage.packages}))
     tools = " ".join(sorted({name for stage in stages for name in stage.tools}))
-    first = [_setup("prerequisites", ".ci/install packages python3 python3-venv make git")]
+    first = [_setup("prerequisites", ".ci/install packages make git")]
     if packages:
         download = _setup("download", f".ci/install download {packages}", "prerequisites")
         first.append(replace(download, slots=0))
@@ -57,11 +57,10 @@ def environment_of(step: Stage, root: Path) -> dict[str, str]:
     path, tools = variables.get("PATH", os.defpath), root / ".venv-tools"
     if step.is_plain:
         variables.pop("FALCONQ_REQUIRE_ALL", None)
-        # Debian's Python comes first, because it is faster than a default build of pyenv.
-        return variables | {"PATH": f"/usr/bin:{path}"}
+        return variables
     return variables | {
         "FALCONQ_REQUIRE_ALL": "1",
         "PYTHON": str((root / ".venv/bin/python").resolve()),
-        # Debian's Go has a compiled standard library. The tools come last, because their Python is for them alone.
-        "PATH": f"/usr/lib/go/bin:{tools}/node:{path}:{tools}/bin",
+        # The tools come last, because their Python is for them alone.
+        "PATH": f"{tools}/node:{path}:{tools}/bin",
     }

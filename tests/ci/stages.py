@@ -359,7 +359,7 @@ LONG = (
         "newest",
         "`make run` and `make test` with the newest versions of all dependencies",
         f"{PYTEST} -s tests/newest.py",
-        "PATH=/usr/bin:$PATH .ci/as-newcomer env -u FALCONQ_REQUIRE_ALL make test LOCK=/dev/null",
+        ".ci/as-newcomer env -u FALCONQ_REQUIRE_ALL make test LOCK=/dev/null",
         packages=(*BASICS, "awscli"),
     ),
     long(

@@ -228,7 +228,7 @@ class Pod:
             url = f"{probe.scheme}://{self.address}:{probe.port}{probe.path}"
             async with session.get(url, timeout=limit, headers=head, ssl=False) as answer:
                 return answer.status in OK
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             return False
 
 

@@ -66,7 +66,7 @@ class _Front(_Half):
             async with asyncio.timeout(CONNECT_SECONDS):
                 where = self._service.choose()
                 pod, _ = await asyncio.get_running_loop().create_connection(lambda: back, *where)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             client.abort()
             return
         for data in self.waiting:

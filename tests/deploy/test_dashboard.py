@@ -245,7 +245,7 @@ async def test_every_expression_of_the_boards_and_the_rules_has_an_answer_from_a
     async def answers() -> bool:
         try:
             return (await fetch(f"{prometheus}/-/ready"))[0] == 200
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
 
     async def has_scraped_all() -> bool:

@@ -78,7 +78,7 @@ class Streams(Actor):
                     count += self.receive(event)
                     if time.monotonic() > end:
                         return count
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             await asyncio.sleep(RETRY_SECONDS)
         return count
 
@@ -106,7 +106,7 @@ class Streams(Actor):
             self.world.fail("nothing acknowledged is lost", f"{self.topic}: {value}")
 
 
-async def events_of(response: aiohttp.ClientResponse) -> AsyncGenerator[dict[str, str], None]:
+async def events_of(response: aiohttp.ClientResponse) -> AsyncGenerator[dict[str, str]]:
     """Yields the fields of each event, and skips comments (WHATWG HTML, section 9.2)."""
     event: dict[str, str] = {}
     async for raw in response.content:

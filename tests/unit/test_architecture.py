@@ -76,8 +76,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
     "aiohttp": ("server/gateway",),
     "httptools": ("client/connections/wire",),
-    "plyvel": ("server/storage/library",),
-    "plyvel_next": ("server/storage/library",),
+    "plyvel_next": ("server/storage/leveldb",),
     "pysyncobj": ("server/raft",),
     "prometheus_client": ("server/telemetry", "server/process"),
     "pytest": ("testing",),

@@ -227,7 +227,7 @@ class _PreforkClocks:
         try:
             record = os.pread(_descriptor_of(self._path), CLOCK.size, CLOCK.size * child.index)
             started_at, waiting_since = CLOCK.unpack(record)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return 0.0
         if started_at < job._time_accepted:  # noqa: SLF001
             return 0.0  # The record is that of an earlier task.

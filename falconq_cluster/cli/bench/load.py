@@ -168,7 +168,7 @@ def _code_of(body: bytes, status: int) -> str:
     """Returns the error code in a response's body, or else one made from the HTTP status."""
     try:
         return str(msgspec.json.decode(body)["code"])
-    except (msgspec.DecodeError, KeyError, TypeError):
+    except msgspec.DecodeError, KeyError, TypeError:
         return f"http_{status}"
 
 

@@ -76,7 +76,7 @@ def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection:
 
 
 @contextlib.contextmanager
-def of_topics(
+def of_topics[T](
     connection: Connection, client: Client, topic: str | None, read: Callable[[Client, str], list[T]]
 ) -> Iterator[list[T]]:
     """Yields what `read` finds in one topic, or in all topics if `topic` is None.

@@ -152,7 +152,7 @@ def client_of(port: int) -> Client:
     return Client(f"http://127.0.0.1:{port}", timeout_s=REQUEST_SECONDS, direct=False)
 
 
-def _ask(port: int, call: Call[T]) -> T | None:
+def _ask[T](port: int, call: Call[T]) -> T | None:
     """Returns the call's result, or None at once if the node refuses it or can't be reached."""
     with client_of(port) as client:
         try:

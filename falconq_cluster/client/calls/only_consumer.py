@@ -43,7 +43,7 @@ def choose(topic: str, names: Collection[str]) -> str:
         raise BadRequest(error.message, details=error.details) from None
 
 
-def for_only_consumer(topic: str, build: Callable[[str], Call[T] | T], *, may_create: bool = False) -> Call[T]:
+def for_only_consumer[T](topic: str, build: Callable[[str], Call[T] | T], *, may_create: bool = False) -> Call[T]:
     """Returns a call that finds the consumer, and then sends what `build` returns for it, if that is a call.
 
     With `may_create`, the topic and its consumer need not exist yet.
@@ -78,7 +78,7 @@ def consumer_of_stream(topic: str) -> Call[str]:
     return Call("GET", lookup.target, read)
 
 
-def _with_names(topic: str, follow: Callable[[list[str]], Call[T] | T], *, may_be_missing: bool) -> Call[T]:
+def _with_names[T](topic: str, follow: Callable[[list[str]], Call[T] | T], *, may_be_missing: bool) -> Call[T]:
     """The reads are linearizable, since a node that lags would make a worker create a second consumer."""
 
     def read(reply: Reply) -> Any:

@@ -201,7 +201,7 @@ class _Pool:
         self.lifetime = self._lifetime()
         """Closing this generator closes the pool. `asyncio.run` closes all generators before it closes its loop."""
 
-    async def _lifetime(self) -> AsyncGenerator[None, None]:
+    async def _lifetime(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:

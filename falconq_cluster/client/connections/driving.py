@@ -19,7 +19,7 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 
-def drive(actions: Generator[A | Pause, Any, T], perform: Callable[[A], object]) -> T:
+def drive[A, T](actions: Generator[A | Pause, Any, T], perform: Callable[[A], object]) -> T:
     """Returns what the generator returns."""
     pause: Callable[[Pause], object] = _pause
     try:
@@ -38,7 +38,7 @@ def drive(actions: Generator[A | Pause, Any, T], perform: Callable[[A], object])
         raise
 
 
-async def drive_async(actions: Generator[A | Pause, Any, T], perform: Callable[[A], Awaitable[object]]) -> T:
+async def drive_async[A, T](actions: Generator[A | Pause, Any, T], perform: Callable[[A], Awaitable[object]]) -> T:
     """Works like `drive`."""
     try:
         action = next(actions)

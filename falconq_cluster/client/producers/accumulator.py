@@ -158,7 +158,7 @@ class Reports:
             if self._on_delivery is not None:
                 try:
                     result: object = self._on_delivery(new, error)
-                except (Exception, CancelledError):
+                except Exception, CancelledError:
                     # The others must still be reported. Nothing is awaited here, so this task was not cancelled.
                     log.exception("a delivery callback failed")
                     continue

@@ -141,7 +141,7 @@ def _is_equal(one: Any, other: Any) -> bool:
     """Like `==`, but values that can't be compared, such as NumPy's arrays, are unequal."""
     try:
         return bool(one == other)
-    except (ValueError, TypeError, ArithmeticError):
+    except ValueError, TypeError, ArithmeticError:
         return False
 
 
@@ -211,7 +211,7 @@ def _is_json_form(sent: Any, got: Any) -> bool:
         if hasattr(got, "unicode_string"):  # Pydantic normalises a URL, for example with a final slash.
             return str(type(got)(sent)) == str(got)
         return encode_json(sent) == encode_json(got) or _is_equal(msgspec.convert(sent, type(got), strict=False), got)
-    except (TypeError, ValueError, msgspec.ValidationError):
+    except TypeError, ValueError, msgspec.ValidationError:
         return False
 
 

@@ -69,7 +69,7 @@ class _Stop:
     def __init__(self, engines: Sequence[Engine]) -> None:
         self._engines = engines
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         for engine in self._engines:
             if not engine.is_in_handler():
                 yield from asyncio.wrap_future(engine.ended).__await__()

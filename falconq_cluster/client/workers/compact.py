@@ -98,7 +98,7 @@ def _read_records(body: bytes, position: int, end: int) -> tuple[list[bytes], li
     return raws, _column(keys, len(raws)), _column(headers, len(raws))
 
 
-def _column(values: dict[int, T], count: int) -> list[T | None]:
+def _column[T](values: dict[int, T], count: int) -> list[T | None]:
     return list(map(values.get, range(count))) if values else [None] * count
 
 

@@ -9,7 +9,7 @@ from contextvars import Context
 from functools import partial
 from itertools import chain
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypedDict, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, force_setattr, replace
@@ -99,7 +99,7 @@ def _explained(name: str, advice: str) -> Any:
     return property(refuse)
 
 
-class Job(Message, Generic[Body], frozen=True):
+class Job[Body](Message, frozen=True):
     """A message that a worker hands to its handler. In a `Job[Order]`, `message` is an `Order`."""
 
     message: Body

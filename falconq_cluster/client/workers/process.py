@@ -91,7 +91,7 @@ async def _until_done(future: asyncio.Future[BaseException | None]) -> None:
         await asyncio.wait([future], timeout=POLL_S)
 
 
-def _run(work: Coroutine[Any, Any, T]) -> T:
+def _run[T](work: Coroutine[Any, Any, T]) -> T:
     """Works like `asyncio.run`. Under gevent, whose threads are greenlets, it uses the loop that already runs."""
     try:
         loop = asyncio.get_running_loop()

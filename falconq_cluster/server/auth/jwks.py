@@ -101,7 +101,7 @@ def keys_in(data: bytes) -> dict[str, jwt.PyJWK]:
             continue  # This is a private key, which must not be published and is not used.
         try:
             key = jwt.PyJWK(entry)
-        except (jwt.PyJWTError, NotImplementedError, TypeError, ValueError):
+        except jwt.PyJWTError, NotImplementedError, TypeError, ValueError:
             continue  # This kind of key is not supported, but the others in the set may be.
         if key.algorithm_name in ALGORITHMS:
             keys[str(entry.get("kid", ""))] = key

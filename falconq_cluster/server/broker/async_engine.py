@@ -128,6 +128,6 @@ class AsyncEngine:
         return find()
 
 
-def _set_result(future: asyncio.Future[T], result: T) -> None:
+def _set_result[T](future: asyncio.Future[T], result: T) -> None:
     if not future.done():
         future.set_result(result)

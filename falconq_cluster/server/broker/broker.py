@@ -287,7 +287,7 @@ class Broker:
             is_worth_repeating |= self._engine.views().consumer_exists(name, DEFAULT)
         return is_worth_repeating
 
-    async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart, None] | None:
+    async def open_stream(self, request: StreamRequest) -> AsyncGenerator[StreamPart] | None:
         """Opens or resumes an event stream; its parts come for as long as they are read.
 
         Returns None if another client's stream has replaced the resumed one. The deliveries up to `request.seen` are
@@ -674,7 +674,7 @@ class Broker:
             await self.confirm_read(deadline_ms)
 
 
-def _resolve(future: asyncio.Future[T], result: T | FalconQError) -> None:
+def _resolve[T](future: asyncio.Future[T], result: T | FalconQError) -> None:
     if future.done():
         return
     if isinstance(result, FalconQError):
@@ -683,7 +683,7 @@ def _resolve(future: asyncio.Future[T], result: T | FalconQError) -> None:
         future.set_result(result)
 
 
-def _unwrapped(result: T | FalconQError) -> T:
+def _unwrapped[T](result: T | FalconQError) -> T:
     """Returns the result, or raises it if it is an error."""
     if isinstance(result, FalconQError):
         raise copied(result)

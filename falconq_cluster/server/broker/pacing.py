@@ -38,7 +38,7 @@ class _Turn(asyncio.Future[None]):
 
 
 @types.coroutine
-def paced(budget: WorkBudget, kind: str, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
+def paced[T](budget: WorkBudget, kind: str, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
     """Awaits the coroutine, and pauses it while the work budget is spent.
 
     A cancellation is passed on without a pause, so that a pull whose client is gone takes no messages.

@@ -134,7 +134,7 @@ def _read_file(path: Path) -> dict[str, Any]:
 _Read = TypeVar("_Read", bound=FromAllSources)
 
 
-def load_from_all_sources(kind: type[_Read], flags: Mapping[str, object] | None) -> _Read:
+def load_from_all_sources[Read: FromAllSources](kind: type[_Read], flags: Mapping[str, object] | None) -> _Read:
     """Returns the validated settings. Raises ConfigurationError with a sentence for each problem."""
     given: dict[str, Any] = {name: value for name, value in (flags or {}).items() if value is not None}
     names = {name: f"{environment.PREFIX}{name.upper()}" for name in kind.model_fields}

@@ -269,7 +269,7 @@ def _refuse_later_client(request: Request) -> None:
 def _has_acks(pull: bytes) -> bool:
     try:
         ack = msgspec.json.decode(pull, type=_Pull).ack
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return any(ack.values() if isinstance(ack, dict) else ack)
 

@@ -255,7 +255,9 @@ class TopicMetrics:
             yield priority, lag, 0 if oldest_ms is None else max(now_ms - oldest_ms, 0)
 
 
-def _show_largest(rows: Rows, values: Mapping[Labels, int], count_max: int, *, unit: int = 1) -> Iterator[None]:
+def _show_largest[Labels: tuple[str, ...]](
+    rows: Rows, values: Mapping[Labels, int], count_max: int, *, unit: int = 1
+) -> Iterator[None]:
     """Gives the largest values their own series. `(other)` has the largest of the rest."""
     for number, labels in enumerate(nlargest(count_max + 1, values, key=values.__getitem__)):
         if number % STEP_TOPICS == 0:

@@ -24,7 +24,7 @@ E = TypeVar("E", bound=Entry)
 Outcome = Result | FalconQError
 
 
-def checked_entries(entries: list[E] | None) -> list[E]:
+def checked_entries[E: Entry](entries: list[E] | None) -> list[E]:
     """Raises: AwsError."""
     if not entries:
         raise AwsError(EMPTY_BATCH, "There should be at least one entry in the request.")

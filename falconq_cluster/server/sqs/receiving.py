@@ -221,7 +221,7 @@ def _body_of(stored_json: bytes) -> str:
     """Returns the text of a JSON string. Any other message of a native publisher shows as its JSON."""
     try:
         return _decode_text(stored_json)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return stored_json.decode(errors="replace")
 
 

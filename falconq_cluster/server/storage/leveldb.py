@@ -26,11 +26,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+import plyvel_next as plyvel
+
 from falconq_cluster.common.errors import REPLACE_DATA, CorruptionError
 from falconq_cluster.server.storage.empty_ranges import EmptyRanges
 from falconq_cluster.server.storage.files import DIRECTORY_MODE
 from falconq_cluster.server.storage.held import HeldTables
-from falconq_cluster.server.storage.library import plyvel
 from falconq_cluster.server.storage.manifest import POINTER, check_manifest, current_manifest, refuse_hidden_records
 from falconq_cluster.server.storage.store import StoreClosedError, StoreDamageError
 from falconq_cluster.server.storage.tables import STEP_BYTES, FileDamageError, check_table
@@ -282,7 +283,7 @@ class LevelStore(_LevelReader):
         store = cls(path, open_database, on_trouble)
         try:
             store._release_all(store._tables())  # A crash may have come between a merge and its check.
-        except (CorruptionError, OSError):
+        except CorruptionError, OSError:
             store._database.close()
             raise
         return store
@@ -518,7 +519,7 @@ def _open_database(path: str, **options: Any) -> Any:
         raise trouble_of(path, error) from error
     try:
         _refuse_truncated_tables(path, database)
-    except (CorruptionError, OSError):
+    except CorruptionError, OSError:
         database.close()
         raise
     return database

@@ -87,7 +87,7 @@ def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call])
         signals.task_started.send(type(backend), task_result=result)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         value = results.as_json(result.task.call(*context, *result.args, **result.kwargs))
-    except (Postpone, RetryLater):
+    except Postpone, RetryLater:
         raise
     except _OutOfTime:
         log.warning("Job %s will run again, because it has waited for the cluster until its time limit.", job.id)

@@ -115,7 +115,7 @@ def take(job, step, argument=None, last="gather"):
         for value in ("x" * 1024, threading.Lock()):
             try:
                 job.set_progress(value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 report("refused")
     elif step == "forward":
         job.forward(argument, [job.message["name"]], keep_key=True)

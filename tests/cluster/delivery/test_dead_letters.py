@@ -46,7 +46,7 @@ async def work(queue: Queue, nodes: list[Node], rng: random.Random, is_over: asy
                 else:
                     continue
                 await queue.post(rng.choice(nodes), "ack", body)
-        except (aiohttp.ClientError, TimeoutError, Troubled):
+        except aiohttp.ClientError, TimeoutError, Troubled:
             # A node that was killed, or said that it has no leader: what was leased comes again.
             await asyncio.sleep(0.05)
 

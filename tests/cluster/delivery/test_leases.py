@@ -188,7 +188,7 @@ async def work(queue: Queue, nodes: list[Node], rng: random.Random, deliveries: 
     while len(deliveries.settled) < count:
         try:
             got = await queue.pull(rng.choice(nodes), max=rng.randint(1, 8), waitMs=300)
-        except (aiohttp.ClientError, TimeoutError, Troubled):
+        except aiohttp.ClientError, TimeoutError, Troubled:
             await asyncio.sleep(0.05)
             continue
         for delivery in got:
@@ -204,7 +204,7 @@ async def work(queue: Queue, nodes: list[Node], rng: random.Random, deliveries: 
             try:
                 answer = await queue.post(rng.choice(nodes), "ack", body)
                 is_known = answer.status in (200, 409)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 is_known = False
             if "ack" in body and not is_known:
                 deliveries.unknown.add(delivery["message"])

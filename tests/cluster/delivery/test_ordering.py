@@ -35,7 +35,7 @@ async def publish(http: Http, nodes: list[Node], rounds: range, min_index: str) 
                 try:
                     url = f"{node.url}/v1/topics/jobs/messages"
                     return (await http.call("POST", url, json=body, headers=headers)).status in (200, 201)
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     return False
 
             await until("the message is published", is_there)
@@ -63,7 +63,7 @@ async def work(
                 answer = await queue.post(rng.choice(nodes), "ack", body)
                 if answer.status == 200 and answer.body["ok"] and "ack" in body:
                     done.add((key, number))
-        except (aiohttp.ClientError, TimeoutError, Troubled):
+        except aiohttp.ClientError, TimeoutError, Troubled:
             await asyncio.sleep(0.05)
 
 

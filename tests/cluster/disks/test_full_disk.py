@@ -38,7 +38,7 @@ async def publish_until_it_ends(node: Node, http: Http) -> list[str]:
         message = os.urandom(BODY_BYTES // 2).hex()
         try:
             answer = await http.call("POST", f"{node.url}/topic/t/publish", json={"message": message})
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return not node.is_running
         if answer.status == 200:
             acked.append(message)

@@ -68,7 +68,7 @@ async def test_without_repairs_a_node_that_meets_damage_ends_at_once_and_the_oth
     async def ended() -> bool:
         try:
             answer = await http.call("GET", f"{node.url}/topic/t/peek?offset=0&batch=1000")
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             return not node.is_running
         assert answer.status != 500, answer
         return False

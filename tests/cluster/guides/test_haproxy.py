@@ -62,7 +62,7 @@ async def test_an_abandoned_pull_ends_and_a_paused_node_gets_no_requests_until_i
                 try:
                     async with session.get(f"{url}/v1/cluster") as response:
                         reached.add((await response.json())["node"])
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     return False
         return reached == names
 

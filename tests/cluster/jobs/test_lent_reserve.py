@@ -55,7 +55,7 @@ def test_the_reserve_is_lent_only_to_that_thread_and_topic_and_only_while_jobs_r
     def is_refused_in(pool, topic):
         try:
             pool.apply(publish, (brief, topic, "new work"))
-        except (TopicFull, BatchError):
+        except TopicFull, BatchError:
             return True
         return False
 

@@ -90,7 +90,7 @@ class Repeating:
             # A short patience, so that many an answer is lost.
             timeout = self._rng.choice((0.02, 2.0))
             answer = await self._http.call("POST", url, json=body, headers=headers, timeout=timeout)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
         assert answer.status in SEEN, answer
         return answer if answer.status == 200 else None

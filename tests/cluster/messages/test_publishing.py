@@ -181,7 +181,7 @@ async def test_an_atomic_batch_is_there_wholly_or_not_at_all_while_leaders_die(
                 url = f"{node.url}/v1/topics/t/messages:batch?atomic=true"
                 try:
                     answer = await http.call("POST", url, json=body, headers=headers, timeout=1.0)
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     answer = None
                 if answer is not None and answer.status == 200:
                     answered[number] = answer.body["results"]

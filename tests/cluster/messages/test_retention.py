@@ -33,7 +33,7 @@ async def test_a_topic_keeps_its_newest_messages_over_a_kill_of_the_leader_and_a
         headers = {"Idempotency-Key": str(number)}
         try:
             answer = await http.call("POST", f"{node.url}/topic/t/publish", json={"message": number}, headers=headers)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
         return answer.status == 200
 

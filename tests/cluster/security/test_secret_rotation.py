@@ -33,7 +33,7 @@ async def publish_until_acknowledged(http: Http, nodes: list[Node], text: str) -
             url = f"{node.url}/topic/t/publish"
             try:
                 answer = await http.call("POST", url, json={"message": text}, headers={"Idempotency-Key": text})
-            except (aiohttp.ClientError, OSError):
+            except aiohttp.ClientError, OSError:
                 answer = None
             if answer is not None and answer.status not in OVER_AGAIN:
                 assert answer.status == 200, answer

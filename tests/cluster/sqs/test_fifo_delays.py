@@ -32,7 +32,7 @@ async def test_a_message_waits_for_overdue_ones_after_the_delay_was_shortened(tm
         async def has_sent():
             try:
                 return queue.send(str(COUNT), "g")
-            except (queue.client.exceptions.ClientError, EndpointConnectionError):
+            except queue.client.exceptions.ClientError, EndpointConnectionError:
                 return None
 
         async def have_entered():

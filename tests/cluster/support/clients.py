@@ -125,7 +125,7 @@ class Http:
         """Sends a probe that may fail, and returns None if there is no response."""
         try:
             return await self.get(node, path, timeout=timeout)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
     async def publish(

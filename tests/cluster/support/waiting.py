@@ -15,7 +15,7 @@ DEADLINE_SECONDS = 120.0
 """This far exceeds what any wait takes on a busy machine. It only bounds a failing test."""
 
 
-async def until(what: str, probe: Callable[[], Awaitable[T | None]], *, timeout: float = DEADLINE_SECONDS) -> T:
+async def until[T](what: str, probe: Callable[[], Awaitable[T | None]], *, timeout: float = DEADLINE_SECONDS) -> T:
     """Returns the first result of `probe` that is neither None nor False."""
     began = time.monotonic()
     while True:

@@ -24,7 +24,7 @@ from typer.testing import CliRunner
 
 from tests.cluster.support.waiting import wait_for
 
-MODULES = "plyvel plyvel_next uvloop fcntl resource termios tty pwd grp"
+MODULES = "plyvel_next uvloop fcntl resource termios tty pwd grp"
 NAMES = {
     os: "fork register_at_fork fdatasync statvfs getuid geteuid killpg O_CLOEXEC O_DIRECTORY O_NONBLOCK",
     signal: "pthread_sigmask SIGHUP SIGKILL SIGQUIT SIGUSR1 SIGALRM SIGPIPE alarm setitimer",

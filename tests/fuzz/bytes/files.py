@@ -110,7 +110,7 @@ async def backups() -> AsyncIterator[Opened]:
             data = MAGIC + b"".join([*parts[:at], framed, *parts[at + 1 :]])
         try:
             checked = check_backup(io.BytesIO(data))
-        except (CorruptionError, FalconQError):
+        except CorruptionError, FalconQError:
             return
         assert (checked.head, checked.digest) == (head, digest.digest()), "another backup"
 

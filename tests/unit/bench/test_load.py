@@ -47,7 +47,7 @@ class Server:
                 writer.write(b"HTTP/1.1 %d X\r\ncontent-le" % status)
                 await asyncio.sleep(0)
                 writer.write(b"ngth: %d\r\n\r\n%b" % (len(body), body))
-        except (asyncio.IncompleteReadError, ConnectionError, IndexError):
+        except asyncio.IncompleteReadError, ConnectionError, IndexError:
             pass
         finally:
             writer.close()

@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 SOURCES = sorted((ROOT / "chaos").rglob("*.py"))
-LIBRARIES = {"aiohttp", "msgspec", "plyvel", "plyvel_next", "rich", "typer", "yaml"}
+LIBRARIES = {"aiohttp", "msgspec", "plyvel_next", "rich", "typer", "yaml"}
 LIBRARIES |= {"durationpy", "matplotlib", "psutil", "tabulate"}
 WITHOUT_LIBRARIES = {"chaos.kube.__main__", "chaos.kube.injection"}
 """These run on a bare Python, so they borrow the product's parser of durations, which knows nothing of a cluster."""

@@ -122,7 +122,7 @@ def test_the_log_holds_all_that_a_store_and_a_file_do(machine: Machine) -> None:
         JOURNAL,
         """
     import shutil
-    from falconq_cluster.server.storage.library import plyvel
+    import plyvel_next as plyvel
     os.makedirs(root + "/a/b")
     for turn in range(3):
         store = plyvel.DB(root + "/a/store", create_if_missing=True, write_buffer_size=65536)

@@ -21,7 +21,7 @@ from falconq_cluster.client.producers.accumulator import COUNT_MAX, Collected, R
 from falconq_cluster.client.reading import reader
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 
-NOT_IN_THE_CLIENTS_PACKAGE = {"aiohttp", "plyvel", "pysyncobj", "prometheus_client", "pydantic", "typer", "uvloop"}
+NOT_IN_THE_CLIENTS_PACKAGE = {"aiohttp", "plyvel_next", "pysyncobj", "prometheus_client", "pydantic", "typer", "uvloop"}
 
 
 def loaded_by(module: str) -> set[str]:

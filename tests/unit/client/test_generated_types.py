@@ -217,7 +217,7 @@ def test_a_handler_gets_an_equal_value_or_the_publish_raises(seed):
             before = facts(value)
             try:
                 message = as_message(queue, value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 assert not is_safe
                 outcomes["refused"] += 1
             else:

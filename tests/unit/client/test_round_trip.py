@@ -9,7 +9,7 @@ from collections import OrderedDict, deque
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -52,11 +52,11 @@ class Cleanup(BaseModel):
 
 class Tree(BaseModel):
     is_leaf: bool = Field(False, serialization_alias="isLeaf")
-    children: "list[Tree | Cleanup]" = []
+    children: list[Tree | Cleanup] = []
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     content: T
 
 
@@ -374,7 +374,7 @@ class Old(pydantic.v1.BaseModel):
 
 
 class Unfinished(BaseModel):
-    part: "Undefined"  # noqa: F821
+    part: Undefined  # noqa: F821
 
 
 @pytest.mark.parametrize("kind", [Old, list[Old], Box[Old], Box[threading.Thread], Unfinished, Basket | Cleanup])

@@ -62,7 +62,7 @@ class Server:
                     continue
                 body = json.dumps({"topic": "t", "count": 1, "padding": self.padding}).encode()
                 writer.write(b"HTTP/1.1 200 OK\r\nFalconQ-Node: n1\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
-        except (asyncio.IncompleteReadError, ConnectionResetError):
+        except asyncio.IncompleteReadError, ConnectionResetError:
             pass
         finally:
             writer.close()

@@ -8,7 +8,7 @@ import logging
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Literal, TypedDict, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -46,7 +46,7 @@ class Release(BaseModel):
     notes: str = ""
 
 
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     content: T
 
 

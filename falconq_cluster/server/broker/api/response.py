@@ -35,7 +35,7 @@ class Response(msgspec.Struct, frozen=True, gc=False):
     content_type: str = JSON
     index: int | None = None
     headers: Mapping[str, str] = NO_HEADERS
-    stream: AsyncGenerator[bytes, None] | None = None
+    stream: AsyncGenerator[bytes] | None = None
     """The parts of a streamed response, sent in place of `body`. The connection closes after the last one."""
     about: Subject | None = None
     """What the request did, for traces. It is not sent."""

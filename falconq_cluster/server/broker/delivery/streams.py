@@ -132,7 +132,7 @@ class Stream:
             if opened.is_done:
                 return not opened.is_replaced
 
-    async def parts(self) -> AsyncGenerator[StreamPart, None]:
+    async def parts(self) -> AsyncGenerator[StreamPart]:
         """Yields deliveries as they come, an empty one as a heartbeat, and a `StreamEnd` last."""
         while True:
             taken = await self._tolerate_errors(self._pull())

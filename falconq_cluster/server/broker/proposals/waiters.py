@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 import structlog
@@ -44,7 +44,7 @@ def error_of(refused: Refused) -> FalconQError:
     return FalconQError(refused.code, refused.detail, details=dict(refused.details))
 
 
-def accepted(applied: ProposalResult, kind: type[ResultT]) -> ResultT:
+def accepted[ResultT: Result](applied: ProposalResult, kind: type[ResultT]) -> ResultT:
     """The result of an operation that took effect. Raises: FalconQError when it did not, or may not have."""
     result = applied.result
     if isinstance(result, FalconQError):
@@ -158,7 +158,7 @@ EXPIRED_MAX = 100
 Item = TypeVar("Item")
 
 
-class Deadlines(Generic[Item]):
+class Deadlines[Item]:
     """Calls `expire(item)` when an item's deadline has passed."""
 
     def __init__(self, clock: Clock, expire: Callable[[Item], None]) -> None:
@@ -215,7 +215,7 @@ class Deadlines(Generic[Item]):
 T = TypeVar("T")
 
 
-class Pending(ABC, Generic[T]):
+class Pending[T](ABC):
     """A wait that ends with a result or is cancelled."""
 
     __slots__ = ("done",)

@@ -239,6 +239,6 @@ class _InFlightQuota(_SummedQuota):
         return views.in_flight_count(topic)
 
 
-def _subtract(counts: Counter[T], name: T, count: int) -> None:
+def _subtract[T: Hashable](counts: Counter[T], name: T, count: int) -> None:
     if left := counts.pop(name) - count:
         counts[name] = left

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 T = TypeVar("T")
 
 
-class SharedReads(Generic[T]):
+class SharedReads[T]:
     """Lets requests share a read. Each gets the result of a read that began after it arrived, so none is stale."""
 
     def __init__(self) -> None:

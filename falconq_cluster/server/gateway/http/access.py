@@ -264,7 +264,7 @@ class Access:
         finally:
             admission.leave(request.connection)
 
-    async def _while_allowed(self, parts: AsyncGenerator[bytes, None], request: Request) -> AsyncGenerator[bytes, None]:
+    async def _while_allowed(self, parts: AsyncGenerator[bytes], request: Request) -> AsyncGenerator[bytes]:
         """Yields the parts of a consumer's event stream until its token is no longer valid."""
         async with aclosing(parts):
             async for part in parts:

@@ -119,7 +119,7 @@ class ClientListener:
         for _ in range(ACCEPTS_PER_TURN):
             try:
                 accepted, _ = listening.accept()
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except ConnectionAbortedError:
                 continue

@@ -66,7 +66,7 @@ def read_at_once(batch: PublishBatch, body: bytes, *, is_lines: bool, count_max:
         if not body.isascii():
             body.decode()
         return 1 <= len(bodies) <= count_max and _fill(batch, body, bodies, depth_max)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, FalconQError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, FalconQError:
         return False
 
 

@@ -37,7 +37,7 @@ def utf8_body(data: bytes) -> bytes:
     return data if data[:1].isascii() else body_text(data).encode()
 
 
-def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T:
+def read_body[T: msgspec.Struct](data: bytes, shape: type[T], *, depth_max: int, example: str) -> T:
     """Decodes and validates a body. Raises: bad_request, unknown_field."""
     text = body_text(data)
     try:
@@ -57,7 +57,7 @@ def read_body(data: bytes, shape: type[T], *, depth_max: int, example: str) -> T
     return body
 
 
-def decode_struct(text: str | bytes, shape: type[T]) -> T:
+def decode_struct[T: msgspec.Struct](text: str | bytes, shape: type[T]) -> T:
     """Decodes the body, accepting a number such as 600000.0 where a whole number is expected."""
     try:
         return msgspec.json.decode(text, type=shape)

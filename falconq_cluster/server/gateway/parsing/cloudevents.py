@@ -213,7 +213,7 @@ def _is_json_text(body: bytes) -> bool:
     try:
         _raw_decoder.decode(body)
         body.decode()
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return False
     return True
 

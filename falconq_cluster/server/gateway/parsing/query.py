@@ -127,7 +127,7 @@ def read_time_ms(text: str, name: str, *, shown_value: str | None = None) -> int
     if _RFC3339.fullmatch(text):
         try:
             return max(0, round(datetime.fromisoformat(text.upper()).timestamp() * 1000))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             pass
     value = quoted(text if shown_value is None else shown_value)
     raise bad_field(name, f"'{name}' is {value}; write an RFC 3339 time such as 2026-01-31T12:00:00Z")

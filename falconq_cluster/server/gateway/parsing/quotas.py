@@ -50,6 +50,6 @@ def quotas_in(shown: TopicQuotas | TokenQuotas) -> Quotas:
     return Quotas(**given)
 
 
-def shown_quotas(quotas: Quotas, shape: type[QuotasT]) -> QuotasT:
+def shown_quotas[QuotasT: (TopicQuotas, TokenQuotas)](quotas: Quotas, shape: type[QuotasT]) -> QuotasT:
     """Converts stored quotas to their JSON form."""
     return shape(**{name: getattr(quotas, name) or msgspec.UNSET for name in shape.__struct_fields__})

@@ -44,7 +44,7 @@ def without_units(data: bytes) -> bytes:
             return data
         refuse_repeats(text)
         return msgspec.json.encode({**fields, **plain})
-    except (ValueError, OverflowError, RecursionError, msgspec.MsgspecError):
+    except ValueError, OverflowError, RecursionError, msgspec.MsgspecError:
         return data
 
 

@@ -94,7 +94,7 @@ def _asked_wait_ms(request: Request, body: bytes) -> int | None:
             if parameter.name == "waitMs":
                 return int(Query(request.query, request.operation.parameters).text(parameter) or 0)
         return msgspec.json.decode(utf8_body(body), type=_Wait).wait_ms if body else 0
-    except (FalconQError, ValueError, RecursionError):
+    except FalconQError, ValueError, RecursionError:
         return 0  # The request is invalid, so its home shard will refuse it without waiting.
 
 

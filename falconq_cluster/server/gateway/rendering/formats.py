@@ -197,7 +197,7 @@ def _binary(message: Message, headers: Mapping[str, str]) -> bytes | None:
         return None
     try:
         return b64decode(msgspec.json.decode(message.message, type=str), validate=True)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return None
 
 

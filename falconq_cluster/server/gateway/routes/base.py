@@ -136,7 +136,7 @@ def is_dry_run(request: Request) -> bool:
     return is_dry
 
 
-async def read_json(request: Request, shape: type[Shape], depth_max: int) -> Shape:
+async def read_json[Shape: msgspec.Struct](request: Request, shape: type[Shape], depth_max: int) -> Shape:
     """Decodes and validates the request's body. An empty one counts as `{}`. Raises: FalconQError."""
     assert request.operation.body is not None
     if data := await request.body():

@@ -1090,7 +1090,7 @@ def decode_key_row(data: bytes) -> KeyRow:
         return decode_row(data, KeyRow)
 
 
-def decode_row(data: bytes, kind: type[RowT]) -> RowT:
+def decode_row[RowT: Row](data: bytes, kind: type[RowT]) -> RowT:
     """Raises: CorruptionError, for another version or unreadable bytes."""
     if data[:1] != _VERSION_BYTE:
         message = f"a stored {kind.__name__} has version {data[:1].hex() or 'nothing'}, this node reads {ROW_VERSION}"

@@ -27,7 +27,7 @@ Settles = tuple[TopicState, str, Iterable[tuple[int, int, bytes]]]
 _Result = TypeVar("_Result")
 
 
-def with_credit(tx: Transaction, settles: Settles, target: str, write: Callable[[], _Result]) -> _Result:
+def with_credit[Result](tx: Transaction, settles: Settles, target: str, write: Callable[[], _Result]) -> _Result:
     """Makes a forward's write. Finding the credit reads the store, so that is done only if it does not fit without."""
     result, claim = write(), tx.claim
     if is_full(result) and target == settles[0].name:

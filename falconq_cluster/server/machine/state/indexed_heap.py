@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
 from heapq import heappop, heappush
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 ItemT = TypeVar("ItemT", bound=Hashable)
 
@@ -12,7 +12,7 @@ SortKey = tuple[int, int]
 """A time, and a number that decides ties."""
 
 
-class IndexedHeap(Generic[ItemT]):
+class IndexedHeap[ItemT: Hashable]:
     """A binary heap that knows the slot of each item, so an update or a removal takes logarithmic time."""
 
     __slots__ = ("_heap", "_slots")

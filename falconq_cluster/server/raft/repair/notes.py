@@ -54,7 +54,7 @@ class DamageNotes:
         data = self._files.read_file(self.path)
         try:
             return None if data is None else msgspec.json.decode(data, type=DamageNote)
-        except (msgspec.DecodeError, UnicodeDecodeError):  # Releases up to 0.4.0 wrote plain text.
+        except msgspec.DecodeError, UnicodeDecodeError:  # Releases up to 0.4.0 wrote plain text.
             return DamageNote((data or b"").decode(errors="replace").strip())
 
     def write(self, note: DamageNote) -> None:

@@ -189,7 +189,7 @@ class PeerConnection(asyncio.Protocol):
                 self._received.clear()
             elif self._received and self.handshake.is_done:
                 self._owner.frame_arriving(self)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as error:  # noqa: BLE001 - outer boundary: a bug in a handler is reported to the loop.
             self.end("a frame could not be handled", is_abrupt=True)

@@ -88,7 +88,7 @@ class PeerListener:
                 return
             try:
                 accepted, _ = self._socket.accept()
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except ConnectionAbortedError:
                 continue

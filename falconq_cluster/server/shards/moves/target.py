@@ -307,7 +307,7 @@ class Importer:
             raise FalconQError("not_ready", f"{local.name} is behind the directory")
 
 
-async def _retried(step: Callable[[], Awaitable[T]], *, once: bool = False) -> T:
+async def _retried[T](step: Callable[[], Awaitable[T]], *, once: bool = False) -> T:
     """Retries an idempotent step, so that a brief delay does not discard a long copy."""
     for _ in range(0 if once else TRIES - 1):
         try:

@@ -291,14 +291,14 @@ class Link(asyncio.Protocol):
         grown[self] = size
         return sum(grown.values()) <= GROWN_BYTES_MAX
 
-    def _begin_stream(self, data: bytes, *, is_chunked: bool) -> AsyncGenerator[bytes, None]:
+    def _begin_stream(self, data: bytes, *, is_chunked: bool) -> AsyncGenerator[bytes]:
         self.is_streaming = True
         self._reader = asyncio.StreamReader(STREAM_BUFFER_BYTES)
         self._reader.set_transport(self._transport)  # The reader pauses the transport while the client is slow.
         self._reader.feed_data(data)
         return self._stream(self._reader, is_chunked=is_chunked)
 
-    async def _stream(self, reader: asyncio.StreamReader, *, is_chunked: bool) -> AsyncGenerator[bytes, None]:
+    async def _stream(self, reader: asyncio.StreamReader, *, is_chunked: bool) -> AsyncGenerator[bytes]:
         """Yields an empty part, and then the stream. Raises: ConnectionResetError if a download was cut."""
         try:
             yield b""

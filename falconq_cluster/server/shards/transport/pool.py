@@ -462,8 +462,8 @@ class Pool:
         pending.end(response)
 
     async def _watched(
-        self, pending: PendingRequest, parts: AsyncGenerator[bytes, None], silence_ms: int
-    ) -> AsyncGenerator[bytes, None]:
+        self, pending: PendingRequest, parts: AsyncGenerator[bytes], silence_ms: int
+    ) -> AsyncGenerator[bytes]:
         """Yields a stream's chunks. Only the time spent waiting for the other shard counts toward `silence_ms`."""
         async with aclosing(parts):
             async for part in parts:

@@ -26,7 +26,7 @@ class LoneSurrogateError(AwsError):
     """The body has half of a surrogate pair, which is valid in JSON but is not Unicode text."""
 
 
-def read_parameters(body: bytes, shape: type[T]) -> T:
+def read_parameters[T: msgspec.Struct](body: bytes, shape: type[T]) -> T:
     """Decodes a request. Unknown members are ignored, as by AWS. Raises: AwsError."""
     if len(body) > VALUES_MAX and _has_too_many_values(body):
         raise invalid(f"the request has more than {VALUES_MAX} values")

@@ -72,7 +72,7 @@ def read_form(data: bytes) -> Form:
         raise AwsError(MALFORMED_QUERY, "the form is not UTF-8") from error
 
 
-def read_parameters(form: Form, shape: type[T], action: str, vocabulary: Vocabulary) -> T:
+def read_parameters[T: msgspec.Struct](form: Form, shape: type[T], action: str, vocabulary: Vocabulary) -> T:
     """Builds the struct from a form. Unknown names are ignored, as by AWS. Raises: AwsError."""
     try:
         return msgspec.convert(_Reader(action, vocabulary).read(_type_of(shape), form, ""), shape)

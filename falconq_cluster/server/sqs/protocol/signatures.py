@@ -146,7 +146,7 @@ def _basic_time(date: str) -> str:
     try:
         time = parsedate_to_datetime(date)
         return time.replace(tzinfo=time.tzinfo or UTC).astimezone(UTC).strftime("%Y%m%dT%H%M%SZ")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return date
 
 

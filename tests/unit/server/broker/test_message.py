@@ -68,7 +68,7 @@ class MessageRig(Rig):
         return [message.message.decode() for message in batch.messages]
 
 
-async def as_coroutine(task: asyncio.Task[T]) -> T:
+async def as_coroutine[T](task: asyncio.Task[T]) -> T:
     return await task
 
 

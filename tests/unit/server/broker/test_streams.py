@@ -24,7 +24,7 @@ LEASE_MS = 3_000
 class Reader:
     """One stream and what was read of it."""
 
-    def __init__(self, rig: Rig, parts: AsyncGenerator[StreamPart, None]) -> None:
+    def __init__(self, rig: Rig, parts: AsyncGenerator[StreamPart]) -> None:
         self._rig = rig
         self._parts = parts
         self._next: asyncio.Task[StreamPart] | None = None

@@ -61,7 +61,7 @@ async def waiting(rig: Rig, name: str, wait_ms: int = 20_000) -> asyncio.Task[di
     return task
 
 
-async def as_time_passes(rig: Rig, work: Awaitable[T], step_ms: int = TURN_MS) -> T:
+async def as_time_passes[T](rig: Rig, work: Awaitable[T], step_ms: int = TURN_MS) -> T:
     task = asyncio.ensure_future(work)
     while not task.done():
         rig.service.cluster.advance(step_ms)

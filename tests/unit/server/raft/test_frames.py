@@ -148,7 +148,7 @@ def test_what_is_decoded_does_not_share_memory_with_the_buffer():
 def test_every_frame_survives_the_way_there(frame: Frame):
     try:
         data = encode_frame(frame)
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         # Integers beyond 64 bits and lone surrogates: no node has them to send.
         return
     assert decode_frame(data) == frame

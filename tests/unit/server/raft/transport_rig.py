@@ -184,7 +184,7 @@ class Caller:
                 if handshake.is_done:
                     return caller
                 message = handshake.receive(await caller.receive())
-        except (HandshakeError, EOFError, ConnectionError):
+        except HandshakeError, EOFError, ConnectionError:
             await caller.close()
             raise
         raise AssertionError

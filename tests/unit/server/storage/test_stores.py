@@ -14,13 +14,13 @@ from threading import Event
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+import plyvel_next as plyvel
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.storage.leveldb import LevelStore
-from falconq_cluster.server.storage.library import plyvel
 from falconq_cluster.server.storage.store import StoreClosedError
 from tests.memory_store import MemoryStore
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 
+import plyvel_next as plyvel
 import pytest
 
 from falconq_cluster.common.errors import (
@@ -16,7 +17,6 @@ from falconq_cluster.common.errors import (
 )
 from falconq_cluster.server.storage.disk_errors import stop_for
 from falconq_cluster.server.storage.leveldb import trouble_of
-from falconq_cluster.server.storage.library import plyvel
 
 WHAT = "the store could not be flushed"
 FULL = OSError(errno.ENOSPC, "No space left on device", "/data/store/0")

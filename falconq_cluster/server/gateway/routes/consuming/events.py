@@ -158,7 +158,7 @@ def read_last_event_id(value: str | None) -> SeenDelivery | None:
     return SeenDelivery(int(match[1]), bytes.fromhex(match[2] or ""))
 
 
-async def _written(parts: AsyncGenerator[StreamPart, None], retry: bytes) -> AsyncGenerator[bytes, None]:
+async def _written(parts: AsyncGenerator[StreamPart], retry: bytes) -> AsyncGenerator[bytes]:
     yield retry
     async with aclosing(parts):
         async for part in parts:

@@ -593,7 +593,7 @@ def _selected(sample: Activity, query: Query) -> tuple[Sequence[TopicActivity], 
     return topics, None if consumer is None else _named(sample.consumers, (topic, consumer))
 
 
-def _named(rows: Sequence[S], name: tuple[str, str]) -> list[S]:
+def _named[S: Series](rows: Sequence[S], name: tuple[str, str]) -> list[S]:
     index = bisect_left(rows, name, key=attrgetter("name"))
     return [row for row in rows[index : index + 1] if row.name == name]
 
@@ -609,7 +609,7 @@ def has_words(names: Iterable[str], words: set[str]) -> bool:
     return all(word in name for word in words)
 
 
-async def _steps(rows: Iterable[T]) -> AsyncIterator[list[T]]:
+async def _steps[T](rows: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yields the rows in parts, each in its own loop iteration."""
     remaining = iter(rows)
     while step := list(islice(remaining, STEP_ROWS)):
@@ -617,7 +617,7 @@ async def _steps(rows: Iterable[T]) -> AsyncIterator[list[T]]:
         yield step
 
 
-async def _page(
+async def _page[S: Series](
     rows: Sequence[S], is_shown: Callable[[S], bool], key: Callable[[S], Any], query: Query
 ) -> tuple[list[S], int]:
     """Returns one page of the sorted rows, and the number of rows on all pages. Sorted parts are merged in steps."""

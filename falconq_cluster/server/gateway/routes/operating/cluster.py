@@ -360,7 +360,7 @@ class BackupRoutes(Routes):
             b"", content_type=BACKUP_TYPE, index=index, headers={"Cache-Control": "no-store"}, stream=stream
         )
 
-    async def _written(self, parts: Generator[bytes]) -> AsyncGenerator[bytes, None]:
+    async def _written(self, parts: Generator[bytes]) -> AsyncGenerator[bytes]:
         """Yields one empty part, then the backup."""
         self._is_busy = True
         try:

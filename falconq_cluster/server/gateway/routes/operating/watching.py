@@ -150,7 +150,7 @@ class WatchRoutes(Routes):
         await anext(stream)
         return Response(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
 
-    async def _parts(self, next_part: NextPart, token: Usage | None) -> AsyncGenerator[bytes, None]:
+    async def _parts(self, next_part: NextPart, token: Usage | None) -> AsyncGenerator[bytes]:
         """Yields one empty part, then the stream."""
         now_ms = self._clock.monotonic_ms
         until_ms, shown = now_ms() + TOKEN_CHECK_MS, None
