@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from bench.servers import (
     BATCHES,
@@ -37,8 +36,6 @@ from bench.servers import (
 )
 from bench.tables import markdown
 
-S = TypeVar("S", bound=Servers)
-W = TypeVar("W")
 Results = dict[str, dict[str, list[Figures]]]
 """Server -> work -> the figures of each turn."""
 

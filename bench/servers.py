@@ -15,11 +15,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import psutil
-
-T = TypeVar("T")
 
 PUBLISH, SEQUENTIAL = "single publishes, 64 connections", "one publish after the other"
 BATCHES, PULL = "batches of 500", "pull 100 and acknowledge"
@@ -158,7 +156,7 @@ class Servers(ABC):
                     busy_s += process_busy_s(process.pid) + times.children_user + times.children_system
         return busy_s
 
-    def until(self, what: str, probe: Callable[[], T | None]) -> T:
+    def until[T](self, what: str, probe: Callable[[], T | None]) -> T:
         """The first answer that is neither None nor False; servers that start refuse connections."""
         deadline = time.monotonic() + READY_S
         while True:

@@ -20,7 +20,7 @@ from functools import partial
 from io import StringIO
 from itertools import count
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import Any, TextIO
 
 from rich.console import Console
 
@@ -35,8 +35,6 @@ from chaos.judge.operations import fold
 from chaos.pauses import describe_pauses
 from chaos.report import write_report
 from chaos.shutdown import WATCH_SECONDS, Ending
-
-T = TypeVar("T")
 
 START_SECONDS = 120.0
 REMOVAL_SECONDS = 20.0
@@ -166,7 +164,7 @@ class Watch:
             advice = f"If these topics exist, remove them with 'falconq topic delete': {' '.join(left)}"
             self._console.print(advice, soft_wrap=True)
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retries while the cluster is unavailable, and prints each new reason."""
         seconds = max(self._options.patience, START_SECONDS)
         deadline, reason = time.monotonic() + seconds, ""

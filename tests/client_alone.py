@@ -56,7 +56,7 @@ PROJECT = """
 [project]
 name = "shop"
 version = "1"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = ["falconq-cluster-client"]
 
 [dependency-groups]

@@ -67,9 +67,9 @@ def home() -> Iterator[Path]:
             ROOT / "falconq_cluster", folder / "falconq_cluster", ignore=shutil.ignore_patterns("__pycache__")
         )
         hand_over(folder)
-        usable = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"
-        if subprocess.run(as_newcomer(folder, "python3", "-c", usable), check=False).returncode:
-            leave_out("the system's own Python is too old, or lacks venv")
+        usable = "import ensurepip, sys; sys.exit(sys.version_info[:2] != (3, 14))"
+        if subprocess.run(as_newcomer(folder, "python3.14", "-c", usable), check=False).returncode:
+            leave_out("the system has no Python 3.14 with venv")
         yield folder
 
 
@@ -81,7 +81,7 @@ def hand_over(home: Path) -> None:
 def as_newcomer(home: Path, *command: str) -> list[str]:
     """Without root, without caches, and with the programs of the system alone."""
     user = ["setpriv", "--reuid", NOBODY, "--regid", NOBODY, "--clear-groups"] if os.geteuid() == 0 else []
-    return [*user, "env", f"--chdir={home}", f"HOME={home}", "PATH=/usr/bin:/bin", *command]
+    return [*user, "env", f"--chdir={home}", f"HOME={home}", "PATH=/usr/local/bin:/usr/bin:/bin", *command]
 
 
 def output_of(home: Path, *words: str) -> str:

@@ -16,12 +16,10 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from falconq_cluster.client import AsyncClient, Client, Job, ProblemError
-
-Made = TypeVar("Made")
 
 
 def report(event: str, name: str, **fields: object) -> None:

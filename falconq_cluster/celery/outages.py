@@ -14,12 +14,10 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from falconq_cluster.client import ProblemError
 from falconq_cluster.tasks.accepted import AcceptedTask, complete, running_task
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 

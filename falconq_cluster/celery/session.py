@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from falconq_cluster.celery.names import TopicNames
 from falconq_cluster.celery.outages import Postponed, Unavailable, accepted_task, patience_s
@@ -18,8 +18,6 @@ from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.tasks.accepted import TaskClient, attempt_s, complete
 from falconq_cluster.tasks.leases import LeaseKeeper
 from falconq_cluster.tasks.queues import Levels
-
-T = TypeVar("T")
 
 OF_WORKER = "falconq_is_of_worker"
 """The attribute that marks a `kombu.Connection` through which a worker consumes."""
@@ -52,7 +50,7 @@ class KombuClient(TaskClient):
         """Lets the attempts of a waiting step use the other client's address after this one has failed."""
         self._choices.append(other)
 
-    def ask(self, call: Call[T]) -> T:
+    def ask[T](self, call: Call[T]) -> T:
         if call.method in ("GET", "PUT") and attempt_s.get() is None and (task := accepted_task()) is not None:
             return complete(task, partial(self.ask, call))
         brief_s = patience_s.get()
@@ -66,7 +64,7 @@ class KombuClient(TaskClient):
                 raise kind(error.message, code=error.code, details=error.details) from error
             raise
 
-    def _attempt(self, call: Call[T]) -> T:
+    def _attempt[T](self, call: Call[T]) -> T:
         try:
             return TaskClient.ask(self._choices[0], call)
         except ProblemError as error:

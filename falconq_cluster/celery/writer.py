@@ -20,14 +20,12 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from falconq_cluster.celery.outages import Action, Unavailable, briefly, keep_through_outages
 from falconq_cluster.client.reserve import use_reserve
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
 from falconq_cluster.tasks.leases import source_of_lease
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -13,9 +13,6 @@ if TYPE_CHECKING:
     from falconq_cluster.client import DeadLetter, JobInfo, JobSteps, ListedJob, Message, Schedule
     from falconq_cluster.client.connections.exchange import Call
     from falconq_cluster.client.job_info import ConsumerJob
-
-T = TypeVar("T")
-M = TypeVar("M", bound="Message | DeadLetter | Schedule")
 
 
 def as_stored[M: "Message | DeadLetter | Schedule"](message: M) -> M:

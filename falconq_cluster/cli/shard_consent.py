@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
 from falconq_cluster.cli.output import confirm, warn
-
-T = TypeVar("T")
 
 Force = Annotated[
     bool, typer.Option("--force", help="Agree to the losses and risks that the command names without it.")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from falconq_cluster.client import waiting as of_waits
 from falconq_cluster.client.answers import Consumed, Message
@@ -41,11 +41,7 @@ from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.async_worker import AsyncWorker
-from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.options import Assignment
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MEMORY_BYTES_MAX = 32 * 1024 * 1024
 
@@ -108,7 +104,9 @@ def _waits[**P, T](build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Async
     return wait
 
 
-def _works[**P](build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[AsyncClient, P], AsyncWorker[Body]]:
+def _works[**P, Body = Any](
+    build: Callable[P, Assignment[Body]],
+) -> Callable[Concatenate[AsyncClient, P], AsyncWorker[Body]]:
     """Returns the client method that creates a worker."""
 
     @described_as(build, returns=AsyncWorker[Body])
@@ -159,7 +157,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
             timeout_s=timeout_s, direct=direct, max_connections=max_connections, share_requests=share_requests
         )
 
-    def _new_worker(self, given: Assignment[Body]) -> AsyncWorker[Body]:
+    def _new_worker[Body = Any](self, given: Assignment[Body]) -> AsyncWorker[Body]:
         return AsyncWorker(
             self._transport.ask,
             given.topic,
@@ -201,7 +199,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
             log_failures(failures[1:])
             raise failures[0]
 
-    async def ask(self, call: Call[T]) -> T:
+    async def ask[T](self, call: Call[T]) -> T:
         """Sends any call and returns its result. Raises: ProblemError."""
         return await self._transport.ask_bounded(call, self._timeout_s, may_share=self._may_share)
 
@@ -236,7 +234,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
         """
         loop, is_cancelled = asyncio.get_running_loop(), False
 
-        def ask(call: Call[T]) -> T:
+        def ask[T](call: Call[T]) -> T:
             if is_cancelled:
                 raise asyncio.CancelledError
             return asyncio.run_coroutine_threadsafe(self.ask(call), loop).result()

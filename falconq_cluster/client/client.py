@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Generator
 from functools import cached_property
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from falconq_cluster.client import waiting as of_waits
 from falconq_cluster.client.answers import Consumed, Message
@@ -42,12 +42,8 @@ from falconq_cluster.client.spread import Spread, SpreadProducer
 from falconq_cluster.client.values import Duration, milliseconds, seconds
 from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
-from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.options import Assignment
 from falconq_cluster.client.workers.worker import Worker
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def _asks[**P, T](build: Callable[P, Call[T]]) -> Callable[Concatenate[Client, P], T]:
@@ -105,7 +101,7 @@ def _waits[**P, T](build: Callable[P, Waiting[T]]) -> Callable[Concatenate[Clien
     return wait
 
 
-def _works[**P](build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client, P], Worker[Body]]:
+def _works[**P, Body = Any](build: Callable[P, Assignment[Body]]) -> Callable[Concatenate[Client, P], Worker[Body]]:
     """Returns the client method that creates a worker."""
 
     @described_as(build, returns=Worker[Body])
@@ -128,7 +124,7 @@ class Client(BaseClient[Transport]):
         nodes = Nodes([node.url for node in own.nodes.all], now=time.monotonic, chance=random.SystemRandom().random)
         return AsyncTransport(nodes, own.credentials, direct=own.homes is not None)
 
-    def _new_worker(self, given: Assignment[Body]) -> Worker[Body]:
+    def _new_worker[Body = Any](self, given: Assignment[Body]) -> Worker[Body]:
         return Worker(
             self._worker_transport,
             given.topic,
@@ -170,7 +166,7 @@ class Client(BaseClient[Transport]):
             log_failures(failures[1:])
             raise failures[0]
 
-    def ask(self, call: Call[T]) -> T:
+    def ask[T](self, call: Call[T]) -> T:
         """Sends any call and returns its result. Raises: ProblemError."""
         return self._transport.ask(call, self._timeout_s)
 

@@ -6,7 +6,7 @@ import asyncio
 import signal
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, overload
+from typing import Any, NamedTuple, Protocol, TypedDict, Unpack, overload
 
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.client import Client
@@ -15,13 +15,10 @@ from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.values import Duration
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.async_worker import AsyncWorker
-from falconq_cluster.client.workers.base import BaseWorker, Middleware, run_workers
+from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.rounds import drain_in_rounds
 from falconq_cluster.client.workers.worker import Worker, stop_signals
-
-Body = TypeVar("Body")
-Result = TypeVar("Result")
 
 
 class HandlerOptions(TypedDict, total=False):
@@ -46,7 +43,7 @@ class BatchHandlerOptions(HandlerOptions, total=False):
     mix_keys: bool
 
 
-class QueueDecorator(Protocol[Body, Result]):
+class QueueDecorator[Body, Result](Protocol):
     """The decorator that `Handlers.on` returns. It returns its function, so a test can call that."""
 
     @overload
@@ -57,7 +54,7 @@ class QueueDecorator(Protocol[Body, Result]):
     def __call__(self, function: Callable[[Job[Body]], Result], /) -> Callable[[Job[Body]], Result]: ...
 
 
-class BatchDecorator(Protocol[Body, Result]):
+class BatchDecorator[Body, Result](Protocol):
     """The decorator that `Handlers.on` returns with `batch`. Here `Result` is what the function returns for a list."""
 
     @overload
@@ -85,11 +82,11 @@ class Handlers:
         self._middleware: list[Any] = []
 
     @overload
-    def on(
+    def on[Body, Result](
         self, queue: Queue[Body, Result] | Question[Body, Any, Result], **options: Unpack[HandlerOptions]
     ) -> QueueDecorator[Body, Result]: ...
     @overload
-    def on(
+    def on[Body](
         self,
         queue: Queue[Body, None] | Question[Body, Any, None],
         *,
@@ -97,14 +94,14 @@ class Handlers:
         **options: Unpack[BatchHandlerOptions],
     ) -> BatchDecorator[Body, Sequence[BaseException | None] | None]: ...
     @overload
-    def on(
+    def on[Body, Result](
         self,
         queue: Queue[Body, Result] | Question[Body, Any, Result],
         *,
         batch: int,
         **options: Unpack[BatchHandlerOptions],
     ) -> BatchDecorator[Body, Sequence[Result | BaseException]]: ...
-    def on(
+    def on[Body](
         self, queue: Queue[Body, Any] | Question[Body, Any, Any], **options: Any
     ) -> QueueDecorator[Body, Any] | BatchDecorator[Body, Any]:
         """Returns a decorator that registers the handler of a queue or question.
@@ -127,7 +124,7 @@ class Handlers:
 
         return register
 
-    def middleware(self, function: Middleware) -> Middleware:
+    def middleware[Middleware: Callable[[Job, Callable[[Any], Any]], Any]](self, function: Middleware) -> Middleware:
         """Registers middleware for all these handlers, as `Worker.middleware` does for one."""
         self._middleware.append(function)
         return function

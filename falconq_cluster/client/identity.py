@@ -6,12 +6,9 @@ import os
 import secrets
 import socket
 from dataclasses import replace
-from typing import TypeVar
 from urllib.parse import quote
 
 from falconq_cluster.client.connections.exchange import Call
-
-T = TypeVar("T")
 
 VALUE_BYTES_MAX = 128
 """The limit on each value in `Worker-Info`. Even if all is escaped, the header stays below the nodes' 1,024 bytes."""

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import astuple, force_setattr
@@ -150,9 +150,6 @@ class AsyncLeasedMessage(_Leased, frozen=True):
         """Stores how far the job is, for its lookups and its next delivery. This does not extend the lease."""
         vars(self)["is_cancelled"] = await self._settle("progress", partial(Progress, progress=value), keep_one)
         force_setattr(self, "progress", value)
-
-
-Leased = TypeVar("Leased", bound=_Leased)
 
 
 def leased[Leased: _Leased](

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-Method = TypeVar("Method", bound=Callable[..., Any])
+from typing import Any
 
 
-def described_as(build: Callable[..., Any], *, returns: object = None) -> Callable[[Method], Method]:
+def described_as[Method: Callable[..., Any]](
+    build: Callable[..., Any], *, returns: object = None
+) -> Callable[[Method], Method]:
     """Works like `functools.wraps`, but adds `self`, and returns `T` where `build` returns a `Call[T]` or the like."""
     signature = inspect.signature(build)
     returns = returns or signature.return_annotation.partition("[")[2].removesuffix("]")
@@ -18,7 +18,7 @@ def described_as(build: Callable[..., Any], *, returns: object = None) -> Callab
     def describe(method: Method) -> Method:
         owner = method.__annotations__["self"]
         method.__name__, method.__qualname__ = build.__name__, f"{owner}.{build.__name__}"
-        method.__doc__ = build.__doc__
+        method.__doc__, method.__type_params__ = build.__doc__, build.__type_params__
         method.__annotations__ = {**build.__annotations__, "return": returns}
         vars(method).update(
             __wrapped__=build,  # `typing.get_type_hints` looks up the names of the annotations there.

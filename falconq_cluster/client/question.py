@@ -3,26 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from types import GenericAlias, UnionType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from types import UnionType
+from typing import Any, overload
 
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.queue import Body, Queue, Result, send
+from falconq_cluster.client.queue import Queue, send
 from falconq_cluster.client.typed.decoders import Misfit, decoder_of
 from falconq_cluster.client.typed.records import name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, Key, milliseconds
 from falconq_cluster.client.workers.job import Job, mark_as_question
 
-Answer = TypeVar("Answer")
-
 ANSWER_HEADER = "falconq-answer"
 
 
-class Question(Generic[Body, Answer, Result]):
+class Question[Body, Answer, Result = None]:
     """A kind of step that runs once somebody has answered it, or else after its timeout. It holds no worker meanwhile.
 
     Register its handler with `Handlers.on`, as for a `Queue`.
@@ -34,9 +32,6 @@ class Question(Generic[Body, Answer, Result]):
     """The type of its answers."""
     result_type: type[Result]
     """The type of what its handler returns, or None."""
-
-    if not TYPE_CHECKING:
-        __class_getitem__ = classmethod(GenericAlias)  # Before Python 3.13, `Generic` would demand all arguments.
 
     def __init__(
         self,
@@ -156,7 +151,7 @@ class Question(Generic[Body, Answer, Result]):
             raise TypeError(f"{text}, and this one does not fit: {error}") from None
 
 
-def queue_of(kind: Queue[Body, Result] | Question[Body, Any, Result]) -> Queue[Body, Result]:
+def queue_of[Body, Result = None](kind: Queue[Body, Result] | Question[Body, Any, Result]) -> Queue[Body, Result]:
     """Returns the queue itself, or the queue of a question's steps."""
     return kind._queue if isinstance(kind, Question) else kind  # noqa: SLF001
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
-from types import GenericAlias, UnionType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict, TypeVar, Unpack, overload
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -25,18 +25,8 @@ from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, Key, Moment, key_text
 from falconq_cluster.client.workers.job import FinalJob, Job, show_final_job_as, show_steps_as
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-Body = TypeVar("Body")
 if TYPE_CHECKING:
-    import typing_extensions
     from sqlalchemy import Insert
-
-    Result = typing_extensions.TypeVar("Result", default=None)
-    FinalResult = typing_extensions.TypeVar("FinalResult", default=Any)
-else:
-    FinalResult = TypeVar("FinalResult")
-    Result = TypeVar("Result")
 
 _REPLACED_BY = {"delay_ms": "due_at", "ttl_ms": "expires_at"}
 """A message can't have both of a pair, so the call's time replaces the queue's duration."""
@@ -83,14 +73,14 @@ class ScheduleOptions(Timing, total=False):
     keep_outcome_ms: Duration | None
 
 
-class HasResult(Protocol[T_co]):
+class HasResult[T](Protocol):
     """A `Queue` or a `Question`."""
 
     @property
-    def result_type(self) -> type[T_co]: ...
+    def result_type(self) -> type[T]: ...
 
 
-class Queue[Body, Result]:
+class Queue[Body, Result = None]:
     """A kind of job: the name of its topic, the types of its messages and results, and its default options.
 
     It has no connection, so any module may import it. Each of its publishes, forwards, schedules, outbox rows and
@@ -104,9 +94,6 @@ class Queue[Body, Result]:
     """The type of its messages."""
     result_type: type[Result]
     """The type of what its handler returns, or None."""
-
-    if not TYPE_CHECKING:
-        __class_getitem__ = classmethod(GenericAlias)  # Before Python 3.13, `Generic` would demand both arguments.
 
     def __init__(
         self,
@@ -369,7 +356,7 @@ class Queue[Body, Result]:
         return _checked_client(client).retry_jobs(self.name, consumer, ids, status=status)
 
     @overload
-    def flow_progress(
+    def flow_progress[FinalResult = Any](
         self,
         client: Client,
         job_id: str | None = None,
@@ -381,7 +368,7 @@ class Queue[Body, Result]:
         wait_ms: Duration = 0,
     ) -> FlowProgress[FinalResult]: ...
     @overload
-    def flow_progress(
+    def flow_progress[FinalResult = Any](
         self,
         client: AsyncClient,
         job_id: str | None = None,
@@ -392,7 +379,7 @@ class Queue[Body, Result]:
         consumer: str | None = None,
         wait_ms: Duration = 0,
     ) -> Coroutine[Any, Any, FlowProgress[FinalResult]]: ...
-    def flow_progress(
+    def flow_progress[FinalResult = Any](
         self,
         client: Client | AsyncClient,
         job_id: str | None = None,
@@ -598,7 +585,7 @@ class Queue[Body, Result]:
             defaults |= {"if_waiting": None, "replace_within_ms": None}
         if "headers" in defaults and "headers" in given:
             given["headers"] = defaults["headers"] | given["headers"]
-        fields = defaults | keys | given
+        fields: dict[str, Any] = defaults | keys | given
         is_looked_up = self.result_type is not None or fields.get("unique_key") is not None
         needs_outcome = is_looked_up and "keep_outcome_ms" not in fields and not is_forwarded
         return NewMessage(encoded, **fields, work_queue=True, keep_outcome=needs_outcome or None)

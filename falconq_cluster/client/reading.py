@@ -10,11 +10,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from decimal import Decimal
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 
 class _Stored(msgspec.Struct, gc=False):

@@ -13,15 +13,13 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
 from falconq_cluster.client.log import log
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.values import Key
-
-P = TypeVar("P")
 
 TOPICS_MAX = 100
 """One pull can wait on this many topics."""

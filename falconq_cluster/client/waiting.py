@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from types import UnionType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec.structs import force_setattr, replace
 
@@ -29,14 +29,11 @@ from falconq_cluster.client.job_info import (
     JobStep,
     JobSteps,
     JobUnknown,
-    Result,
     WaitTimeout,
     job_name,
 )
 from falconq_cluster.client.log import log
 from falconq_cluster.client.values import Duration, Key, seconds
-
-T = TypeVar("T")
 
 POLL_MS = 10_000
 """The wait of one long poll."""
@@ -192,7 +189,7 @@ class Waiting[T]:
             log.warning("The lookup of %s failed, and will be retried: %s", self._name, error)
 
 
-class WaitingForSteps(Waiting[T]):
+class WaitingForSteps[T](Waiting[T]):
     """The state of one call of `wait_for_steps`. If the succeeded steps don't fit one response, it reads all pages."""
 
     _look_up = staticmethod(jobs.steps)
@@ -239,7 +236,7 @@ class WaitingForSteps(Waiting[T]):
         return self._name if step is first else f"step {step.id} in topic {step.topic} of {self._name}", step
 
 
-def wait(
+def wait[Result = Any](
     topic: str,
     job_id: str,
     *,
@@ -262,7 +259,7 @@ def wait(
     )
 
 
-def wait_for_steps(
+def wait_for_steps[Result = Any](
     topic: str,
     job_id: str | None = None,
     *,
@@ -288,7 +285,7 @@ def wait_for_steps(
     )
 
 
-def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
+def results_of_awaited[Result = Any](page: JobSteps[Result]) -> list[Result]:
     """Returns the results on a page of the steps before a final job. Raises: JobError, unless all have succeeded."""
     if (step := page.cause) is not None:
         error = _error_of_end(job_name(step), step) or _too_early(step)
@@ -297,7 +294,7 @@ def results_of_awaited(page: JobSteps[Result]) -> list[Result]:
     return [each.own_result for each in page.steps if each.last]
 
 
-def last_of_awaited() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
+def last_of_awaited[Result = Any]() -> Callable[[JobSteps[Result]], list[JobStep[Result]]]:
     """Returns a function that takes each page of the steps before a final job in turn, and gives its last steps.
 
     A step follows its ancestors, which may be on an earlier page, so the function keeps the latest `item_index`.

@@ -8,7 +8,6 @@ deadline is an error that says whether the outcome is known. A bug stops the pro
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeVar
 
 EXIT_BUG = 70
 """A bug, or a replica that diverged; the process must not start again by itself."""
@@ -411,9 +410,6 @@ class FalconQError(Exception):
         """The refusal of a whole batch because of its message at this position."""
         message = f"message {place}: {self.message}; nothing was stored"
         return FalconQError(self.code.code, message, details=self.details | {"place": place})
-
-
-ErrorT = TypeVar("ErrorT", bound=FalconQError)
 
 
 def detached[ErrorT: FalconQError](error: ErrorT) -> ErrorT:

@@ -15,8 +15,8 @@ from pathlib import Path
 CLIENT_ALONE = "(only the client)"
 """The client's `falconq --version` ends with this."""
 HOW_TO_GET_THE_WHOLE = (
-    "install the whole distribution beside your application, with 'uv tool install --python 3.12 .' or "
-    "'pipx install .' in a clone of the repository, and have its `falconq` on the PATH"
+    "install the whole distribution beside your application, with 'uv tool install --python 3.14 .' or "
+    "'pipx install --python 3.14 .' in a clone of the repository, and have its `falconq` on the PATH"
 )
 VERSION_S = 60.0
 _CLIENT, _WHOLE = "falconq_cluster_client", "falconq_cluster"

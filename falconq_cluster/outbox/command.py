@@ -13,15 +13,13 @@ import threading
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.workers.signals import StopSignals, handling
 from falconq_cluster.common import environment, exit_codes
 from falconq_cluster.supervisor.command import LEVELS, UsageError, check_log_level, probes_at
 from falconq_cluster.supervisor.console import log_to_console
-
-T = TypeVar("T")
 
 DATABASE_URL = "DATABASE_URL"
 POLL_MS, CONCURRENCY, TIMEOUT_S = 100, 64, 2.0

@@ -493,7 +493,7 @@ class _Process:
 
 def broker_limits(settings: Settings) -> BrokerLimits:
     """Raises: ConfigurationError."""
-    parsed = {"capacity": capacity_from(settings), "topic_defaults": topic_defaults_from(settings)}
+    parsed: dict[str, Any] = {"capacity": capacity_from(settings), "topic_defaults": topic_defaults_from(settings)}
     return BrokerLimits(**_same_names(settings, BrokerLimits) | parsed)
 
 

@@ -8,7 +8,7 @@ import inspect
 import logging
 import signal
 import sys
-import warnings
+from annotationlib import Format
 from collections.abc import Callable, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -68,7 +68,7 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
     The application's objects may already be bound to that loop.
     """
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning), suppress(RuntimeError):
+    with suppress(RuntimeError):
         if not (loop := asyncio.get_event_loop()).is_closed():
             return loop
     asyncio.set_event_loop(loop := asyncio.new_event_loop())
@@ -141,7 +141,7 @@ def _workers_of(name: str, given: BaseWorker[Any] | Handlers) -> Sequence[BaseWo
 
 def _takes_no_arguments(function: Any) -> bool:
     try:
-        inspect.signature(function).bind()
+        inspect.signature(function, annotation_format=Format.STRING).bind()
     except TypeError, ValueError:
         return False
     return True

@@ -9,7 +9,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -22,8 +21,6 @@ from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.workers.leases import TIMEOUT_S_MIN
 from falconq_cluster.client.workers.outcomes import Outcomes, Released
 from falconq_cluster.supervisor.shared import PULLING, Entry, Queue
-
-T = TypeVar("T")
 
 log = logging.getLogger("falconq.supervisor")
 
@@ -83,7 +80,7 @@ class StandIn:
         while part := outcomes.take():
             await self._ask(settle_groups(self._queue.topic, self._queue.consumer, part.groups))
 
-    async def _ask(self, call: Call[T]) -> T | None:
+    async def _ask[T](self, call: Call[T]) -> T | None:
         try:
             return await self._transport.ask(call, self._timeout_s)
         except (ProblemError, ValueError) as error:

@@ -25,14 +25,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from dataclasses import replace
-from typing import TypeVar
 
 from falconq_cluster.client import AsyncClient, Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.reserve import headers_for, pass_reserve_on, published_topic, reserve_headers, use_reserve
 from falconq_cluster.client.workers.leases import is_transient
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -227,7 +224,7 @@ class _Wait:
 class TaskClient(Client):
     """A client that does not back off within an attempt of `complete`, which retries the whole step with its checks."""
 
-    def ask(self, call: Call[T]) -> T:
+    def ask[T](self, call: Call[T]) -> T:
         if (timeout_s := attempt_s.get()) is None:
             return super().ask(call)
         return Client.ask(self.within(min(timeout_s, self._timeout_s)), replace(call, may_pause=False))
@@ -240,5 +237,5 @@ class TaskClient(Client):
 class AsyncTaskClient(AsyncClient):
     """Works like `TaskClient`."""
 
-    async def ask(self, call: Call[T]) -> T:
+    async def ask[T](self, call: Call[T]) -> T:
         return await super().ask(call if attempt_s.get() is None else replace(call, may_pause=False))

@@ -25,14 +25,14 @@ from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Key, rfc3339
 from falconq_cluster.client.workers.decoding import job_decoder
-from falconq_cluster.client.workers.job import Body, WorkerLink, job_of
+from falconq_cluster.client.workers.job import WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.outcomes import RejectMessage
 
 _read_message = messages_reader(Message, None)
 
 
-def make_job(
+def make_job[Body = Any](
     message: Body,
     *,
     queue: Queue[Body, Any] | Question[Body, Any, Any] | None = None,

@@ -17,8 +17,8 @@ NO_TELEMETRY = {"DO_NOT_TRACK": "1", "SCARF_NO_ANALYTICS": "true", "SCARF_ANALYT
 
 
 def newer_python():
-    python = find("3.12")
-    assert python, "these applications need Python 3.12; install it or micromamba"
+    python = find("3.15")
+    assert python, "these applications need Python 3.15; install it or micromamba"
     return python
 
 

@@ -81,7 +81,7 @@ def start_project(url, folder, version, requirements, module):
     """Returns a new project with the guide's settings and task, and the variables of its shell."""
     empty(url)
     python = find(version) if version else sys.executable
-    assert python, f"Django 6 needs Python {version}; install it or micromamba"
+    assert python, f"this project needs Python {version}; install it or micromamba"
     run(tool("uv"), "venv", "--quiet", "--python", python, folder / "venv")
     install(folder, *requirements)
     variables = {"PATH": f"{folder}/venv/bin:/usr/bin:/bin", "HOME": os.environ["HOME"], "FALCONQ_URL": url}
@@ -95,7 +95,7 @@ def start_project(url, folder, version, requirements, module):
     ("version", "packages", "module", "scenarios"),
     [
         (
-            "3.12",
+            "3.15",
             ["django>=6"],
             "django.tasks",
             "comparison results_and_bad_input priorities_and_retries commits captured_callbacks",
@@ -131,7 +131,7 @@ def test_a_fresh_project_runs_the_guide_and_agrees_with_django_tasks_db(
 
 @pytest.mark.parametrize(
     ("version", "packages", "module"),
-    [("3.12", ["django>=6"], "django.tasks"), (None, ["django==5.2.*", "django-tasks"], "django_tasks")],
+    [("3.15", ["django>=6"], "django.tasks"), (None, ["django==5.2.*", "django-tasks"], "django_tasks")],
     ids=("django", "backport"),
 )
 def test_with_an_outbox_a_committed_task_outlasts_an_outage_and_its_process(url, tmp_path, version, packages, module):

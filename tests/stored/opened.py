@@ -18,7 +18,6 @@ LEGACY = Path(__file__).with_name("legacy.tar.gz")
 def unpack(archive: Path, directory: Path) -> Path:
     """Its `data` directory; `backup` is beside it."""
     with tarfile.open(archive) as opened:
-        opened.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on.
         opened.extractall(directory)
     return directory / "data"
 

@@ -33,7 +33,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 from uuid import uuid4
 
 from celery import states
@@ -165,7 +165,8 @@ class Chord:
         members: Members | None = None
         for _ in range(START_TRIES_MAX):
             began = time.monotonic()
-            is_queued, members, latest = self._store.get_many([self._queued + run, self._header, self._run], WRITE_S)
+            is_queued, header, latest = self._store.get_many([self._queued + run, self._header, self._run], WRITE_S)
+            members = cast("Members | None", header)
             if not (is_queued and self._backend.chord_keep_s):
                 return members
             if members is not None and latest == run:  # Otherwise the chord has begun again, or has expired.

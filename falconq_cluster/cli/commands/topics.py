@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from falconq_cluster.client import Client
     from falconq_cluster.client.answers import Topic as TopicAnswer
 
-T = TypeVar("T")
 
 app = App(help="List, create, change and delete topics.")
 PAGE = 1_000

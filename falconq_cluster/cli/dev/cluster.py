@@ -8,7 +8,6 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from falconq_cluster.client import Client, ProblemError
 from falconq_cluster.client.calls import cluster as of_cluster
@@ -17,8 +16,6 @@ from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.common.environment import PREFIX
 from falconq_cluster.common.local_node import POLL_SECONDS, READY_SECONDS, REQUEST_SECONDS, LocalNode
 from falconq_cluster.server.config.shards import FIRST_SHARD
-
-T = TypeVar("T")
 
 STOP_SECONDS = 15.0
 """A stopping node transfers leadership (2 s) and drains (5 s)."""

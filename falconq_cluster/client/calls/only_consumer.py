@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -19,8 +19,6 @@ from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, Forbidde
 from falconq_cluster.common import only_consumer as rule
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.common.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
-
-T = TypeVar("T")
 
 
 class _Name(Answer, frozen=True):

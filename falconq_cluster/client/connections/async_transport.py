@@ -22,7 +22,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakSet
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
@@ -44,8 +43,6 @@ from falconq_cluster.client.connections.wire import (
     prepare_socket,
     wanted_member,
 )
-
-T = TypeVar("T")
 
 READ_BYTES = 16 * PART_BYTES
 LAST_TURNS = 8
@@ -237,14 +234,14 @@ class AsyncTransport:
         for connection in self._connections:
             connection.disown()
 
-    async def ask(self, call: Call[T], timeout_s: float) -> T:
+    async def ask[T](self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError.
 
         It takes no slot, so it is for callers that bound their own requests, such as a worker or `wait`.
         """
         return await drive_async(exchange(call, self.nodes, self.homes, timeout_s=timeout_s), self._send)
 
-    async def ask_bounded(self, call: Call[T], timeout_s: float, *, may_share: bool) -> T:
+    async def ask_bounded[T](self, call: Call[T], timeout_s: float, *, may_share: bool) -> T:
         """Works like `ask`, within `max_connections`. With `may_share`, a publish may share a request with others."""
         pool = self._open_pool() or await self._new_pool()
         if call.stores_messages:

@@ -10,13 +10,10 @@ import asyncio
 import threading
 import time
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from falconq_cluster.client.connections.exchange import Pause
 from falconq_cluster.client.errors import ProblemError
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 
 def drive[A, T](actions: Generator[A | Pause, Any, T], perform: Callable[[A], object]) -> T:

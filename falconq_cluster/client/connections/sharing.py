@@ -28,7 +28,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -40,8 +40,6 @@ from falconq_cluster.client.connections.retries import SharedTries, Tries, excha
 from falconq_cluster.client.connections.slots import Bound
 from falconq_cluster.client.errors import NO_ROOM, ProblemError, UnknownOutcome, problem_of
 from falconq_cluster.client.tracing import trace_headers
-
-T = TypeVar("T")
 
 LINGER_S = 0.005
 """The longest time for which a batch collects publishes, so that a request that hangs holds up no others."""
@@ -149,7 +147,7 @@ class Sharing:
         self._tasks: set[asyncio.Task[None]] = set()
         self._rests_until = -math.inf
 
-    async def publish(self, call: Call[T], timeout_s: float) -> T:
+    async def publish[T](self, call: Call[T], timeout_s: float) -> T:
         """Returns the result of a call that has `may_share`. Raises: ProblemError."""
         if time.monotonic() < self._rests_until or (line := _line_of(call)) is None:
             return await self._send_alone(call, timeout_s, None)
@@ -172,7 +170,7 @@ class Sharing:
             if batch.following is not None:
                 self._request_ended(batch.following)
 
-    def _send_alone(self, call: Call[T], timeout_s: float, shared: SharedTries | None) -> Awaitable[T]:
+    def _send_alone[T](self, call: Call[T], timeout_s: float, shared: SharedTries | None) -> Awaitable[T]:
         actions = exchange(call, self._nodes, self._homes, timeout_s=timeout_s, bound=self._bound, shared=shared)
         return drive_async(actions, self._send)
 

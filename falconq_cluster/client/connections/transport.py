@@ -22,7 +22,6 @@ from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from falconq_cluster.client.connections.credentials import Credentials, headers_of
 from falconq_cluster.client.connections.driving import drive
@@ -42,9 +41,6 @@ from falconq_cluster.client.connections.wire import (
     prepare_socket,
     wanted_member,
 )
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 FRESH_S = 0.05
 """A connection that was used this recently is reused without checking whether it is still open."""
@@ -123,7 +119,7 @@ class Connection(BaseConnection):
     def close(self) -> None:
         self._socket.close()
 
-    def _move(self, operation: Callable[[A], T], argument: A, send: Send, first_s: float, deadline: float) -> T:
+    def _move[A, T](self, operation: Callable[[A], T], argument: A, send: Send, first_s: float, deadline: float) -> T:
         """Sends or receives once, and watches the node if that takes longer than `first_s`. Raises: OSError."""
         moved_at, connected = time.monotonic(), self._socket
         silence_s = max(min(send.timeout_s, deadline - moved_at), 0.001)
@@ -165,7 +161,7 @@ class Transport:
         self._publishes: dict[threading.Lock, tuple[int, int]] = {}
         """Each publish holds a lock while it is on its way. The value is the id of its process and of its thread."""
 
-    def ask(self, call: Call[T], timeout_s: float) -> T:
+    def ask[T](self, call: Call[T], timeout_s: float) -> T:
         """Returns the call's result, from whichever node responds. Raises: ProblemError."""
         bound = None if _has_greenlets_with_real_locks() else self._bounds[os.getpid()]
         actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s, bound=bound)

@@ -24,10 +24,7 @@ _SEQUENCES = (list, tuple, set, frozenset)
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _MASK = b'"**********"'
 _DEPTH_MAX = 300
-"""No node takes a value nested this deep.
-
-The depth is counted here, because Python 3.13.0 can miss its own recursion limit, and then uses up all memory.
-"""
+"""No node takes a value nested this deep."""
 
 
 def as_json(value: Any) -> Any:

@@ -11,13 +11,12 @@ from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.client.workers.engine import Engine
-from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
 from falconq_cluster.client.workers.plan import Ask, Plan
 
 
-class AsyncWorker(BaseWorker[Body]):
+class AsyncWorker[Body = Any](BaseWorker[Body]):
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(

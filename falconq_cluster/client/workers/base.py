@@ -4,23 +4,17 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.job import Body, Job
+from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.plan import Plan
 from falconq_cluster.client.workers.process import run_engines
 
-T = TypeVar("T")
-Member = TypeVar("Member")
-Handler = TypeVar("Handler", bound=Callable[[Message], Any])
-Outcomes = TypeVar("Outcomes", bound=Sequence[Any] | Coroutine[Any, Any, Sequence[Any] | None] | None)
-Middleware = TypeVar("Middleware", bound=Callable[[Job, Callable[[Any], Any]], Any])
 
-
-class BaseWorker(Generic[Body]):
+class BaseWorker[Body = Any]:
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(self, plan: Plan) -> None:
@@ -29,11 +23,13 @@ class BaseWorker(Generic[Body]):
         self._is_stopped = False
 
     @overload
-    def handler(self, function: Handler) -> Handler: ...
+    def handler[Handler: Callable[[Message], Any]](self, function: Handler) -> Handler: ...
     @overload
-    def handler(self, function: Callable[[Job[Body]], T]) -> Callable[[Job[Body]], T]: ...
+    def handler[T](self, function: Callable[[Job[Body]], T]) -> Callable[[Job[Body]], T]: ...
     @overload
-    def handler(self, function: Callable[[list[Job[Body]]], Outcomes]) -> Callable[[list[Job[Body]]], Outcomes]: ...
+    def handler[Outcomes: Sequence[Any] | Coroutine[Any, Any, Sequence[Any] | None] | None](
+        self, function: Callable[[list[Job[Body]]], Outcomes]
+    ) -> Callable[[list[Job[Body]]], Outcomes]: ...
     def handler(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Registers the function that processes each message. A plain function runs in `concurrency` threads.
 
@@ -43,7 +39,7 @@ class BaseWorker(Generic[Body]):
         self._plan.handling.set_handler(function)
         return function
 
-    def handler_for(self, member: type[Member]) -> MemberDecorator[Member]:
+    def handler_for[Member](self, member: type[Member]) -> MemberDecorator[Member]:
         """Returns a decorator that registers the handler for one member of the union that is the `message_type`.
 
         The function of `handler` gets the members that have none of their own.
@@ -51,13 +47,13 @@ class BaseWorker(Generic[Body]):
         """
         self._plan.handling.check_member(member)
 
-        def register(function: Callable[[Job[Member]], T]) -> Callable[[Job[Member]], T]:
+        def register[T](function: Callable[[Job[Member]], T]) -> Callable[[Job[Member]], T]:
             self._plan.handling.set_handler(function, member=member)
             return function
 
         return register
 
-    def middleware(self, function: Middleware) -> Middleware:
+    def middleware[Middleware: Callable[[Job, Callable[[Any], Any]], Any]](self, function: Middleware) -> Middleware:
         """Registers a function that is called with each message and with the next middleware or the handler."""
         self._plan.handling.middleware.append(function)
         return function
@@ -82,10 +78,10 @@ class BaseWorker(Generic[Body]):
         return engines
 
 
-class MemberDecorator(Protocol[Member]):
+class MemberDecorator[Member](Protocol):
     """The decorator that `handler_for` returns."""
 
-    def __call__(self, function: Callable[[Job[Member]], T], /) -> Callable[[Job[Member]], T]: ...
+    def __call__[T](self, function: Callable[[Job[Member]], T], /) -> Callable[[Job[Member]], T]: ...
 
 
 async def run_workers(

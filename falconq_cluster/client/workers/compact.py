@@ -10,7 +10,6 @@ from base64 import b64encode
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import repeat
-from typing import TypeVar
 
 import msgspec
 
@@ -18,7 +17,6 @@ from falconq_cluster.client.answers import Batch, Lease, Message
 from falconq_cluster.client.reading import reader
 from falconq_cluster.client.workers.job import Job, WorkerLink
 
-T = TypeVar("T")
 Headers = dict[str, str] | None
 
 _GROUP, _RECORD = struct.Struct("<IIIQQIQIQ16sB"), struct.Struct("<IHI")

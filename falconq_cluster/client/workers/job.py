@@ -9,7 +9,7 @@ from contextvars import Context
 from functools import partial
 from itertools import chain
 from types import UnionType
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypedDict
 
 import msgspec
 from msgspec.structs import astuple, force_setattr, replace
@@ -26,20 +26,12 @@ from falconq_cluster.client.calls.messages import (
 )
 from falconq_cluster.client.calls.queues import Completion, Progress
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.job_info import JobStep, JobSteps, Result
+from falconq_cluster.client.job_info import JobStep, JobSteps
 from falconq_cluster.client.results import PROGRESS_BYTES_MAX, check_storable
 from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.tracing import trace_headers
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.waiting import last_of_awaited, results_of_awaited
-
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # Type checkers read a plain `Job` as `Job[Any]`. Python itself knows such defaults only from 3.13 on.
-    Body = typing_extensions.TypeVar("Body", default=Any)
-else:
-    Body = TypeVar("Body")
 
 
 class Forward(NamedTuple):
@@ -99,7 +91,7 @@ def _explained(name: str, advice: str) -> Any:
     return property(refuse)
 
 
-class Job[Body](Message, frozen=True):
+class Job[Body = Any](Message, frozen=True):
     """A message that a worker hands to its handler. In a `Job[Order]`, `message` is an `Order`."""
 
     message: Body
@@ -171,7 +163,7 @@ class Job[Body](Message, frozen=True):
 
         return [encode_message(in_trace(kept(new_message(each)), trace_headers())) for each in messages]
 
-    def steps(
+    def steps[Result = Any](
         self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
     ) -> Iterator[JobStep[Result]]:
         """In a final job, yields the steps before it in the order of their forwards, whatever has become of them.
@@ -186,7 +178,7 @@ class Job[Body](Message, frozen=True):
         last_of = last_of_awaited()
         return chain.from_iterable(map(last_of, self._pages(result_type, consumer)))
 
-    async def steps_async(
+    async def steps_async[Result = Any](
         self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
     ) -> AsyncIterator[JobStep[Result]]:
         """Like `steps`, for `async for` in an `async` handler."""
@@ -196,7 +188,7 @@ class Job[Body](Message, frozen=True):
             for each in last_of(page):
                 yield each
 
-    def step_results(
+    def step_results[Result = Any](
         self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
     ) -> Iterator[Result]:
         """In a final job, yields the results of the steps before it in the order of their forwards, page by page.
@@ -210,7 +202,7 @@ class Job[Body](Message, frozen=True):
         pages = map(results_of_awaited, self._pages(result_type, consumer))
         return (each for page in chain([next(pages)], pages) for each in page)
 
-    async def step_results_async(
+    async def step_results_async[Result = Any](
         self, result_type: type[Result] | UnionType | None = None, *, consumer: str | None = None
     ) -> AsyncIterator[Result]:
         """Like `step_results`, for `async for` in an `async` handler."""

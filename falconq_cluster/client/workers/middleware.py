@@ -248,8 +248,7 @@ def _is_unstarted(result: object) -> bool:
         return False
     if isinstance(result, GeneratorType):
         return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
-    # Python 3.11 can tell only whether an async generator has finished.
-    return result.ag_frame is not None
+    return result.ag_frame is not None  # An async generator has not run to its end.
 
 
 def _check_started(results: Sequence[object], advice: str) -> None:

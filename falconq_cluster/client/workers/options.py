@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from types import UnionType
-from typing import Any, Generic
+from typing import Any
 
 from falconq_cluster.client.calls.queues import LEASES_MAX
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Duration, milliseconds, seconds
-from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
 
 CONCURRENCY = 10
@@ -72,7 +71,7 @@ class WorkerOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Assignment(Generic[Body]):
+class Assignment[Body = Any]:
     """The checked arguments of `Client.worker`, and what a `Queue` adds to them. `Handling` describes the latter."""
 
     topic: str | Spread
@@ -90,7 +89,7 @@ class Assignment(Generic[Body]):
         )
 
 
-def worker(
+def worker[Body = Any](
     topic: str | Spread,
     consumer: str | None = None,
     *,

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import Call
@@ -20,13 +20,11 @@ from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
 
-T = TypeVar("T")
-
 
 class Ask(Protocol):
     """A function that sends a request and returns its result."""
 
-    async def __call__(self, call: Call[T], timeout_s: float) -> T: ...
+    async def __call__[T](self, call: Call[T], timeout_s: float) -> T: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +87,7 @@ class RunState:
         self.reserve_headers |= headers_for(None if self.is_spread else self.source)
         self.host.consumer_found()
 
-    async def ask(self, call: Call[T], timeout_s: float) -> T:
+    async def ask[T](self, call: Call[T], timeout_s: float) -> T:
         return await self.plan.ask(with_header(call, self.header), timeout_s)
 
     def call_soon(self, function: Callable[[], object]) -> None:

@@ -17,15 +17,13 @@ import time
 from collections.abc import Coroutine, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.engine import Engine
 from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.isolation import PROCESS
 from falconq_cluster.client.workers.signals import StopSignals, handling
-
-T = TypeVar("T")
 
 LAST_CHANCE_S = 0.8
 """How long abandoned `async` handlers may still take to end before their process does."""

@@ -301,9 +301,7 @@ class Threads(Runner):
         context: contextvars.Context | None
         while self._calls.get():
             self._is_thread_called = False
-            while True:  # With a condition here, Python 3.11 would not specialise this loop, which is entered once.
-                if self.is_stopped:
-                    break
+            while not self.is_stopped:
                 try:
                     work = self.waiting.popleft()
                 except IndexError:

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
 
 from falconq_cluster.client.answers import Consumer, Topic
 from falconq_cluster.client.calls import consumers, topics
@@ -23,8 +22,6 @@ from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leases import Source, is_transient
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.plan import RunState
-
-T = TypeVar("T")
 
 TIMEOUT_S = 2.0
 KNOWN_S, UNKNOWN_S = 30.0, 5.0
@@ -111,7 +108,7 @@ class Settings:
                     on_lease_change()
 
     async def _read(self, source: Source, timeout_s: float, *, fresh: bool) -> None:
-        async def ask(call: Call[T]) -> T | ProblemError:
+        async def ask[T](call: Call[T]) -> T | ProblemError:
             try:
                 return await self._state.plan.ask(call, timeout_s)
             except ProblemError as error:

@@ -6,18 +6,18 @@ import asyncio
 import signal
 import threading
 from collections.abc import Iterable
+from typing import Any
 
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
-from falconq_cluster.client.workers.job import Body
 from falconq_cluster.client.workers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
 from falconq_cluster.client.workers.plan import Plan
 
 
-class Worker(BaseWorker[Body]):
+class Worker[Body = Any](BaseWorker[Body]):
     """A worker that shares a consumer's messages with other workers."""
 
     def __init__(

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from falconq_cluster.common.errors import FalconQError, copied, detached
 from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.broker.proposals.waiters import Cancellable, ProposalResult, accepted
 from falconq_cluster.server.machine.commands.base import Done
 from falconq_cluster.server.machine.commands.codec import ClientOperation
-
-T = TypeVar("T")
 
 
 class AsyncEngine:
@@ -33,7 +30,7 @@ class AsyncEngine:
         accepted(result, Done)
         return result.index
 
-    async def propose_and_read(
+    async def propose_and_read[T](
         self, operation: ClientOperation, deadline_ms: int, read: Callable[[ProposalResult], T]
     ) -> T | FalconQError:
         """Proposes the operation, and calls `read` as soon as it is applied, before a later entry changes the state.
@@ -84,7 +81,7 @@ class AsyncEngine:
         """Pauses for `ms`; 0 lets other tasks run."""
         await asyncio.sleep(ms / 1000)
 
-    async def result_of(self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
+    async def result_of[T](self, begin: Callable[[Callable[[T], None]], Cancellable | None]) -> T:
         """Awaits the result that `begin` passes to its callback; cancelling this cancels what `begin` returned."""
         future: asyncio.Future[T] = self._loop.create_future()
         begun = begin(partial(_set_result, future))
@@ -117,7 +114,7 @@ class AsyncEngine:
         refusal: FalconQError | None = await self.result_of(self._engine.freshness.try_briefly)
         return refusal is None
 
-    async def latest(self, find: Callable[[], T | None]) -> T | None:
+    async def latest[T](self, find: Callable[[], T | None]) -> T | None:
         """Briefly tries to catch up with the leader, and then returns the result of `find`.
 
         If catching up fails and `find` returns None, it waits for `confirm` and calls `find` again. Raises: as

@@ -12,7 +12,6 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -113,9 +112,6 @@ from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, NEW_TOPI
 from falconq_cluster.server.machine.views.leases import LeasesView
 from falconq_cluster.server.machine.views.reading import ReadUnfinishedError
 
-T = TypeVar("T")
-Pulled = TypeVar("Pulled", bound=Deliveries | Sequence[Deliveries] | FalconQError)
-
 
 class Broker:
     """Turns the callbacks of the layers below into futures."""
@@ -203,7 +199,9 @@ class Broker:
             return Deliveries(topic=topic, consumer=consumer, index=index, reason=IN_FLIGHT_FULL)
         return _unwrapped(result)
 
-    async def _delivered(self, begin: Callable[[Callable[[Pulled], None]], Cancellable], wait: Wait | None) -> Pulled:
+    async def _delivered[Pulled: Deliveries | Sequence[Deliveries] | FalconQError](
+        self, begin: Callable[[Callable[[Pulled], None]], Cancellable], wait: Wait | None
+    ) -> Pulled:
         """Awaits a pull. Until the handler resumes, the pulled messages count toward the limit on unread responses."""
         held_bytes = 0
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -27,8 +26,6 @@ from falconq_cluster.server.machine.commands.deliver import LeaseSettled, RetryJ
 from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage, EditOperation, MessageChanged
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
 from falconq_cluster.server.machine.views.jobs import ENDED, JobState, JobView
-
-T = TypeVar("T")
 
 STALE = frozenset(("topic_not_found", "consumer_not_found", "message_not_found", "unknown_priority"))
 """These refusals may be wrong on a node that lags behind."""
@@ -140,7 +137,7 @@ class Messages:
             bytes_left -= len(view.message.message) + len(view.message.headers or b"")
         return page, False
 
-    async def _edit(
+    async def _edit[T](
         self,
         topic: str,
         message: MessageId,
@@ -163,7 +160,7 @@ class Messages:
                 raise FalconQError("already_delivered", text) from error
         return await self._edit_one(topic, MessageId.of(current[0]), operation, done, deadline_ms)
 
-    async def _edit_one(
+    async def _edit_one[T](
         self,
         topic: str,
         message: MessageId,
@@ -186,7 +183,7 @@ class Messages:
             raise result
         return result
 
-    async def _retry_if_stale(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_if_stale[T](self, ask: Callable[[], Awaitable[T]]) -> T:
         """Calls `ask`, and calls it again after catching up if it reports something missing. Raises: FalconQError."""
         try:
             return await ask()

@@ -11,11 +11,9 @@ import asyncio
 import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from falconq_cluster.server.broker.api.work_budget import WorkBudget
-
-T = TypeVar("T")
 
 
 class _Turn(asyncio.Future[None]):

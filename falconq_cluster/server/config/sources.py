@@ -11,7 +11,7 @@ import os
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import AfterValidator, BeforeValidator, PlainValidator, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, NoDecode, PydanticBaseSettingsSource, SettingsConfigDict
@@ -131,10 +131,7 @@ def _read_file(path: Path) -> dict[str, Any]:
         raise ConfigurationError(f"the config file {path} is not valid TOML: {error}") from error
 
 
-_Read = TypeVar("_Read", bound=FromAllSources)
-
-
-def load_from_all_sources[Read: FromAllSources](kind: type[_Read], flags: Mapping[str, object] | None) -> _Read:
+def load_from_all_sources[Read: FromAllSources](kind: type[Read], flags: Mapping[str, object] | None) -> Read:
     """Returns the validated settings. Raises ConfigurationError with a sentence for each problem."""
     given: dict[str, Any] = {name: value for name, value in (flags or {}).items() if value is not None}
     names = {name: f"{environment.PREFIX}{name.upper()}" for name in kind.model_fields}

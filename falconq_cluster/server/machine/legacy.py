@@ -329,5 +329,5 @@ def _fields(value: bytes) -> list[object]:
         raise CorruptionError(f"a stored row is not readable: {error}") from error
 
 
-def _row(fields: list[object], kind: type[rows.RowT]) -> rows.RowT:
+def _row[RowT: rows.Row](fields: list[object], kind: type[RowT]) -> RowT:
     return decode_row(bytes((rows.ROW_VERSION,)) + msgspec.msgpack.encode(fields), kind)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from heapq import nlargest
 from operator import add, attrgetter
-from typing import TypeVar
 
 from falconq_cluster.server.broker.dead_letter_queues import is_dead_letter_queue
 from falconq_cluster.server.broker.room.fill import fill_of
@@ -41,8 +40,6 @@ STEP_TOPICS = 50
 """One loop iteration writes the rows of this many topics."""
 LETTER_LEVELS_MAX = 2000
 """One scrape reads at most this many levels for the consumers of dead letters. The other letters count as unsettled."""
-
-Labels = TypeVar("Labels", bound=tuple[str, ...])
 
 
 class TopicMetrics:

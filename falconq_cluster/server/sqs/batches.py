@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.sqs.context import Result
@@ -20,7 +19,6 @@ from falconq_cluster.server.sqs.requests import Entry
 
 ENTRIES_MAX = 10
 
-E = TypeVar("E", bound=Entry)
 Outcome = Result | FalconQError
 
 

@@ -8,7 +8,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from prometheus_client import (
     CollectorRegistry,
@@ -44,9 +43,6 @@ SYNC_BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2,
 """Seconds: from a fast SSD to the point where a leader steps down (sync_stall_ms)."""
 JOB_BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 """Seconds: from a job that a waiting worker takes at once to one that waits or runs for an hour."""
-
-
-Parted = TypeVar("Parted", bound=PartedMetric)
 
 
 class Metrics:
@@ -519,7 +515,7 @@ class Metrics:
     ) -> Histograms:
         return self._in_parts(Histograms(name, meaning, labels, bounds_s))
 
-    def _in_parts(self, metric: Parted) -> Parted:
+    def _in_parts[Parted: PartedMetric](self, metric: Parted) -> Parted:
         self._parted.append(metric)
         return metric
 

@@ -41,13 +41,13 @@ def test_a_local_cluster_serves_and_ends_with_ctrl_c(tmp_path: Path) -> None:
 
 @pytest.mark.needs("make")
 def test_an_environment_that_could_not_be_finished_is_created_again(tmp_path: Path) -> None:
-    """Without python3-venv, Debian's Python leaves one that has an interpreter and no pip."""
+    """Without its venv package, Debian's Python leaves one that has an interpreter and no pip."""
     shutil.copy(ROOT / "Makefile", tmp_path)
     put_program(tmp_path / "python", f'#!/bin/sh\n[ "$1" = -c ] && exit\n{sys.executable} "$@" --without-pip\nexit 1\n')
     for _ in range(2):
         command = ["make", "PYTHON=./python", ".venv/bin/python"]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, env=FRESH)
-        assert (done.returncode, "install python3-venv" in done.stdout) == (2, True)
+        assert (done.returncode, "install python3.14-venv" in done.stdout) == (2, True)
 
 
 def put_python(path: Path, version: tuple[int, int] | None) -> None:
@@ -74,11 +74,11 @@ def make_environment(folder: Path, pythons: dict, *words: str) -> subprocess.Com
 @pytest.mark.parametrize(
     ("pythons", "chosen"),
     [
-        ({"first/python3": (3, 11), "first/python3.14": (3, 14)}, "first/python3"),
-        ({"first/python3": (3, 10), "first/python3.12": (3, 12)}, "first/python3.12"),
+        ({"first/python3": (3, 14), "first/python3.14": (3, 14)}, "first/python3"),
+        ({"first/python3": (3, 13), "first/python3.14": (3, 14)}, "first/python3.14"),
         ({"first/python3": (3, 15), "first/python3.14": (3, 14)}, "first/python3.14"),
-        ({"first/python3": (3, 9), "first/python3.13": None, "first/python3.11": (3, 11)}, "first/python3.11"),
-        ({"first/python3": None, "other place/python3": (3, 13)}, "other place/python3"),
+        ({"first/python3": (3, 11), "first/python3.14": None, "first/python": (3, 14)}, "first/python"),
+        ({"first/python3": None, "other place/python3": (3, 14)}, "other place/python3"),
     ],
 )
 def test_make_picks_a_supported_python_that_runs(tmp_path: Path, pythons: dict, chosen: str) -> None:
@@ -87,24 +87,22 @@ def test_make_picks_a_supported_python_that_runs(tmp_path: Path, pythons: dict, 
 
 
 @pytest.mark.needs("make")
-@pytest.mark.parametrize("version", [(3, 10), (3, 15), None])
+@pytest.mark.parametrize("version", [(3, 13), (3, 15), None])
 def test_make_says_which_python_it_needs_if_there_is_none(tmp_path: Path, version: tuple[int, int] | None) -> None:
-    done = make_environment(tmp_path, {"first/python3": version, "first/python3.12": None})
+    done = make_environment(tmp_path, {"first/python3": version, "first/python3.14": None})
     assert (done.returncode, done.stdout) == (2, "")
-    assert "Python 3.11 to 3.14 is needed" in done.stderr
+    assert "Python 3.14 is needed" in done.stderr
 
 
 @pytest.mark.needs("make")
 def test_make_prefers_the_python_that_it_is_given(tmp_path: Path) -> None:
-    done = make_environment(tmp_path, {"first/python3": (3, 12), "own": (3, 15)}, "PYTHON=./own")
+    done = make_environment(tmp_path, {"first/python3": (3, 14), "own": (3, 14)}, "PYTHON=./own")
     assert done.stdout.splitlines()[-1] == "chosen: ./own"
 
 
 @pytest.mark.needs("make")
-@pytest.mark.parametrize(
-    ("version", "says"), [((3, 10), "is needed"), ((3, 14), ""), ((3, 15), "no ready package for")]
-)
-def test_make_says_for_which_python_there_are_packages(tmp_path: Path, version: tuple[int, int], says: str) -> None:
+@pytest.mark.parametrize(("version", "says"), [((3, 13), "3.14 is needed"), ((3, 14), ""), ((3, 15), "3.14 is needed")])
+def test_make_refuses_a_named_python_of_another_version(tmp_path: Path, version: tuple[int, int], says: str) -> None:
     done = make_environment(tmp_path, {"python": version}, "PYTHON=./python")
     told = [line for line in done.stderr.splitlines() if not line.startswith("make")]
     assert (len(told), says in "".join(told)) == (bool(says), True), done.stderr

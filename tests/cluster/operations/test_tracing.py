@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-import sys
 from collections.abc import Callable
 from importlib.resources import files
-
-import pytest
 
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
@@ -60,7 +57,6 @@ async def test_the_trace_of_a_publisher_tells_what_became_of_its_message_on_ever
             print(span.node, span.name, (span.ended_ns - span.began_ns) / 1e6, span.attributes)
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="rotel has no wheel for this Python")
 async def test_the_trace_of_an_exemplar_is_among_the_spans_that_a_collector_of_others_received(
     make_cluster: Callable[..., Cluster], http: Http
 ) -> None:

@@ -14,9 +14,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from itertools import permutations
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CHUNK_BYTES = 64 * 1024
 COMMAND_SECONDS = 60.0
@@ -93,7 +91,7 @@ class Proxies:
         self._thread.join(COMMAND_SECONDS)
         self._loop.close()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(COMMAND_SECONDS)
 
     async def _add(self, link: _Link) -> int:

@@ -5,9 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 POLL_SECONDS, SLOW_POLL_SECONDS = 0.02, 0.1
 """A probe of three nodes every 20 ms takes a third of a core, so a long wait polls more slowly."""

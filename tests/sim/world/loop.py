@@ -67,7 +67,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self.process.clock.monotonic_us() / US_PER_S
 
     def is_running(self) -> bool:
-        """From Python 3.12 on, aiohttp asks for eager tasks. Those of a loop that does not run are scheduled."""
+        """aiohttp asks for eager tasks. Those of a loop that does not run are scheduled."""
         return False
 
     def get_debug(self) -> bool:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from falconq_cluster.client.connections.exchange import Broken, Call, Pause, Probe, Reply, Send
 from falconq_cluster.client.connections.homes import Homes
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.common.errors import ERROR_CODES
-
-T = TypeVar("T")
 
 LOST: Reply | Broken = Broken("the connection broke", was_sent=True)
 SILENCE: Reply | Broken = Broken("timed out", was_sent=True, is_silence=True)
@@ -53,7 +51,7 @@ class Script:
         probe.node.health.heard(name, self.time, 0.0, is_probe=True)
         return reply({})
 
-    def play(self, call: Call[T], answers: Iterable[Reply | Broken], *, timeout_s: float = 30.0) -> T:
+    def play[T](self, call: Call[T], answers: Iterable[Reply | Broken], *, timeout_s: float = 30.0) -> T:
         """The call's result when nodes answer so, one after the other."""
         actions = exchange(call, self.nodes, self.homes, timeout_s=timeout_s)
         action = next(actions)

@@ -7,7 +7,7 @@ import json
 import threading
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -23,8 +23,6 @@ from falconq_cluster.client.workers.options import WorkerOptions
 from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 from tests.unit.client.script import delivery, reply
 
-T = TypeVar("T")
-
 
 class Queue:
     """Delivers messages 0, 1, … `count - 1` once each, and remembers how they were settled."""
@@ -35,7 +33,7 @@ class Queue:
         self.worker: AsyncWorker | None = None
         self._count = count
 
-    async def ask(self, call: Call[T], timeout_s: float) -> T:
+    async def ask[T](self, call: Call[T], timeout_s: float) -> T:
         del timeout_s
         await asyncio.sleep(0)
         body = json.loads(call.body)
@@ -52,7 +50,7 @@ class Queue:
 def without_topic(ask: Any) -> Any:
     """Lets `ask` see only pulls and settlements."""
 
-    async def asking(call: Call[T], timeout_s: float) -> T:
+    async def asking[T](call: Call[T], timeout_s: float) -> T:
         if call.method == "GET":
             raise TopicNotFound("the queue in memory has no settings")
         return await ask(call, timeout_s)
@@ -92,7 +90,7 @@ async def test_a_pull_acknowledges_the_last_batch_only_if_all_of_it_is_done_and_
     queue = Queue(0)
     pulls: list[dict[str, Any]] = []
 
-    async def ask(call: Call[T], timeout_s: float) -> T:
+    async def ask[T](call: Call[T], timeout_s: float) -> T:
         if not call.target.endswith("/pull"):
             return await queue.ask(call, timeout_s)
         pulls.append(json.loads(call.body))
@@ -133,7 +131,7 @@ async def test_plain_functions_that_wait_for_each_other_run_at_a_time() -> None:
 async def test_a_worker_that_can_settle_nothing_ends_with_the_reason() -> None:
     queue = Queue(1_000_000)
 
-    async def ask(call: Call[T], timeout_s: float) -> T:
+    async def ask[T](call: Call[T], timeout_s: float) -> T:
         if call.target.endswith("/ack"):
             raise ValueError("the token can't be read")
         return await queue.ask(call, timeout_s)
@@ -175,7 +173,7 @@ async def test_a_message_is_acknowledged_only_if_its_handler_ran_to_its_end(kind
 async def test_an_ack_is_retried_until_the_cluster_responds() -> None:
     queue, errors = Queue(1), [NoLeader("the leader is gone")] * 2
 
-    async def ask(call: Call[T], timeout_s: float) -> T:
+    async def ask[T](call: Call[T], timeout_s: float) -> T:
         if "extend" in json.loads(call.body):
             return call.read(reply({"ok": 1}))
         if errors and "ack" in json.loads(call.body):
@@ -252,7 +250,7 @@ async def test_several_pulls_are_under_way_and_never_ask_for_more_than_the_worke
     queue, asked, running = Queue(300), list[int](), set[int]()
     seen: set[tuple[int, int]] = set()
 
-    async def ask(call: Call[T], timeout_s: float) -> T:
+    async def ask[T](call: Call[T], timeout_s: float) -> T:
         count = json.loads(call.body).get("max", 0)
         assert count <= 10
         asked.append(count)

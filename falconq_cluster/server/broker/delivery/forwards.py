@@ -52,4 +52,6 @@ class Forwarding:
 
 
 def _kept(append: AppendMany) -> AppendManyKept:
-    return AppendManyKept(**{"keeps_ms": [0] * len(append.parts)} | asdict(append))
+    fields = asdict(append)
+    fields.setdefault("keeps_ms", [0] * len(append.parts))
+    return AppendManyKept(**fields)

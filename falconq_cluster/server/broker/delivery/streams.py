@@ -14,7 +14,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -57,8 +56,6 @@ The stream must end, because resuming from a later event's id would acknowledge 
 """
 RESUME_COUNT = 500
 """An auto-acked stream ends after this many deliveries, which is half of a topic's default `maxInFlight`."""
-
-T = TypeVar("T")
 
 
 def _is_ahead(operation: OpenStream, result: ProposalResult) -> bool:
@@ -178,7 +175,7 @@ class Stream:
         is_time = self._engine.clock.monotonic_ms() >= self._resume_ms
         return is_time or self._is_full or len(self._held) >= RESUME_COUNT
 
-    async def _tolerate_errors(self, work: Awaitable[T]) -> T | StreamEnd | None:
+    async def _tolerate_errors[T](self, work: Awaitable[T]) -> T | StreamEnd | None:
         """Awaits `work`; returns the end of the stream on a final error, None after a temporary one."""
         try:
             return await work

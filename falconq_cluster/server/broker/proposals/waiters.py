@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 import structlog
@@ -34,9 +34,6 @@ class ProposalResult(msgspec.Struct, frozen=True):
     """
     index: int = 0
     """Log index at which it was applied; 0 with an error."""
-
-
-ResultT = TypeVar("ResultT", bound=Result)
 
 
 def error_of(refused: Refused) -> FalconQError:
@@ -155,8 +152,6 @@ GRAIN_MS = 10
 EXPIRED_MAX = 100
 """At most this many items expire in one loop iteration, because each may have to send a response."""
 
-Item = TypeVar("Item")
-
 
 class Deadlines[Item]:
     """Calls `expire(item)` when an item's deadline has passed."""
@@ -210,9 +205,6 @@ class Deadlines[Item]:
                 left_count -= 1
                 self._expire(item)
         self._arm()
-
-
-T = TypeVar("T")
 
 
 class Pending[T](ABC):

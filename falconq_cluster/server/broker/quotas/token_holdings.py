@@ -13,7 +13,6 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.token_quota import KeyName, Release, TokenLimits, TokenQuota
@@ -32,8 +31,6 @@ SUM_MS = 1000
 USE_DEADLINE_MS = 5000
 LOOKUPS_PER_ITERATION = 100
 """Keys that are looked up in the store in one loop iteration."""
-
-T = TypeVar("T", bound=Hashable)
 
 
 def token_quota_within(limits: TokenLimits, engine: BrokerEngine, waits: AsyncEngine) -> TokenQuota:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class SharedReads[T]:

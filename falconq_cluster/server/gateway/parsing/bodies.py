@@ -8,15 +8,12 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TypeVar
 
 import msgspec
 
 from falconq_cluster.common.errors import QUOTED_CHARS_MAX, FalconQError, bad_field, quoted
 from falconq_cluster.common.text import EncodingError, decode
 from falconq_cluster.server.gateway.parsing.json_bounds import depth_exceeds
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 _UNKNOWN_FIELD = re.compile(r"unknown field `([^`]*)`(?: - at `\$(.*)`)?$", re.DOTALL)
 _MISSING_FIELD = re.compile(r"missing required field `([^`]*)`(?: - at `\$(.*)`)?$", re.DOTALL)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -39,9 +39,6 @@ class TokenQuotas(msgspec.Struct, frozen=True, forbid_unknown_fields=True, renam
         Most, describe("Idempotency keys and producers in all topics to which it may publish.")
     ] = msgspec.UNSET
     in_flight: Annotated[Most, describe("Messages in flight in all topics from which it may consume.")] = msgspec.UNSET
-
-
-QuotasT = TypeVar("QuotasT", TopicQuotas, TokenQuotas)
 
 
 def quotas_in(shown: TopicQuotas | TokenQuotas) -> Quotas:

@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TypeVar
 from urllib.parse import urlencode
 
 import msgspec
@@ -40,7 +39,6 @@ DRY_RUN = Choice(
     text="`true` changes nothing, and responds with what the request would do.",
     choices=("false", "true"),
 )
-Shape = TypeVar("Shape", bound=msgspec.Struct)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,7 +68,7 @@ class Routes(ABC):
     @abstractmethod
     def routes(self) -> list[Route]: ...
 
-    async def _read_body(self, request: Request, shape: type[Shape]) -> Shape:
+    async def _read_body[Shape: msgspec.Struct](self, request: Request, shape: type[Shape]) -> Shape:
         return await read_json(request, shape, self._limits.json_depth_max)
 
     async def _wait_to_read(self, request: Request) -> None:

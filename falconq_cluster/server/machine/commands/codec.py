@@ -264,7 +264,8 @@ def decode_entry(entry: bytes) -> tuple[int, int, bytes]:
         start = entry[:2].hex() or "nothing"
         message = f"log entry starts with {start}, expected kind {ENTRY_KIND} version {ENTRY_VERSION}"
         raise CommandError(message)
-    return *_ENTRY.unpack_from(entry)[2:], entry[_ENTRY.size :]
+    _, _, stamp_ms, elapsed_ms = _ENTRY.unpack_from(entry)
+    return stamp_ms, elapsed_ms, entry[_ENTRY.size :]
 
 
 def split_command(data: bytes) -> tuple[Header, int]:

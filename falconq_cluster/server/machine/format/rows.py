@@ -15,7 +15,7 @@ import struct
 from enum import IntEnum
 from functools import cache
 from operator import ne
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, ClassVar
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -1048,9 +1048,6 @@ class PlacedRow(Row, frozen=True):
 def unformed(version: int) -> ClusterRow:
     """Returns the cluster record for data of this version, before a cluster has formed with it."""
     return ClusterRow("", {}, 0, version=version)
-
-
-RowT = TypeVar("RowT", bound=Row)
 
 
 def encode_row(row: Row) -> bytes:

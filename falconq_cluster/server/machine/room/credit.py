@@ -6,7 +6,6 @@ The leader removes such messages only a moment later, so until then the counters
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.format import keys
@@ -24,10 +23,9 @@ READ_BYTES_MAX = 2 * 1024 * 1024
 """Beyond this many bytes of record batches, a message counts with the average size of its batch (P12)."""
 Settles = tuple[TopicState, str, Iterable[tuple[int, int, bytes]]]
 """The topic, the consumer's name and the leases that a forward acknowledges."""
-_Result = TypeVar("_Result")
 
 
-def with_credit[Result](tx: Transaction, settles: Settles, target: str, write: Callable[[], _Result]) -> _Result:
+def with_credit[T](tx: Transaction, settles: Settles, target: str, write: Callable[[], T]) -> T:
     """Makes a forward's write. Finding the credit reads the store, so that is done only if it does not fit without."""
     result, claim = write(), tx.claim
     if is_full(result) and target == settles[0].name:

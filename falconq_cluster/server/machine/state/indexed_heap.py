@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
 from heapq import heappop, heappush
-from typing import TypeVar
-
-ItemT = TypeVar("ItemT", bound=Hashable)
 
 SortKey = tuple[int, int]
 """A time, and a number that decides ties."""

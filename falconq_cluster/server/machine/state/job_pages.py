@@ -6,14 +6,12 @@ Each page is decoded once, and encoded at the entry's end if it has changed.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeVar
 
 from falconq_cluster.server.machine.events import JobsChanged
 from falconq_cluster.server.machine.format.job_rows import EndsRow, FactsRow, JobsRow, PositionsRow, TriesRow
 from falconq_cluster.server.machine.format.rows import decode_row, encode_row
 from falconq_cluster.server.storage.store import Change, Reader
 
-Page = TypeVar("Page", JobsRow, PositionsRow, EndsRow, FactsRow, TriesRow)
 _AnyPage = JobsRow | PositionsRow | EndsRow | FactsRow | TriesRow
 
 
@@ -31,7 +29,7 @@ class JobPages:
         """The number of pages that the entry has read, by which it measures its work (P12)."""
         return len(self._pages)
 
-    def read(self, key: bytes, kind: type[Page]) -> Page:
+    def read[Page: (JobsRow, PositionsRow, EndsRow, FactsRow, TriesRow)](self, key: bytes, kind: type[Page]) -> Page:
         """Returns the page, which is empty if the store has none."""
         page = self._pages.get(key)
         if page is None:
@@ -40,7 +38,7 @@ class JobPages:
         assert isinstance(page, kind)
         return page
 
-    def change(self, key: bytes, kind: type[Page]) -> Page:
+    def change[Page: (JobsRow, PositionsRow, EndsRow, FactsRow, TriesRow)](self, key: bytes, kind: type[Page]) -> Page:
         """Returns the page to be changed in place. If it ends up empty, it is deleted."""
         self._changed[key] = None
         return self.read(key, kind)

@@ -10,11 +10,8 @@ from __future__ import annotations
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from falconq_cluster.server.machine.state.sorted_table import SortedTable
-
-T = TypeVar("T")
 
 NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9._-]{0,199}"
 
@@ -32,7 +29,7 @@ def fits_pattern(name: str, patterns: Iterable[str]) -> bool:
     return any(name.startswith(each[:-1]) if each.endswith("*") else name == each for each in patterns)
 
 
-class Named(SortedTable[str, T]):
+class Named[T](SortedTable[str, T]):
     """A table of values by name."""
 
     @property

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import ItemsView, Iterator, KeysView, MutableMapping, ValuesView
-from typing import Any, TypeVar
-
-K = TypeVar("K", bound=str | int)
-V = TypeVar("V")
+from typing import Any
 
 
-class SortedTable(dict[K, V]):
+class SortedTable[K: str | int, V](dict[K, V]):
     """Iterates in the order of its keys. It is a dict so that lookups, which every request makes, stay fast."""
 
     def __init__(self) -> None:

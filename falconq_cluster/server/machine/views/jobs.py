@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -91,7 +91,6 @@ STATUS_OF_ENDING: dict[Ending, Status] = {Ending.DEAD: "dead", Ending.CANCELLED:
 _OVER_QUOTA = "the topic had used up its quota storedBytes, or the bytes of its retention"
 _DELETED = "the topic's outcomes were deleted"
 _FORGOTTEN = "it was kept only for the message's keepOutcomeMs, which is over"
-RowT = TypeVar("RowT", bound=Row)
 
 
 class Forwarded(msgspec.Struct, frozen=True, gc=False):
@@ -246,7 +245,9 @@ class JobViews:
         views._read = {}
         return views
 
-    def rows(self, table: bytes, topic: TopicState, log_index: int, number: int, kind: type[RowT]) -> dict[str, RowT]:
+    def rows[RowT: Row](
+        self, table: bytes, topic: TopicState, log_index: int, number: int, kind: type[RowT]
+    ) -> dict[str, RowT]:
         """Returns the consumers' rows of a job or a page, by the consumers' names. The caller must not change them."""
         read, where = {} if self._read is None else self._read, (table, topic.number, log_index, number)
         if where not in read:
@@ -721,7 +722,7 @@ class _Message:
     def _deaths(self) -> dict[str, DeadRow]:
         return self._rows(keys.DEAD_JOB, self._number, DeadRow) if self._topic.outcomes.next_ms else {}
 
-    def _rows(self, prefix: bytes, number: int, kind: type[RowT]) -> dict[str, RowT]:
+    def _rows[RowT: Row](self, prefix: bytes, number: int, kind: type[RowT]) -> dict[str, RowT]:
         return self._views.rows(prefix, self._topic, self._log_index, number, kind)
 
 

@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -65,7 +65,6 @@ _FOLLOWED_MAX = 1000
 _MOVED = "its topic has moved to another shard than the first step's, so look this step up by its own topic and id"
 _DELETED = "its topic was deleted"
 _FORGOTTEN = "its keepOutcomeMs is over, or its outcome was deleted"
-RowT = TypeVar("RowT", bound=Row)
 
 Path = tuple[tuple[int, int], ...]
 """The way from a flow's first job to a step: the position of each step on that way within its forward.
@@ -448,10 +447,12 @@ class StepViews:
         self.work += _NOTES_WORK * (1 + len(rows) + len(replaced))
         return [forwarded for notes in rows if (forwarded := Forwarded.of(notes))], replaced
 
-    def _row(self, key: bytes, kind: type[RowT]) -> RowT | None:
+    def _row[RowT: Row](self, key: bytes, kind: type[RowT]) -> RowT | None:
         return None if (value := self._reader.get(key)) is None else decode_row(value, kind)
 
-    def _rows(self, topic: TopicState, table: bytes, log_index: int, number: int, kind: type[RowT]) -> dict[str, RowT]:
+    def _rows[RowT: Row](
+        self, topic: TopicState, table: bytes, log_index: int, number: int, kind: type[RowT]
+    ) -> dict[str, RowT]:
         """Returns the rows of the consumers that count, by their names."""
         rows = self._jobs.rows(table, topic, log_index, number, kind)
         only = self._consumer if self._consumer in topic.consumers else None

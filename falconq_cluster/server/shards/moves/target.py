@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, islice
-from typing import TypeVar
 
 import structlog
 
@@ -44,7 +43,6 @@ from falconq_cluster.server.shards.transport.peers import Peers
 from falconq_cluster.server.shards.transport.pool import Pool
 
 log = structlog.get_logger(__name__)
-T = TypeVar("T")
 
 TRIES = 3
 LOOK_MS = 100

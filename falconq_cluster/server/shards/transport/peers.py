@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar, cast
+from typing import cast
 
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.machine.commands.directory import FIRST, Shard, ShardState
@@ -14,8 +14,6 @@ from falconq_cluster.server.shards.local import LocalShard
 from falconq_cluster.server.shards.transport.calls import CALL_MS, PROBE_MS, Call
 from falconq_cluster.server.shards.transport.links import Dialler
 from falconq_cluster.server.shards.transport.pool import Pool, PoolGroup, RelayLimits
-
-T = TypeVar("T")
 
 
 class Peers:
@@ -94,13 +92,13 @@ class Peers:
     def is_own(self, shard: Shard) -> bool:
         return shard.name == self._local.name and shard.cluster_id == self._local.state.cluster.cluster_id
 
-    async def call(self, shard: Shard, call: Call, result: type[T], within_ms: int = CALL_MS) -> T:
+    async def call[T](self, shard: Shard, call: Call, result: type[T], within_ms: int = CALL_MS) -> T:
         """Raises: FalconQError."""
         if self.is_own(shard):
             return cast(T, await self._serve(call))
         return await self.pool(shard).call(call, result, within_ms)
 
-    async def ask(self, shard: Shard, call: Call, result: type[T], within_ms: int = PROBE_MS) -> T | None:
+    async def ask[T](self, shard: Shard, call: Call, result: type[T], within_ms: int = PROBE_MS) -> T | None:
         """Makes a best-effort call. Returns None if it fails."""
         try:
             return await self.call(shard, call, result, within_ms)

@@ -24,7 +24,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -38,8 +38,6 @@ from falconq_cluster.server.shards.transport.hop import Hop, Placement
 from falconq_cluster.server.shards.transport.links import Dialler, Link
 from falconq_cluster.server.shards.transport.silence import ANSWER_MS_MIN, SWEEP_MS, SilenceDetector
 from falconq_cluster.server.shards.transport.wire import CALL_TYPE, Kind, Relayed, frame
-
-T = TypeVar("T")
 
 GRACE_MS = 1000
 """The other shard responds by the request's deadline at the latest. This node waits this much longer for it."""
@@ -299,7 +297,7 @@ class Pool:
             await anext(response.stream)  # A generator closes its link on exit only if it has been started.
         return response
 
-    async def call(self, call: Call, result: type[T], within_ms: int) -> T:
+    async def call[T](self, call: Call, result: type[T], within_ms: int) -> T:
         """Makes a call, which must be safe to retry. Raises: FalconQError."""
         response = await self._exchange(
             lambda spent_ms: frame(Kind.CALL, call.resumed(spent_ms)), within_ms, 0, changes=False, waits=call.waits

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -18,8 +18,6 @@ VALUES_MAX = 10_000
 
 _NEITHER_COMMA_NOR_QUOTE = bytes(byte for byte in range(256) if byte not in b',"')
 _encode = msgspec.json.Encoder().encode
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 class LoneSurrogateError(AwsError):

@@ -12,7 +12,7 @@ from binascii import a2b_qp
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -31,7 +31,6 @@ _INTEGER = re.compile(r"[+-]?[0-9]{1,18}")
 _POSITION = re.compile(r"[0-9]{1,9}")
 
 Form = dict[str, str]
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -19,8 +19,6 @@ from tests.publishing import SentMessage, batch_of
 from tests.unit.server.broker.loopback import Loopback
 from tests.unit.server.broker.manual_clock import START_MS
 
-T = TypeVar("T")
-
 
 class Rig:
     """Services over a cluster that moves while they wait."""
@@ -31,7 +29,7 @@ class Rig:
         self.services = {name: Broker(node.engine, loop) for name, node in self.cluster.nodes.items()}
         self.cluster.settle()
 
-    async def run(self, work: Coroutine[Any, Any, T], *, advance_ms: int = 0) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T], *, advance_ms: int = 0) -> T:
         task = asyncio.ensure_future(work)
         for _ in range(10):
             await asyncio.sleep(0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from copy import deepcopy
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -20,8 +20,6 @@ from falconq_cluster.server.machine.views import locating
 from tests.unit.server.broker.loopback import pull
 from tests.unit.server.broker.service_rig import Rig
 
-T = TypeVar("T")
-
 
 def id_of(published: Published) -> MessageId:
     log_index, number = str(published.id).split(".")
@@ -31,7 +29,7 @@ def id_of(published: Published) -> MessageId:
 class MessageRig(Rig):
     """Asks about messages, however many steps that takes."""
 
-    async def until_done(self, work: Coroutine[Any, Any, T]) -> T:
+    async def until_done[T](self, work: Coroutine[Any, Any, T]) -> T:
         task = asyncio.ensure_future(work)
         async with asyncio.timeout(60):
             while not task.done():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -17,7 +17,6 @@ from tests.publishing import SentMessage, batch_of
 from tests.unit.server.gateway.rig import Rig, ask, running_gateway, until
 from tests.unit.server.gateway.token_requests import ADMIN, SECRET, asked
 
-T = TypeVar("T")
 TOPIC = "/v1/topics/orders"
 HOUR = 3_600_000
 KEPT = {"message": {"secret": 7}, "keepOutcomeMs": HOUR}

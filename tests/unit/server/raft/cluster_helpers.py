@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
-from typing import TypeVar
 
 import pysyncobj.syncobj
 import pytest
@@ -35,7 +34,6 @@ DATA_DIR = "/data"
 CLUSTER = "c1"
 BASE = (2, 1)
 """(index, term) of the last entry that a formed bench has applied."""
-AnyKind = TypeVar("AnyKind", bound=f.Frame)
 Entry = tuple[bytes, int, int]
 
 
@@ -189,7 +187,7 @@ class Bench:
     def events(self, name: str) -> list[dict[str, object]]:
         return [fields for event, fields in self.log if event == name]
 
-    def take(self, kind: type[AnyKind], peer: str = "") -> list[AnyKind]:
+    def take[AnyKind: f.Frame](self, kind: type[AnyKind], peer: str = "") -> list[AnyKind]:
         """Frames of this kind that were sent since the last time, taken off."""
         taken: list[AnyKind] = []
         left = []

@@ -7,7 +7,7 @@ import dataclasses
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -48,7 +48,6 @@ from falconq_cluster.server.gateway.routes.jobs.selections import FailedJobAnswe
 from falconq_cluster.server.machine.views.jobs import Forwarded
 from falconq_cluster.server.machine.views.steps import Path
 
-T = TypeVar("T")
 RENDERED_AT_ONCE = 200
 _PATH = re.compile(r"[0-9]{1,9}(x[1-9][0-9]{0,8})?(-[0-9]{1,9}(x[1-9][0-9]{0,8})?)*", re.ASCII)
 _NO_SINGLE_RESULT = "the flow ends in several jobs; name a final job that joins them, or read the results of its steps"
@@ -267,7 +266,7 @@ class StepRoutes(Routes):
         following = None if dead.following is None else _path_text(dead.following)
         return Response(encode(RetriedStepsAnswer(count, failed, following)), index=index)
 
-    async def _asked(self, request: Request, ask: Callable[[StepsRequest], Awaitable[T]], asked: StepsRequest) -> T:
+    async def _asked[T](self, request: Request, ask: Callable[[StepsRequest], Awaitable[T]], asked: StepsRequest) -> T:
         await self._wait_min_index(request)
         found = await ask(asked)
         check_token(request)

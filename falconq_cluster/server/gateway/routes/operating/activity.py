@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice
 from operator import attrgetter, itemgetter
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, get_args
 
 import msgspec
 
@@ -59,9 +59,6 @@ from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.timings import TimingsAnswer, shown_timings
 from falconq_cluster.server.gateway.rendering.workers import RunningJobAnswer
 from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes
-
-T = TypeVar("T")
-S = TypeVar("S", bound=Series)
 
 STEP_ROWS = 500
 """One loop iteration reads this many topics or consumers, which takes about a millisecond."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -32,8 +32,6 @@ from falconq_cluster.server.shards.directory.inspection import FamilySize
 from falconq_cluster.server.shards.moves.coordinator import shown_moves
 from falconq_cluster.server.shards.service import Shards
 from falconq_cluster.server.shards.transport.calls import GetFamilies, GetStatus, Progress, Status
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 STATUS_MS = 1000
 MOVES_MAX = 100
@@ -377,7 +375,7 @@ class ShardRoutes(Routes):
         name = self._local.name if shard is None else shard.name
         return Response(encode(FamilyAnswer(family, name, home is not None, None if target is None else target.name)))
 
-    async def _read(self, request: Request, shape: type[T]) -> T:
+    async def _read[T: msgspec.Struct](self, request: Request, shape: type[T]) -> T:
         """Reads the body of a changing request, and confirms with the leader that the caller's token is not revoked."""
         body = await self._read_body(request, shape)
         await self._confirm_token(request)

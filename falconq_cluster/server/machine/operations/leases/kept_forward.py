@@ -66,7 +66,9 @@ def kept_like(tx: Transaction, append: AppendMany, jobs: Iterable[JobRun], least
     if not keep_ms:
         return append
     given = append.keeps_ms if isinstance(append, AppendManyKept) else [0] * len(append.parts)
-    return AppendManyKept(**asdict(append) | {"keeps_ms": [max(each or keep_ms, least_ms) for each in given]})
+    fields = asdict(append)
+    fields["keeps_ms"] = [max(each or keep_ms, least_ms) for each in given]
+    return AppendManyKept(**fields)
 
 
 class KeptForward:
