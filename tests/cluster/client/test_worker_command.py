@@ -33,7 +33,7 @@ def bill(job):
     if job.message == "hang":
         threading.Event().wait()
 
-async def mail():
+async def mail() -> KnownOnlyToTypeCheckers:
     worker = AsyncClient.from_env().worker(TOPIC, "mail", wait_ms=100)
 
     @worker.handler
