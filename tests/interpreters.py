@@ -1,10 +1,10 @@
-"""The stage `interpreters`: the source distribution runs its own tests on each other Python that is promised.
+"""The stage `interpreters`: the source distribution runs its own tests on each Python that is promised.
 
 Rules:
 - The package is installed from the unpacked archive, and what a node needs from wheels alone: no compiler.
 - A Python that is not on the machine is fetched from conda-forge if `micromamba` is there, and else named as left out.
   With FALCONQ_REQUIRE_ALL that is a failure.
-- One of these Pythons gets the lowest dependencies that have wheels for it, and the others get those of the lock file.
+- The nodes' Python gets the lowest dependencies. A later one gets those of the lock file, and runs the client's tests.
 """
 
 from __future__ import annotations
@@ -21,9 +21,12 @@ from tempfile import TemporaryDirectory
 from tests.deploy.tools import ROOT, run, tool
 from tests.lowest import LOCK, PRODUCT_EXTRAS
 
-PROMISED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+PROMISED = re.findall(r"Python :: (3\.\d+)", (ROOT / "clients/python/pyproject.toml").read_text())
+OF_NODES = (ROOT / ".python-version").read_text().strip()
+CLIENT_TESTS = ("tests/unit/client", "tests/unit/celery", "tests/unit/tasks", "tests/unit/supervisor")
 TESTS = (
-    # Where interpreters differ: LevelDB's package, stored bytes, private names of PySyncObj, asyncio, TLS, annotations.
+    *CLIENT_TESTS,
+    # LevelDB's package, stored bytes, private names of PySyncObj, asyncio, TLS and annotations.
     "tests/unit/server/storage",
     "tests/unit/server/node/test_stored_versions.py",
     "tests/unit/cli/test_contexts.py",
@@ -31,8 +34,6 @@ TESTS = (
     "tests/unit/server/raft/test_transport_tls.py",
     "tests/unit/server/gateway/test_openapi.py",
     "tests/unit/server/gateway/test_leases.py",
-    "tests/unit/client",
-    "tests/unit/celery",
     # Where the versions of the dependencies differ.
     "tests/unit/cli/test_cli.py",
     "tests/unit/cli/test_help.py",
@@ -45,7 +46,6 @@ TESTS = (
     "tests/cluster/commands/test_make_run.py::test_a_local_cluster_serves_and_ends_with_ctrl_c",
     "tests/cluster/client/test_basics.py::test_the_plain_client_produces_works_follows_and_reads",
 )
-WITH_LOWEST = "3.12"
 
 
 def find(version: str) -> str | None:
@@ -77,8 +77,7 @@ def passes(python: str, tests: list[str], folder: Path, *, is_lowest: bool) -> b
     run(*product, "--constraint", LOCK)
     run(*install, "--constraint", LOCK, "--editable", f"{tree}[dev]")
     if is_lowest:
-        # The oldest OpenTelemetry brings a protobuf that warns on this Python. tests/cluster has it on Python 3.11.
-        extras = [f"--extra={name}" for name in PRODUCT_EXTRAS if name != "otel"]
+        extras = [f"--extra={name}" for name in PRODUCT_EXTRAS]
         run(*product, "--upgrade", "--resolution=lowest-direct", *extras)
     print(f"-- {run(own, '-V').strip()}, with the {'lowest' if is_lowest else 'locked'} dependencies", flush=True)
     return subprocess.run([own, "-m", "pytest", "-q", *tests], cwd=tree, check=False).returncode == 0
@@ -89,15 +88,16 @@ def main() -> None:
     parser.add_argument("--python", action="append", choices=PROMISED, help="only this one; may be repeated")
     options, tests = parser.parse_known_args()
     failed = []
-    for version in options.python or [each for each in PROMISED if not sys.version.startswith(f"{each}.")]:
+    for version in options.python or PROMISED:
         python = find(version)
         if python is None:
             print(f"-- Python {version} is left out: neither it nor micromamba is installed")
             if os.environ.get("FALCONQ_REQUIRE_ALL"):
                 failed.append(version)
             continue
+        usual = TESTS if version == OF_NODES else CLIENT_TESTS
         with TemporaryDirectory() as folder:
-            if not passes(python, tests or [*TESTS], Path(folder), is_lowest=version == WITH_LOWEST):
+            if not passes(python, tests or [*usual], Path(folder), is_lowest=version == OF_NODES):
                 failed.append(version)
     if failed:
         sys.exit(f"tests failed on Python {', '.join(failed)}")

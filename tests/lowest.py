@@ -1,8 +1,7 @@
 """Makes the environment of `make test LOWEST=1`, which has the lowest versions that pyproject.toml allows.
 
 This applies to what users install: the dependencies and the product's extras. The tools for tests are installed
-first, in their locked versions, so that their own bounds don't raise ours. Some of the oldest releases have wheels
-only for Python 3.11.
+first, in their locked versions, so that their own bounds don't raise ours.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A figure is the ratio of a path's instructions to those of a reference revision, which each run counts as well. Another
 processor, interpreter or library changes both counts nearly alike, so the ratio holds on other machines. The figures
-are those of Debian's Python. A Python that was built without optimisations can raise a ratio by 2.5 %, and so fail.
+are those of an optimised Python 3.14. One without optimisations can raise a ratio by 2.5 %, and so fail.
 """
 
 from __future__ import annotations

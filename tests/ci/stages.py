@@ -160,7 +160,7 @@ OUTSIDE = (
     ),
     Stage(
         name="interpreters",
-        about="The source distribution on each other Python",
+        about="The source distribution on each Python that it supports",
         command=f"{PYTHON} -m tests.interpreters",
         packages=(*BASICS, *COMPILER, "strace"),
     ),
