@@ -169,5 +169,6 @@ def build_shim(directory: Path, name: str) -> Path:
     """Compiles a library of `chaos/shims` into the directory, and returns its path."""
     built = directory / f"{name}.so"
     source = Path(__file__).parents[1] / "shims" / f"{name}.c"
-    subprocess.run(["gcc", "-O1", "-Wall", "-shared", "-fPIC", "-o", built, source, "-ldl"], check=True)  # noqa: S607
+    options = ("-std=gnu23", "-O1", "-Wall", "-shared", "-fPIC")
+    subprocess.run(["gcc", *options, "-o", built, source, "-ldl"], check=True)  # noqa: S607
     return built

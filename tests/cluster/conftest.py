@@ -97,7 +97,7 @@ def sync_shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     need("gcc")
     source = Path(__file__).parent / "support" / "shims" / "sync.c"
     built = tmp_path_factory.mktemp("shims") / "sync.so"
-    subprocess.run(["gcc", "-O1", "-Wall", "-shared", "-fPIC", "-o", built, source, "-ldl"], check=True)
+    subprocess.run(["gcc", "-std=gnu23", "-O1", "-Wall", "-shared", "-fPIC", "-o", built, source, "-ldl"], check=True)
     return built
 
 

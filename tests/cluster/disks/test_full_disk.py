@@ -95,7 +95,7 @@ def shim(tmp_path: Path) -> Path:
     """The disk that can be told to fail."""
     library = tmp_path / "disk.so"
     source = Path(__file__).parents[3] / "chaos/shims/disk.c"
-    run(tool("gcc"), "-shared", "-fPIC", "-O2", "-o", library, source, "-ldl")
+    run(tool("gcc"), "-std=gnu23", "-shared", "-fPIC", "-O2", "-o", library, source, "-ldl")
     return library
 
 
