@@ -117,7 +117,7 @@ func work(stop context.Context, topic, consumer string, handle handler) error {
 		}
 		// The wait is short, because a worker that stops must not abandon a pull that may bring a message.
 		err := post(path+"/pull", "", object{"waitMs": 1000, "leaseMs": lease.Milliseconds()}, &pulled)
-		if errors.As(err, &problem{}) {
+		if _, isRefused := errors.AsType[problem](err); isRefused {
 			return err
 		} else if err != nil {
 			log.Println("the pull will be retried:", err)
@@ -140,9 +140,8 @@ func process(path, id string, message json.RawMessage, handle handler) {
 			case <-held.Done():
 				return
 			case <-time.After(lease / 3):
-				var refusal problem
 				err := post(path, "", object{"extend": []object{{"id": id, "leaseMs": lease.Milliseconds()}}}, &object{})
-				if errors.As(err, &refusal) && refusal.Code == "lease_lost" {
+				if refusal, ok := errors.AsType[problem](err); ok && refusal.Code == "lease_lost" {
 					end()
 				}
 			}
@@ -186,16 +185,14 @@ func main() {
 	stop, stopAll := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	var workers sync.WaitGroup
 	var exitCode atomic.Int32
-	for i := 0; i < concurrency; i++ {
-		workers.Add(1)
-		go func() {
-			defer workers.Done()
+	for range concurrency {
+		workers.Go(func() {
 			defer stopAll()
 			if err := work(stop, "releases", "builder", build); err != nil {
 				log.Println(err)
 				exitCode.Store(1)
 			}
-		}()
+		})
 	}
 	workers.Wait()
 	os.Exit(int(exitCode.Load()))

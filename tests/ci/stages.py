@@ -195,7 +195,7 @@ OUTSIDE = (
         name="go-client",
         about="A Go client that is generated from the OpenAPI document",
         command=f"{PYTEST} tests/clients/go_client.py",
-        packages=(*BASICS, "golang-go", "default-jre-headless", "maven"),
+        packages=BASICS,
     ),
     Stage(
         name="monitoring",
@@ -278,7 +278,7 @@ OWN = (
         name="clients",
         about="The TypeScript client, generated clients, and clients behind proxies",
         tests=("tests/clients",),
-        packages=(*BASICS, *COMPILER, "nginx", "golang-go", "postgresql"),
+        packages=(*BASICS, *COMPILER, "nginx", "postgresql"),
         tools=("node",),
     ),
     real(

@@ -27,7 +27,7 @@ func main() {
 	client, ctx := falconq.NewAPIClient(configuration), context.Background()
 	topics, messages, queues := client.TopicsAPI, client.MessagesAPI, client.QueuesAPI
 
-	retention := falconq.TopicSettingsRetentionAnyOf{Ms: &falconq.TopicSettingsRetentionAnyOfMs{Int64: falconq.PtrInt64(thirtyDaysMs)}}
+	retention := falconq.TopicSettingsRetentionAnyOf{Ms: &falconq.TopicSettingsRetentionAnyOfMs{Int64: new(thirtyDaysMs)}}
 	settings := falconq.NewTopicSettings()
 	settings.SetRetention(falconq.TopicSettingsRetention{TopicSettingsRetentionAnyOf: &retention})
 	settings.SetMaxDeliveries(7)
@@ -51,8 +51,8 @@ func main() {
 	ended := must(messages.GetMessage(ctx, "jobs", published.GetId()).Consumer("builder").Execute())
 	fmt.Println("result:", ended.Result)
 
-	var refusal *falconq.GenericOpenAPIError
-	if _, _, err := topics.GetTopic(ctx, "nowhere").Execute(); errors.As(err, &refusal) {
+	_, _, err := topics.GetTopic(ctx, "nowhere").Execute()
+	if refusal, ok := errors.AsType[*falconq.GenericOpenAPIError](err); ok {
 		var problem falconq.Problem
 		fmt.Println("error:", must(&problem, nil, json.Unmarshal(refusal.Body(), &problem)).Code)
 	}

@@ -36,7 +36,7 @@ def test_a_go_client_runs_a_job_and_a_retention_of_30_days_though_the_node_is_ne
     (served.directory / "openapi.json").write_text(json.dumps(document))
     generate(served)
     shutil.copy(HERE / "generated.go", served.directory / "main.go")
-    (served.directory / "go.mod").write_text("module example\n\ngo 1.19\n")
+    (served.directory / "go.mod").write_text("module example\n\ngo 1.27\n")
     assert run(served.directory, "go", "run", ".", served.url).splitlines() == [
         "topic: 2592000000 7 5",
         "ready: true",
