@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make test
 
   macos:
@@ -35,7 +35,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python3 -m tests.readme_job
 
   # Each change gets the fixed set. The weekly run, and one that is started by hand, have every stage.
@@ -53,6 +53,27 @@ jobs:
           fetch-depth: 0
       - run: git config --system --add safe.directory '*'
       - uses: mamba-org/setup-micromamba@v2
+      # Debian 12's Python and GCC are too old, and the builds of actions/setup-python need a newer C library.
+      - run: |
+          python=$(cat .python-version)
+          micromamba create --yes --prefix /opt/tools --override-channels -c conda-forge "python=$python" gcc=16
+          ln -s "/opt/tools/bin/python$python" /opt/tools/bin/gcc /usr/local/bin/
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache: false # The repository has no Go module.
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - env:
+          VERSION: 3.10.3
+        run: |
+          curl -fsSL "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz" | tar -xz -C /opt
+          ln -s "/opt/apache-maven-$VERSION/bin/mvn" /usr/local/bin/
       - if: github.event_name == 'push' || github.event_name == 'pull_request'
         run: .ci/run
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
