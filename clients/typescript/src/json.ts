@@ -1,9 +1,6 @@
 /**
  * Writes and reads JSON so that what is sent is what arrives.
  *
- * `JSON.parse` rounds large integers, and before Node.js 22 it can't show their digits. So they pass through it, and
- * through `JSON.stringify`, as strings that begin with a random mark.
- *
  * Beyond ±(2^53 − 1), plain digits are a `bigint`, and a `number` is written with an exponent. Each so keeps its type.
  */
 
@@ -12,7 +9,6 @@ import type { Delivery } from "./types.js";
 import { kindOf } from "./values.js";
 
 const STRING = /"[^"\\]*(?:\\.[^"\\]*)*"/.source;
-const STRING_OR_NUMBER = new RegExp(`${STRING}|-?\\d[\\d.eE+-]*`, "g");
 const STRING_OR_STRUCTURE = new RegExp(`${STRING}|[{}[\\],:]`, "g");
 /** 2^53 has 16 digits. */
 const MAY_HAVE_LARGE_INTEGER = /(?:^|[:,[\s])-?\d{16}/;
@@ -24,19 +20,17 @@ const ENCODER = new TextEncoder();
 
 /** Works like `JSON.stringify`, but writes a `bigint` as an integer, and throws for a value that would be lost. */
 export function toJson(body: unknown, what?: string): string {
-  let mark: string | undefined;
   const text = JSON.stringify(body, function (this: Record<string, unknown>, key, value: unknown) {
     const kind = key.isWellFormed() ? lossyKind(this[key], value) : "a name with half of a surrogate pair";
     if (kind) {
       const where = what ? `${JSON.stringify(key)} of ${what}` : JSON.stringify(key);
       throw new TypeError(`${where} is ${kind}, which JSON can't carry; convert it first`);
     }
+    if (typeof value === "bigint") return JSON.rawJSON(String(value));
     const isLargeNumber = typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
-    if (typeof value !== "bigint" && !isLargeNumber) return value;
-    mark ??= crypto.randomUUID();
-    return `${mark}:${isLargeNumber ? value.toExponential() : value}`;
+    return isLargeNumber ? JSON.rawJSON(value.toExponential()) : value;
   });
-  return mark ? text.replace(new RegExp(`"${mark}:([^"]+)"`, "g"), "$1") : (text ?? "null");
+  return text ?? "null";
 }
 
 /** Works like `JSON.parse`, but reads each large integer as a `bigint`. */
@@ -70,10 +64,6 @@ export function deliveriesOf<T>(body: unknown, text: string): Delivery<T>[] {
   });
 }
 
-function isLargeInteger(token: string): boolean {
-  return /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
-}
-
 /** `value` is what the `toJSON` method of `original` returned, if it has one. */
 function lossyKind(original: unknown, value: unknown): string | undefined {
   if (typeof value === "number") return Number.isFinite(value) ? undefined : String(value);
@@ -89,10 +79,8 @@ function lossyKind(original: unknown, value: unknown): string | undefined {
 }
 
 function parseExactly(text: string): unknown {
-  const mark = `${crypto.randomUUID()}:`;
-  const marked = text.replace(STRING_OR_NUMBER, (token) => (isLargeInteger(token) ? `"${mark}${token}"` : token));
-  return JSON.parse(marked, (_, value: unknown) =>
-    typeof value === "string" && value.startsWith(mark) ? BigInt(value.slice(mark.length)) : value,
+  return JSON.parse(text, (_, value: unknown, { source = "" }) =>
+    typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value,
   );
 }
 

@@ -30,11 +30,6 @@ export function callAs<T>(caller: Caller, call: () => T): T {
   return callers ? callers.run(caller, call) : call();
 }
 
-/** Stops following contexts until the next handler starts, because that slows down all promises in Node.js 20. */
-export function forgetCallers(): void {
-  callers?.disable();
-}
-
 /** Returns the topic and consumer of the handler for which the current function runs. */
 export function queueOfHandler(): string | undefined {
   const caller = callers?.getStore();

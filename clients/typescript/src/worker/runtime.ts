@@ -25,7 +25,6 @@ interface Modules {
     AsyncLocalStorage: new <Store>() => {
       run<T>(store: Store, call: () => T): T;
       getStore(): Store | undefined;
-      disable(): void;
     };
   };
   buffer: { Buffer: { concat(parts: Uint8Array[]): Uint8Array } };
