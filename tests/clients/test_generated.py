@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.tools import HERE, compile_typescript, run, tool
+from tests.clients.tools import HERE, compile_typescript, python_tool, run, tool
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 
@@ -51,7 +51,7 @@ async def served(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterato
 @pytest.mark.parametrize("served", [3], indirect=True)
 def test_a_client_of_openapi_python_client_works_though_the_leader_is_killed(served: Served) -> None:
     options = ("--path", "openapi.json", "--output-path", "falconq_client", "--meta", "none")
-    run(served.directory, sys.executable, "-m", "openapi_python_client", "generate", *options)
+    run(served.directory, python_tool("openapi-python-client"), "generate", *options)
     (served.directory / "program.py").write_bytes((HERE / "python_program.py").read_bytes())
     assert run(served.directory, sys.executable, "program.py", served.url, str(served.leader_pid)) == "done\n"
 

@@ -63,7 +63,7 @@ def test_pyright_reports_each_mistake_and_nothing_else(tmp_path):
 
 def test_tsc_reports_each_mistake_and_nothing_else(project):
     """These are the options of docs/clients/typescript.md."""
-    options = ("--strict", "--target", "es2022", "--module", "nodenext", "--types", "node")
+    options = ("--strict", "--target", "es2026", "--module", "nodenext", "--types", "node")
     command = [tool("tsc"), *options, "--skipLibCheck", "--noEmit", "service.ts", "mistakes.ts"]
     check(project, command, r"(\w+\.ts)\((\d+),\d+\): error", "mistakes.ts")
 

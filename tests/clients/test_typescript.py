@@ -311,7 +311,6 @@ def test_no_response_comes_from_the_cache_of_a_framework(script):
 def test_a_drain_ends_under_fake_timers(script):
     text = """
     await client.publishBatch(topic, [{ message: 1 }, { message: 2 }]);
-    process.removeAllListeners("warning"); // Node.js 20 calls its fake timers experimental.
     (await import("node:test")).mock.timers.enable({ apis: ["setTimeout", "setInterval", "Date"] });
     const seen = [];
     await client.worker(topic, "c", (job) => void seen.push(job.message)).drain();
@@ -406,7 +405,7 @@ def test_the_retry_of_a_pull_waits_only_for_the_rest_of_its_time(script):
 def test_a_probe_that_waits_for_a_connection_of_a_bounded_pool_ends_no_request(script, between):
     text = """
     await client.pull(topic, "c");
-    const Agent = globalThis[Symbol.for("undici.globalDispatcher.1")].constructor;
+    const Agent = globalThis[Symbol.for("undici.globalDispatcher.2")].constructor;
     const dispatcher = new Agent({ connections: 1 });
     const sent = [];
     const bounded = connect([url, other], { fetch: (to, init) => (sent.push(to), fetch(to, { ...init, dispatcher })) });

@@ -15,7 +15,7 @@ HERE = Path(__file__).parent
 ROOM = Path(".venv-tools")
 """Of tools that are no part of the project's own environment, as `.ci/run` makes it."""
 MODULES = HERE.parents[1] / ROOM / "node_modules"
-TSC = ("--strict", "--skipLibCheck", "--target", "es2022", "--module", "commonjs", "--esModuleInterop")
+TSC = ("--strict", "--skipLibCheck", "--target", "es2026", "--module", "commonjs", "--types", "node")
 """`skipLibCheck` leaves out the declarations of the packages, never the generated client."""
 
 
@@ -30,6 +30,14 @@ def _installed(name: str, path: Path) -> Path:
 def tool(name: str) -> str:
     """Returns the path of a command from one of npm's packages."""
     return str(_installed(name, MODULES / ".bin" / name))
+
+
+def python_tool(name: str) -> str:
+    """Returns the path of a command from one of the Python packages that have their own environment."""
+    path = MODULES.parent / "bin" / name
+    if not path.exists():
+        leave_out(f"{name} is not installed: .ci/install tools node")
+    return str(path)
 
 
 def modules_with(*packages: str) -> Path:

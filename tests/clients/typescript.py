@@ -19,8 +19,14 @@ OFFLINE = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--si
 
 def need_tools() -> None:
     """Leaves the test out unless the client can be packed and programs can be compiled."""
-    modules_with("typescript", "@types/node")
+    modules_with("@typescript/native", "@types/node")
     need("npm")
+
+
+def adapt_to_compiler(source: Path) -> None:
+    """Replaces an option in this copy of the client that earlier releases have, and that TypeScript 7 refuses."""
+    for settings in source.glob("tsconfig*.json"):
+        settings.write_text(settings.read_text().replace('"node10"', '"bundler"'))
 
 
 def _packed(original: Path) -> Path:
@@ -28,8 +34,9 @@ def _packed(original: Path) -> Path:
     with tempfile.TemporaryDirectory() as directory:
         source = Path(directory, "source")
         shutil.copytree(original, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
+        adapt_to_compiler(source)
         files = {str(path.relative_to(source)): path.read_bytes() for path in source.rglob("*") if path.is_file()}
-        inputs = (sorted(files.items()), (MODULES / "typescript/package.json").read_bytes())
+        inputs = (sorted(files.items()), (MODULES / "@typescript/native/package.json").read_bytes())
         package = PACKAGES / f"{hashlib.sha256(repr(inputs).encode()).hexdigest()}.tgz"
         PACKAGES.mkdir(parents=True, exist_ok=True)
         with (PACKAGES / "lock").open("w") as lock:
@@ -55,6 +62,6 @@ def compile_programs(project: Path, programs: dict[str, str]) -> None:
     """Compiles each text to `NAME.js`, with strict rules."""
     for name, text in programs.items():
         (project / f"{name}.ts").write_text(text)
-    types = ("--typeRoots", str(modules_with("@types/node") / "@types"), "--types", "node", "--lib", "es2022")
-    options = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", *types)
+    types = ("--typeRoots", str(modules_with("@types/node") / "@types"), "--types", "node", "--lib", "es2026")
+    options = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2026", *types)
     run(project, tool("tsc"), *options, *(f"{name}.ts" for name in programs))

@@ -26,13 +26,11 @@ STOP_SECONDS = 60.0
 PROBES = {
     "curl": ("in version 7.82 or later", "curl --help all | grep -q -e --json"),
     "gcc": (
-        "with the C library's headers (Debian: libc6-dev)",
-        "echo '#include <dlfcn.h>' | gcc -fsyntax-only -x c -",
+        "with C23 and the C library's headers (Debian: libc6-dev)",
+        "echo '#include <dlfcn.h>' | gcc -std=gnu23 -fsyntax-only -x c -",
     ),
-    "node": (
-        "in version 20.19 or later",
-        """node -e 'const [a, b] = process.versions.node.split("."); process.exit(+(a * 100 + +b < 2019))'""",
-    ),
+    "go": ("in version 1.27 or later", "go list -f '{{context.ReleaseTags}}' runtime | grep -qwF go1.27"),
+    "node": ("in version 26 or later", "node -e 'process.exit(+(parseInt(process.versions.node) < 26))'"),
 }
 """These programs may be installed and still not serve. Each has what it must be, and a command that proves it."""
 

@@ -3,7 +3,7 @@
 const [compiler, index] = process.argv.slice(2);
 const ts = require(compiler);
 
-const program = ts.createProgram([index], { strict: true, module: ts.ModuleKind.NodeNext, target: ts.ScriptTarget.ES2022 });
+const program = ts.createProgram([index], { strict: true, module: ts.ModuleKind.NodeNext, target: ts.ScriptTarget.ESNext });
 const checker = program.getTypeChecker();
 const FIRST = ["Queue", "QueueOptions", "Question", "QuestionOptions", "Handlers", "Client", "ClientOptions", "Worker", "WorkerOptions", "RunOptions", "Job", "Delivery"];
 const SCHEMA = /(?:components\["schemas"\]|Schemas)\["(\w+)"\](?!\[)/g;

@@ -185,7 +185,7 @@ export class Health {
     const beganAt = performance.now();
     const patienceMs = this.patienceMs(leastMs);
     let hasHung = false;
-    for (let count = this.#sampleCount; ; ) {
+    for (let count = this.#sampleCount; ;) {
       const probed = await Promise.all(Array.from({ length: count }, () => this.probe(patienceMs)));
       const isHeard = this.heardAt >= beganAt;
       if (isHeard && this.quietSince >= beganAt) {

@@ -13,6 +13,7 @@ import sys
 import pytest
 
 from tests.clients.tools import ROOM
+from tests.clients.typescript import adapt_to_compiler
 from tests.history import LAST_RELEASE, ROOT, export
 
 RUN_SECONDS = 1500
@@ -41,6 +42,7 @@ pytestmark = pytest.mark.needs("curl", "jq")
 def test_the_manual_of_the_last_release_works_after_the_steps_that_the_changelog_names(tmp_path):
     old = export(LAST_RELEASE, tmp_path / "old")
     (old / ROOM).symlink_to(ROOT / ROOM)
+    adapt_to_compiler(old / "clients/typescript")
     with (old / "tests/conftest.py").open("a") as conftest:
         conftest.write(NEW_NODES)
     for name, before, after in CHANGES:

@@ -23,7 +23,7 @@ export async function drainInRounds(
 ): Promise<number> {
   const seen = new Set<string>();
   let total = 0;
-  for (let staleCount = 0; staleCount < STALE_ROUNDS_MAX; ) {
+  for (let staleCount = 0; staleCount < STALE_ROUNDS_MAX;) {
     const counts = await jobCounts(client, workers, signal);
     let chosen = workers.filter(({ topic }) => counts.get(topic));
     if (chosen.length === 0 && seen.size === 0) chosen = workers.filter(({ topic }) => !counts.has(topic));
