@@ -67,7 +67,11 @@ export function isPlain(ownFetch: Fetch | undefined): boolean {
   const dispatcher = dispatcherFor(ownFetch);
   if (!dispatcher || dispatcher !== FIRST_DISPATCHER) return false;
   const agent = dispatcher.constructor.name === "Dispatcher1Wrapper" ? GLOBALS[WRAPPED_DISPATCHER] : dispatcher;
-  return agent?.constructor.name === "Agent" && agent.dispatch === Object.getPrototypeOf(agent).dispatch;
+  return agent?.constructor.name === "Agent" && !isPatched(agent) && !isPatched(dispatcher);
+}
+
+function isPatched(dispatcher: Dispatcher): boolean {
+  return dispatcher.dispatch !== Object.getPrototypeOf(dispatcher).dispatch;
 }
 
 /** Returns the dispatcher of Node.js, unless requests must go through `fetch`. */
