@@ -53,11 +53,11 @@ jobs:
           fetch-depth: 0
       - run: git config --system --add safe.directory '*'
       - uses: mamba-org/setup-micromamba@v2
-      # Debian 12's Python and GCC are too old, and the builds of actions/setup-python need a newer C library.
+      # Debian 12's Python, GCC and Maven are too old, and the builds of actions/setup-python need a newer C library.
       - run: |
           python=$(cat .python-version)
-          micromamba create --yes --prefix /opt/tools --override-channels -c conda-forge "python=$python" gcc=16
-          ln -s "/opt/tools/bin/python$python" /opt/tools/bin/gcc /usr/local/bin/
+          micromamba create --yes --prefix /opt/tools --override-channels -c conda-forge "python=$python" gcc=16 maven
+          ln -s "/opt/tools/bin/python$python" /opt/tools/bin/gcc /opt/tools/bin/mvn /usr/local/bin/
       - uses: actions/setup-node@v6
         with:
           node-version: "26"
@@ -69,11 +69,6 @@ jobs:
         with:
           distribution: temurin
           java-version: "25"
-      - env:
-          VERSION: 3.10.3
-        run: |
-          curl -fsSL "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz" | tar -xz -C /opt
-          ln -s "/opt/apache-maven-$VERSION/bin/mvn" /usr/local/bin/
       - if: github.event_name == 'push' || github.event_name == 'pull_request'
         run: .ci/run
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
