@@ -4,4 +4,4 @@
 #   chaos/mesh/in-turn.sh [--judge] FILE...
 set -euo pipefail
 
-PYTHONPATH=$(dirname "$0")/../.. exec "${PYTHON:-python3}" -u -m chaos.kube "$@"
+PYTHONPATH=$(dirname "$0")/../.. exec "${PYTHON:-python3.14}" -u -m chaos.kube "$@"

@@ -1,10 +1,10 @@
 # Build from the root of the repository: podman build --format docker -f deploy/docker/Dockerfile -t falconq-cluster .
 
-FROM python:3.11-slim-bookworm AS build
+FROM python:3.14-slim-trixie AS build
 WORKDIR /build
 COPY deploy/docker/requirements.txt deploy/docker/requirements-build.txt ./
-# Hashes are checked where things are fetched. Nothing is compiled: pysyncobj is pure Python, and plyvel's wheel brings
-# LevelDB with it, on x86-64 and on ARM.
+# Hashes are checked where things are fetched. Nothing is compiled: pysyncobj is pure Python, and plyvel-next's wheel
+# brings LevelDB with it, on x86-64 and on ARM.
 RUN python -m venv /build/tools \
     && /build/tools/bin/pip install --quiet --no-cache-dir --require-hashes --only-binary :all: -r requirements-build.txt \
     && /build/tools/bin/pip wheel --quiet --no-cache-dir --require-hashes --no-build-isolation \
@@ -24,7 +24,7 @@ RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index
     && find /opt/falconq/lib/python*/site-packages/falconq_cluster/celery /opt/falconq/lib/python*/site-packages/falconq_cluster/tasks \
         /opt/falconq/lib/python*/site-packages/falconq_cluster/testing -name '*.pyc' -delete
 
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 ARG VERSION=0.9.0.dev0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="FalconQ Cluster" \
@@ -32,12 +32,8 @@ LABEL org.opencontainers.image.title="FalconQ Cluster" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
-# What the base has for installing more is of no use to a running node, only to a guest.
-RUN find /usr -depth -type d -path '*python3*' \( -name pip -o -name 'pip-*' -o -name ensurepip -o -name setuptools \
-        -o -name 'setuptools-*' -o -name wheel -o -name 'wheel-*' -o -name pkg_resources -o -name _distutils_hack \) \
-        -exec rm -rf {} + \
-    && find /usr -name distutils-precedence.pth -delete \
-    && rm -f /usr/local/bin/pip* /usr/bin/pip* \
+# A running node installs nothing, so pip would only serve an intruder. The module ensurepip holds a second copy of it.
+RUN rm -r /usr/local/bin/pip* /usr/local/lib/python3.14/site-packages/pip* /usr/local/lib/python3.14/ensurepip \
     && groupadd --system --gid 10001 falconq \
     && useradd --system --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/falconq --shell /usr/sbin/nologin falconq \
     && install -d -o 10001 -g 10001 -m 0750 /var/lib/falconq

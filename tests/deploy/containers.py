@@ -3,7 +3,7 @@
 Podman keeps its storage and networks under one directory, and the base image needs no registry.
 Rules: nothing is shared with what else podman has on this machine, and `close` removes all of it; what a run left that
 was killed is removed by the next one. The Dockerfile is built as it stands; only what its FROM names is made here, from
-Debian's packages.
+the packages of Debian and conda-forge.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.waiting import until
 from tests.deploy.tools import ROOT, need, run, running, tool
 
-BASE = "localhost/python:3.11-slim-bookworm"
+BASE = "localhost/python:3.14-slim-trixie"
 IMAGE = "localhost/falconq-cluster:test"
 JUDGE = "localhost/falconq-judge:test"
 KUBE_STORAGE = Path(os.environ.get("KUBE_DIR", ROOT / "build/kube")).resolve() / "build"
@@ -44,7 +44,7 @@ POOLS = range(100, 200)
 end of one run would take the addresses and rules of another one's."""
 PLACE = Path(tempfile.gettempdir()) / "falconq-podman"
 """Directories of all runs, each named after its process."""
-NEEDED = ("podman", "runc", "mmdebstrap", "iptables", "ip", "unshare")
+NEEDED = ("podman", "runc", "mmdebstrap", "micromamba", "iptables", "ip", "unshare")
 HARDENED = (
     *("--read-only", "--cap-drop", "all", "--security-opt", "no-new-privileges"),
     *("--memory", "512m", "--cpus", "1", "--pids-limit", "100"),
@@ -106,11 +106,11 @@ class Podman:
         return dict(found)
 
     def make_base(self) -> None:
-        """What the Dockerfile's FROM names, since no registry need be reachable: Debian with its Python."""
+        """Makes a stand-in for the image that the Dockerfile's FROM names, so that no registry need be reachable."""
         if self.attempt("image", "exists", BASE).returncode == 0:
             return
         root = self.directory / "root.tar"
-        run(Path(__file__).with_name("base.sh"), root, timeout=BUILD_SECONDS)
+        run(Path(__file__).with_name("base.sh"), BASE.removeprefix("localhost/"), root, timeout=BUILD_SECONDS)
         self("import", str(root), BASE, timeout=BUILD_SECONDS)
         root.unlink()
 

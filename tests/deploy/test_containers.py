@@ -87,6 +87,10 @@ def test_the_image_is_small_and_holds_nothing_to_install_with(podman: Podman) ->
     assert image["Config"]["Labels"]["org.opencontainers.image.version"]
     look = "id -u; for name in pip pip3 gcc cc make git curl; do command -v $name; done; true"
     assert podman("run", "--rm", "--entrypoint", "sh", IMAGE, "-c", look) == "10001"
+    # The node's own environment hides the base's packages, so this asks the base's interpreter.
+    names = "'pip', 'ensurepip', 'setuptools', 'wheel'"
+    find = f"from importlib.util import find_spec; print(*filter(find_spec, ({names})))"
+    assert podman("run", "--rm", "--entrypoint", "/usr/local/bin/python", IMAGE, "-c", find) == ""
 
 
 async def test_three_containers_lose_nothing_when_one_is_killed_paused_cut_off_or_moved(

@@ -15,7 +15,7 @@ from tests.deploy.tools import ROOT, only, render, run, tool
 from tests.lowest import PROJECT, locked_versions
 
 DOCKER = ROOT / "deploy/docker"
-IMAGE_PYTHON = "3.11"
+IMAGE_PYTHON = (ROOT / ".python-version").read_text().strip()
 PIN = re.compile(r"^([A-Za-z0-9._-]+)==(\S+)(?: ; (.*))? \\$", re.MULTILINE)
 
 

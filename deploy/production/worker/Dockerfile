@@ -1,6 +1,6 @@
 # The image of the workers and of the outbox's relays. Put builder.py beside this file.
 # docs/operate/production.md has the command, which names the two folders of FalconQ's checkout that make the client.
-FROM python:3.11-slim-bookworm
+FROM python:3.14-slim-trixie
 COPY --from=client . /src/clients/python
 COPY --from=package . /src/falconq_cluster
 # Add your application's libraries to this command.

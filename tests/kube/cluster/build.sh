@@ -14,9 +14,22 @@ source=${3:-$repository}
 node=localhost/falconq-cluster:$tag
 certificates=/etc/ssl/certs/ca-certificates.crt
 
+# Builds a stand-in for the official image on which this Dockerfile is based. An earlier release may name another one.
+build_base_of() {
+  local base folder=$KUBE_DIR/base
+  base=$(sed -n 's/^FROM \([^ ]*\)$/\1/p' "$1")
+  ! builder images "localhost/$base" > /dev/null 2>&1 || return 0
+  mkdir -p "$folder"
+  "$repository/tests/deploy/base.sh" "$base" "$folder/root.tar"
+  printf 'FROM scratch\nADD root.tar /\nENV PATH=/usr/local/bin:/usr/sbin:/usr/bin\n' > "$folder/Dockerfile"
+  build_image "localhost/$base" "$folder"
+  rm -r "$folder"
+}
+
 case $1 in
   node)
     image=$node
+    build_base_of "$source/deploy/docker/Dockerfile"
     # pip trusts the authorities that this machine trusts.
     build_image "$image" --layers -v "$certificates:$certificates:ro" -f "$source/deploy/docker/Dockerfile" "$source"
     ;;
@@ -27,6 +40,7 @@ case $1 in
   app)
     image=localhost/falconq-app:$tag
     worker=localhost/falconq-worker:$tag
+    build_base_of "$repository/deploy/production/worker/Dockerfile"
     build_image "$worker" -v "$certificates:$certificates:ro" -f "$repository/deploy/production/worker/Dockerfile" \
       --build-context "client=$repository/clients/python" --build-context "package=$repository/falconq_cluster" "$source"
     build_image "$image" -v "$certificates:$certificates:ro" --build-arg "WORKER=$worker" -f "$here/app.Dockerfile" "$source"
