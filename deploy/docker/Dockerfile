@@ -11,18 +11,22 @@ RUN python -m venv /build/tools \
         --only-binary :all: --no-binary pysyncobj --wheel-dir wheels -r requirements.txt
 COPY pyproject.toml README.md LICENSE ./
 COPY falconq_cluster falconq_cluster
-# Some wheels bring their C sources and type stubs, which a running node never reads, and it highlights no source code.
-# It does not import Pydantic's old API, Google's API descriptions, cffi's parser of C, or our adapters for libraries
-# that the image lacks, so they need no bytecode.
+# Some wheels bring their C sources, type stubs and .proto files, which a running node never reads, and it highlights no
+# source code. The last step removes only the bytecode of modules that a node seldom or never imports, so those
+# still work: Pydantic's other APIs, Google's API descriptions, cffi's parser of C, Pygments' output, Rich's tables of
+# Unicode, OpenTelemetry's metrics, logs and draft conventions, and the adapters for libraries that the image lacks.
 RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index --wheel-dir wheels . \
     && python -m venv --without-pip /opt/falconq \
     && /build/tools/bin/pip --python /opt/falconq/bin/python install --quiet --no-deps --no-index wheels/*.whl \
-    && find /opt/falconq -type f \( -name '*.pyx' -o -name '*.px[di]' -o -name '*.pyi' -o -name '*.[ch]' \) -delete \
+    && find /opt/falconq -type f -regextype posix-extended -regex '.*\.(pyx|px[di]|pyi|[ch]|proto)' -delete \
     && find /opt/falconq -type f -path '*/pygments/lexers/*' ! -name '__init__.*' ! -name '_mapping.*' -delete \
-    && find /opt/falconq \( -path '*/pydantic/v1/*.pyc' -o -path '*/google/api/*.pyc' \) -delete \
-    && find /opt/falconq \( -path '*/cffi/*.pyc' -o -path '*/pycparser/*.pyc' \) -delete \
-    && find /opt/falconq/lib/python*/site-packages/falconq_cluster/celery /opt/falconq/lib/python*/site-packages/falconq_cluster/tasks \
-        /opt/falconq/lib/python*/site-packages/falconq_cluster/testing -name '*.pyc' -delete
+    && find /opt/falconq -name '*.pyc' ! -name '__init__.*' ! -name 'otel_*' \( \
+        -path '*/pydantic/v1/*' -o -path '*/pydantic/deprecated/*' -o -path '*/pydantic/experimental/*' \
+        -o -path '*/google/api/*' -o -path '*/cffi/*' -o -path '*/pycparser/*' \
+        -o -path '*/pygments/formatters/*' -o -path '*/pygments/styles/*' -o -path '*/rich/_unicode_data/*' \
+        -o -path '*/opentelemetry/sdk/metrics/*' -o -path '*/opentelemetry/sdk/*logs/*' -o -path '*/semconv/_incubating/*' \
+        -o -path '*/falconq_cluster/celery/*' -o -path '*/falconq_cluster/tasks/*' -o -path '*/falconq_cluster/testing/*' \
+        -o -path '*/falconq_cluster/outbox/*' -o -path '*/urllib3/contrib/*' \) -delete
 
 FROM python:3.14-slim-trixie
 ARG VERSION=0.9.0.dev0
