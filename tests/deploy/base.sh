@@ -15,8 +15,11 @@ CONDA_PKGS_DIRS=$work/packages micromamba create --quiet --yes --no-pyc --prefix
   --override-channels --channel conda-forge "python=$version" pip
 find "$work/local" -name '*.pyc' -delete
 ln -sf /etc/ssl/certs/ca-certificates.crt "$work/local/ssl/cert.pem"
+# The pip of Python 3.11 would trust only its own list of authorities.
+printf '[global]\ncert = /etc/ssl/certs/ca-certificates.crt\n' > "$work/pip.conf"
 # The official image has no such copy, so a wheel that needs the C++ library must find Debian's.
 rm -f "$work"/local/lib/libstdc++.*
 
 unshare --mount mmdebstrap --quiet --variant=minbase --dpkgopt=force-unsafe-io --include=ca-certificates,netbase,tzdata \
+  --customize-hook="upload '$work/pip.conf' /etc/pip.conf" \
   --customize-hook="rm -r \"\$1/usr/local\" && mv '$work/local' \"\$1/usr/local\"" "$release" "$2"
