@@ -118,7 +118,7 @@ class Shards:
             except aiohttp.ClientError:
                 return None
             is_early = answer.status in (501, 503, 504) or re.search(
-                "is in contact|on record, but", answer.body.get("detail", "")
+                "is in contact|on record, but|start them and try again", answer.body.get("detail", "")
             )
             assert answer.status < 300 or is_early, answer
             return None if is_early else answer
