@@ -96,12 +96,12 @@ def test_a_program_that_does_not_work_counts_as_missing(programs, monkeypatch, n
         tools.need(name)
 
 
-@pytest.mark.parametrize("missing", ["node", "npm", "typescript", "@types/node"])
+@pytest.mark.parametrize("missing", ["node", "npm", "@typescript/native", "@types/node"])
 def test_the_typescript_client_is_not_half_installed_if_a_tool_is_missing(programs, tmp_path, monkeypatch, missing):
     monkeypatch.setattr(npm, "MODULES", tmp_path / "modules")
     for name in {"node", "npm"} - {missing}:
         put_program(programs / name, "#!/bin/sh\n")
-    for name in {"typescript", "@types/node"} - {missing}:
+    for name in {"@typescript/native", "@types/node"} - {missing}:
         (npm.MODULES / name).mkdir(parents=True)
     with pytest.raises(pytest.skip.Exception, match=f"^{missing} is not installed"):
         typescript.install(tmp_path / "new")

@@ -180,8 +180,9 @@ def test_only_a_retry_with_the_same_id_gets_the_same_leases(node, client):
     assert [message for message, _ in pull(first[0][1][-32:], **retry)] == [4, 5]
     client.settle(topic, "c", ack=[lease for _, lease in first])
     assert [message for message, _ in pull("a" * 32, **retry)] == [6, 7]
-    with pytest.raises(HTTPError, match="400"):
+    with pytest.raises(HTTPError, match="400") as refused:
         pull("guessable")
+    refused.value.close()
 
 
 def test_a_batch_that_ends_for_a_cancelled_job_costs_the_others_no_try_and_keeps_their_progress(client):

@@ -199,5 +199,8 @@ async def test_a_piece_that_waited_for_its_turn_runs_in_the_context_of_its_task(
         variable.reset(token)
         return variable.get(None)
 
+    async def request():
+        return await paced(work.budget, "kind", handler())
+
     work.budget.is_spent = True
-    assert await asyncio.create_task(paced(work.budget, "kind", handler()), context=Context()) is None
+    assert await asyncio.create_task(request(), context=Context()) is None
