@@ -169,7 +169,7 @@ def test_a_table_that_is_truncated_under_a_running_node_leaves_a_line_and_refuse
     with suppress(OSError):
         read_messages(stopped)
     assert stopped.wait() == -signal.SIGBUS
-    assert "Fatal Python error: Bus error" in stopped.log_tail()
+    assert "Fatal Python error: Bus error" in stopped.log.read_text()
     assert_start_is_refused(stopped, ".ldb has")
 
 
