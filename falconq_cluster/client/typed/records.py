@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 from types import UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -86,7 +86,7 @@ def _wrapped(kind: Any) -> Any:
 def members(kind: Any) -> list[Any]:
     """Returns the members of a union, or else the type itself."""
     kind = bare(kind)
-    is_union = get_origin(kind) in (Union, UnionType)
+    is_union = get_origin(kind) is UnionType
     return [each for member in get_args(kind) for each in members(member)] if is_union else [kind]
 
 
