@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from tests.history import ROOT, export
+from tests.history import BEFORE_0_1_0, ROOT, export
 
 PACKAGE = "falconq_cluster"
 NEXT_RELEASE = "99.0.0"
@@ -28,7 +28,10 @@ class Release:
 
 def earlier_release(commit: str, directory: Path) -> Release:
     """Returns the real build of this commit, from the git history."""
-    return Release(commit, export(commit, directory / commit, PACKAGE))
+    tree = export(commit, directory / commit, PACKAGE)
+    if commit == BEFORE_0_1_0:  # It imports LevelDB under the name of a package that has no wheel for this Python.
+        (tree / "plyvel.py").write_text("import sys\nimport plyvel_next\nsys.modules[__name__] = plyvel_next\n")
+    return Release(commit, tree)
 
 
 def next_release(directory: Path) -> Release:
