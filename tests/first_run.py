@@ -167,7 +167,7 @@ def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_
 
 def install_versions_of_the_image(home: Path, scratch: Path) -> None:
     wheel, _ = built(scratch)
-    output_of(home, "python3", "-m", "venv", "--without-pip", ".venv")
+    output_of(home, "python3.14", "-m", "venv", "--without-pip", ".venv")
     # The files are copied, because handing over a link would change the owner of the file in uv's cache.
     install = (tool("uv"), "pip", "install", "--quiet", "--no-deps", "--link-mode=copy", "--python", home / ".venv")
     run(*install, "--require-hashes", "--requirement", PINS, timeout=INSTALL_SECONDS)

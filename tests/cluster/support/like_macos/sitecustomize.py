@@ -69,6 +69,7 @@ for module, beginnings in MISSING.items():
     for name in [name for name in vars(module) if name.startswith(tuple(beginnings.split()))]:
         delattr(module, name)
 selectors.DefaultSelector = selectors.PollSelector
+os.process_cpu_count = os.cpu_count
 resource.getrlimit, resource.setrlimit = getrlimit, setrlimit
 setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES_DEFAULT, resource.RLIM_INFINITY))
 time.monotonic = lambda: real_monotonic() + SLEPT_S
