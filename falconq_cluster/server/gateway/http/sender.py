@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager
 from falconq_cluster.server.broker.api.response_budget import ResponseBudget
 from falconq_cluster.server.broker.api.work_budget import WorkBudget
 from falconq_cluster.server.gateway.http.connections import ClientConnection
+from falconq_cluster.server.gateway.http.task_waits import wait_for_tasks
 from falconq_cluster.server.tls import RECORD_BYTES
 
 LEAST_BYTES = 65_536
@@ -79,7 +80,7 @@ class Sender:
             writing = asyncio.ensure_future(_write_rest(connection, unwritten))
             mark, stalled_checks = left_bytes(), 0
             try:
-                while not (await asyncio.wait((writing,), timeout=self._stall_ms / CHECKS_PER_STALL / 1000))[0]:
+                while not (await wait_for_tasks((writing,), timeout_s=self._stall_ms / CHECKS_PER_STALL / 1000))[0]:
                     stalled_checks += 1
                     if mark - (left := left_bytes()) >= LEAST_BYTES:
                         mark, stalled_checks = left, 0

@@ -24,6 +24,7 @@ from falconq_cluster.server.broker.api.deliveries import EMPTY
 from falconq_cluster.server.broker.api.pull_budget import PullBudget
 from falconq_cluster.server.broker.api.response import Response
 from falconq_cluster.server.gateway.http.routing import Request
+from falconq_cluster.server.gateway.http.task_waits import wait_for_tasks
 from falconq_cluster.server.gateway.limits import GatewayLimits
 from falconq_cluster.server.gateway.parsing.workers import WORKER_INFO, read_worker
 from falconq_cluster.server.gateway.relay.sending import Sending, Variant
@@ -201,7 +202,7 @@ class ShardedPull:
         try:
             while pending:
                 timeout_s = ORDER_MS / 1000 if found else None
-                done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+                done, pending = await wait_for_tasks(pending, timeout_s=timeout_s, return_when=asyncio.FIRST_COMPLETED)
                 has_result = any([task.result() for task in done])  # noqa: C419 (every exception is retrieved)
                 if not done:
                     for task in filter(pending.__contains__, tasks):

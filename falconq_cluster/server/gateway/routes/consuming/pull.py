@@ -5,7 +5,6 @@ Each route validates what it can without the topic, makes a `PullRequest`, and r
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -38,6 +37,7 @@ from falconq_cluster.server.gateway.declarations import (
 )
 from falconq_cluster.server.gateway.http.access import forbidden
 from falconq_cluster.server.gateway.http.routing import Request, Route
+from falconq_cluster.server.gateway.http.task_waits import wait_for_tasks
 from falconq_cluster.server.gateway.parsing.fields import read_attempt, read_name
 from falconq_cluster.server.gateway.parsing.workers import WORKER_INFO, read_worker
 from falconq_cluster.server.gateway.rendering.answers import encode
@@ -450,7 +450,7 @@ class PullRoutes(Routes):
         acks = [_acknowledging(request, *name, ids) for name, ids in leases.items()]
         settlings = [self._service.settle(each) for each in acks]
         if settlings and request.caller.has_in_flight_quota:
-            await asyncio.wait(settlings)
+            await wait_for_tasks(settlings)
         options = replace(options, follows_ack=bool(acks))
         pull = TopicsPullRequest(
             consumers=list(asked), is_fair=body.order == "fair", acknowledged=list(leases), options=options
