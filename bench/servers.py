@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
+from urllib.error import HTTPError
 
 import psutil
 
@@ -164,6 +165,8 @@ class Servers(ABC):
                 found = probe()
             except (OSError, ValueError, LookupError) as error:
                 found, last = None, repr(error)
+                if isinstance(error, HTTPError):
+                    error.close()
             else:
                 last = repr(found)
             if found is not None and found is not False:
