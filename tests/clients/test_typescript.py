@@ -1551,8 +1551,11 @@ async function produce() {
 async function killLeader() {
   await until(() => numbers.length < count * 0.7);
   process.kill(leader, "SIGSTOP"); // Requests gather at the leader, so that its death certainly breaks some.
+  // Overlapping publishes of one client share a request, which may wait at a follower. These reach every node.
+  const apart = numbers.splice(-6).map((number) => connect(url).publish(topic, number));
   await sleep(200);
   process.kill(leader, "SIGKILL");
+  await Promise.all(apart);
 }
 await Promise.all([killLeader(), ...Array.from({ length: 16 }, produce)]);
 assert.ok((await Promise.all(waits)).length > 50);
