@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from falconq_cluster.testing.node import running_node
-from tests.applications.environments import CLIENT, broker_of, installed, newer_python
+from tests.applications.environments import CLIENT, broker_of, installed
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import run, tool
 from tests.tutorial import INSTALL_SECONDS
@@ -82,7 +82,7 @@ assert app.control.ping(limit=1, timeout=120)
 )
 def test_the_extra_resolves_beside_an_application_without_changing_its_celery(application):
     def celery_of(*requirements):
-        command = (tool("uv"), "pip", "compile", "--quiet", "--python", newer_python(), "-")
+        command = (tool("uv"), "pip", "compile", "--quiet", "--python", sys.executable, "-")
         resolved = run(*command, stdin="\n".join(requirements), timeout=INSTALL_SECONDS)
         return re.search(r"^celery==.*", resolved, re.MULTILINE)[0]
 

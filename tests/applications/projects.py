@@ -128,7 +128,7 @@ print(celery.__version__)
 """
     with (
         running_node() as node,
-        installed(tmp_path, "pretalx==2026.1.2", f"{CLIENT}[celery]", python=newer_python()) as place,
+        installed(tmp_path, "pretalx==2026.1.2", f"{CLIENT}[celery]") as place,
     ):
         (tmp_path / "site_settings.py").write_text(settings)
         (tmp_path / "call.py").write_text(call)
