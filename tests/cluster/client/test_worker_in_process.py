@@ -96,7 +96,8 @@ from falconq_cluster.client import Client
 
 def convert():
     print("started", flush=True)
-    time.sleep(3600)
+    while True:  # Python handles a signal that arrives just before a sleep only when that sleep has ended.
+        time.sleep(0.05)
 
 if __name__ == "__main__":
     url, topic, method, stop_s = sys.argv[1:]
