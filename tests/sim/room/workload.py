@@ -49,6 +49,7 @@ from tests.sim.replay import unmerged
 from tests.sim.room.plan import CONSUMER, FAMILY, JOBS_MAX, KEEP_MS, WINDOW_MS, Queue
 from tests.sim.room.rule import describe, exhausted_limits, held_beyond_dead_jobs, stored_bytes
 from tests.sim.room.workers import NO_ROOM, PipelineWorkers, Running, batch_of, error_of
+from tests.sim.world.moment import Moment
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
 TOKEN, PATTERNS = "pipeline", (f"{FAMILY}.*",)
@@ -209,9 +210,9 @@ class FullPipeline(PipelineWorkers):
         self._set_disks(is_low=False)
 
     def _await_room(self, what: str, is_true: Callable[[], bool]) -> None:
-        """A flow's outcomes may stay longer by a quarter of its age, which includes the jumps of the clocks."""
+        """A flow's outcomes may stay longer by a quarter of its age, which includes the small jumps of the clocks."""
         self._await("the cluster has a leader", lambda: True)
-        age_ms = max(self._machine().log_time_ms - self._state().topics[self._plan.first.name].created_ms, 0)
+        age_ms = max(Moment.of(self._machine()).age_of(self._state().topics[self._plan.first.name].created_ms), 0)
         self._await(what, is_true, WITHIN_US + age_ms // 4 * US_PER_MS)
 
     def _drain(self) -> bool:

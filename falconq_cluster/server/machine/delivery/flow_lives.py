@@ -26,7 +26,10 @@ from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.transaction import Transaction
 
 _AGE_SHARE = 4
-"""A flow that has lasted much longer than its `keep_ms` is asked again after this share of its age."""
+"""A flow that has lasted much longer than its `keep_ms` is asked again after this share of its age.
+
+The age leaves out large jumps of log time. Otherwise, clocks that are a year ahead would keep ended flows for months.
+"""
 _KEEP_SHARE = 16
 """A flow that is over may stay longer by this share of its `keep_ms`, so that the flows of a page leave together."""
 
@@ -78,7 +81,7 @@ def still_kept(
     if not tx.keeps_flows or not members:
         return 0, 0
     facts = tx.job_pages.read(facts_key(topic, page[0], page[1] << PAGE_BITS), FactsRow)
-    age_ms, kept, times = tx.log_time_ms - facts.published_ms, 0, list[int]()
+    age_ms, kept, times = tx.state.clock.age_ms(facts.published_ms, tx.log_time_ms), 0, list[int]()
     for own, life in _lives(tx, topic, facts, members):
         if life.phase is not Phase.OVER:
             times.append(_next_multiple(tx.elapsed_ms, max(life.keep_ms, age_ms // _AGE_SHARE)))
