@@ -5,7 +5,7 @@ phase fills it once more, stops the publishers and leaves every limit in force. 
 must return. Only if the judge excuses a standstill, and the nodes report it, are the limits raised.
 
 Capacity limits and low disks also refuse other clients, whose models and final checks don't expect that. So the former
-begin with the last phase, and the disks have room again between the end of the faults and that phase.
+hold only during this last phase, and the disks have room again between the end of the faults and that phase.
 """
 
 from __future__ import annotations
@@ -208,6 +208,8 @@ class FullPipeline(PipelineWorkers):
             self._do("the dead letters are deleted", [_delete_dead_letters(queue) for queue in dead])
         self._await_room("all room returns", lambda: not stored_bytes(plan, self._state()))
         self._set_disks(is_low=False)
+        self._restart_with(Capacity())
+        self._await("all nodes serve again", lambda: all(host.node.is_serving for host in self._cluster.live_hosts()))
 
     def _await_room(self, what: str, is_true: Callable[[], bool]) -> None:
         """A flow's outcomes may stay longer by a quarter of its age, which includes the small jumps of the clocks."""
