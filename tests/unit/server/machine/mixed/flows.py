@@ -12,7 +12,8 @@ It requires this:
 - No limit takes a result from a final job that waits for it.
 - Before cluster version 14, a final job has a deadline instead, and its steps are kept for twice that time.
 
-A seek or a new consumer runs ended jobs again, unless a cancellation has reached them.
+A seek or a new consumer runs ended jobs again, unless a cancellation has reached them. A redriven message learns of
+that from the outcome of its published job, so a seek can bring it back once that outcome is gone.
 """
 
 from __future__ import annotations
@@ -302,8 +303,9 @@ class Flows:
                 for later in end.later:
                     yield from self._reached(tx, later, first)
 
-    def delivered(self, tx, job):
-        is_stopped = (job.first or job) in self._stopped or self.is_cancelled(tx, job)
+    def delivered(self, tx, job, consumer):
+        is_forgotten = consumer.seek_count and job.first and not self.is_known(tx, job.first)
+        is_stopped = ((job.first or job) in self._stopped and not is_forgotten) or self.is_cancelled(tx, job)
         is_stopped = is_stopped and job.keep_ms and not job.topic.state.is_dead_letters
         assert not is_stopped, f"{job.message} was delivered after the cancellation of its flow"
 

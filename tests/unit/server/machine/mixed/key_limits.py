@@ -73,8 +73,10 @@ class KeyLimits:
     def _may_start(self, consumer, message, now_ms):
         limit, (total, per_key) = self.limit_of(consumer, message), consumer.rates
         key_paused_ms = 0 if message.key is None else consumer.paused_until.get(message.key, 0)
+        # A job that an event stream may still acknowledge by its number keeps its place until its retry.
+        streamed = {each for each in consumer.holders(message) if consumer.in_flight[each].event_number} - {message}
         return (
-            (not limit or len(_places(consumer, message, now_ms)) < limit)
+            (not limit or len(_places(consumer, message, now_ms) | streamed) < limit)
             and total.must_allow(None, now_ms, consumer.paused_until.get(None, 0))
             and per_key.must_allow(message.key, now_ms, key_paused_ms)
         )

@@ -1191,6 +1191,8 @@ class Model:
         for message, held in list(consumer.in_flight.items()):
             found = self._unsettled(topic, consumer, message)
             if found is not None:
+                if found.row.reason and _commits_for_queue(topic, consumer, operation):
+                    topic.jobs[message.id].is_wrongly_acked = True
                 if held.nonce:  # The retry policy applies if the lease runs out.
                     held.backoff_ms = max(held.backoff_ms, topic.state.config.retry.max_ms)
                 if isinstance(operation, OpenStream) and held.event_number and held.nonce and not found.row.nonce:
@@ -1266,7 +1268,7 @@ class Model:
             self.delivery_count += 1
             topic.received.add(message)
             self.superseding.delivered(topic, consumer, message)
-            self.flows.delivered(self._tx, topic.jobs[message.id])
+            self.flows.delivered(self._tx, topic.jobs[message.id], consumer)
             self.questions.delivered(topic.jobs[message.id])
             for key in {None, message.key if can_pause_keys(self._tx.state, topic.state, consumer.state) else None}:
                 is_paused = consumer.paused_until.get(key, 0) > self._tx.elapsed_ms
@@ -1359,6 +1361,12 @@ def _is_owed(message, start, offsets):
     """Whether a consumer with this start receives a retained message. `offsets` are those of a start time."""
     first = offsets.get(message.partition, 0) if start.kind is StartKind.TIME else start.value
     return start.kind is not StartKind.LATEST and message.offset >= first and not message.is_cancelled
+
+
+def _commits_for_queue(topic, consumer, operation):
+    if not isinstance(operation, LeasePull) or not operation.auto_commit or not topic.is_queue:
+        return False
+    return operation.topic == topic.state.name and operation.consumer == consumer.state.name == SQS_CONSUMER
 
 
 def _lane(message):

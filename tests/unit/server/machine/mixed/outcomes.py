@@ -15,7 +15,7 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from falconq_cluster.server.machine.commands.deliver import SettleKind
+from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER, SettleKind
 from falconq_cluster.server.machine.events import JobsChanged
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS, JobsRow
@@ -106,6 +106,9 @@ class Job:
     flow_keep_ms: int = 0
     """For a first job, its `keep_ms` at the first final job of its flow."""
     is_flow_cancelled: bool = False
+    is_wrongly_acked: bool = False
+    """Whether a pull with `auto_commit` has found it received too often in an SQS queue, and has left its move to the
+    leader. The machine notes a success first, which only that move corrects."""
     final: Job | None = field(default=None, repr=False)
     """The final job that was forwarded together with it."""
     is_kept_late: bool = False
@@ -276,6 +279,8 @@ class Outcomes:
             view = views.follow(topic, *job.message.id, position)
             states = {} if view is None else {state.consumer: state for state in view.consumers}
             for name in {*job.topic.consumers, *job.ends}:
+                if job.is_wrongly_acked and name == SQS_CONSUMER and name not in job.deaths:
+                    continue
                 last, end, allowed = self._expected(job, name, now_ms, elapsed_ms)
                 status = states[name].status if name in states else "unknown"
                 what = f"job {job.message.id} of {topic} is {status} for {name}"

@@ -134,6 +134,8 @@ OPERATIONS = get_args(AnyOperation)
 ENTRY_COUNT = 80
 WALK_ROUNDS = 10
 """The leader walks through the largest flow of a run within this many iterations."""
+SWEEP_PASSES = 3
+"""A sweep of outcomes ends within this many passes. With the smallest limits, a pass takes an entry for each row."""
 ESSENTIAL = AppendMany, LeasePull, Settle
 """No seed leaves out these operations."""
 
@@ -438,7 +440,7 @@ class Run:
         trim = partial(trim_now, machine, [name], is_room_short=is_room_short)
         # The random part has dropped some of the operations that its scans returned.
         machine.state.topics[name].forget_settlements()
-        for _ in range(1000):
+        for _ in range(1000 + SWEEP_PASSES * len(self.node.everything())):
             if machine.state.topics[name].sweep:
                 self.node.now_ms += 1000  # After a purge, a sweep of outcomes repeats for some seconds.
             self._apply(*first, trim(self.node.now_ms))
@@ -502,8 +504,9 @@ class Run:
         w, state = self.workload, self.node.machine.state
         directory = state.directory
         self.restart_rate = min(self.restart_rate, 0.1)
-        families = dict.fromkeys(map(directory.family_of, self.model.topics))
-        if directory.layout is not None and families:
+        # A flow stays open while one of its steps is in another shard, so the families of deleted topics return too.
+        families = dict.fromkeys(map(directory.family_of, [*self.model.topics, *w.topic_names]))
+        if directory.layout is not None:
             own = directory.copy.number
             self._apply(write_directory(w, own, [Home(0, family, own) for family in families]))
         self._apply(*(PauseConsumer(0, topic, name, is_paused=False) for topic, name, _ in self._consumers()))
