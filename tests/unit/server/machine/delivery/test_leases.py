@@ -313,6 +313,7 @@ class LeasesAndModel(RuleBasedStateMachine):
         elif kind is Kind.RELEASE:
             self.held[place] = (was, b"", now)
             self.released.add(place)
+            self.failed.discard(place)  # Its next delivery takes no turn of the retries, even if it has failed before.
         else:
             self.held[place] = (was if priority < 0 else priority, b"", now + ms)
             self.failed.add(place)
