@@ -20,7 +20,7 @@ from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import wait_for
 from tests.deploy.test_image_files import DOCKER, IMAGE_PYTHON
 from tests.deploy.tools import ROOT, need, run, running, tool
-from tests.interpreters import PROMISED
+from tests.interpreters import OF_NODES, PROMISED
 from tests.lowest import LOCK
 from tests.plain_http import call
 
@@ -109,5 +109,5 @@ def test_the_wheels_for_macos_have_code_for_arm_and_all_of_leveldb_that_they_cal
     defined = {file: symbols(file, "--defined-only", "--extern-only") for file in files}
     assert [file.name for file in files if not defined[file]] == []
     used = {name for file in files for name in symbols(file, "--undefined-only") if re.search("leveldb|snappy", name)}
-    assert used
+    assert bool(used) == (version == OF_NODES), "LevelDB is installed exactly for the Python of nodes"
     assert used.difference(*defined.values()) == set()
