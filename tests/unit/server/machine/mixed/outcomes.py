@@ -286,6 +286,8 @@ class Outcomes:
                 what = f"job {job.message.id} of {topic} is {status} for {name}"
                 is_left_out = name not in states and name not in job.topic.consumers and not job.keep_ms
                 assert status in allowed or is_left_out, f"{what}, and not {sorted(allowed)}: {last.message}, {end}"
+                if status == "acked" and end is None and last.keep_ms and name in job.acked_by:
+                    last, end = job, job.ends[name]  # Its own success stands beside another consumer's redrive.
                 if status == "acked" and last.keep_ms and not last.has_moved_on:
                     result, why = views.result(states[name])
                     is_held = last.flow is not None and last.is_held(elapsed_ms)
