@@ -25,6 +25,7 @@ RELEASES = {
     "0.6.0": "74a23eb5",
     "0.7.0": "c466950a",
     "0.8.0": "ae60be52",
+    "0.9.0": "3d039763",
 }
 """The commit of each release, the oldest first. A clone may lack the tags."""
 PYTHON_PACKAGES = (".", "clients/python")
