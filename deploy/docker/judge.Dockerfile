@@ -1,6 +1,6 @@
 # Load and judge for experiments, on the image of the nodes; see docs/internals/chaos.md. From the root of the repository:
 # podman build --format docker -f deploy/docker/judge.Dockerfile -t falconq-judge .
-ARG NODE=falconq-cluster:0.9.0
+ARG NODE=falconq-cluster:0.10.0.dev0
 
 FROM ${NODE}
 # Not among the installed libraries: the product never imports it.

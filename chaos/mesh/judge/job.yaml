@@ -29,7 +29,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: judge
-          image: falconq-judge:0.9.0
+          image: falconq-judge:0.10.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["python", "-m", "chaos"]
           args:

@@ -75,7 +75,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: labeller
-          image: falconq-judge:0.9.0
+          image: falconq-judge:0.10.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["python", "-m", "chaos"]
           args: ["label", "--service=falconq:8080", "--credentials=/run/secrets/falconq"]
