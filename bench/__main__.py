@@ -1,7 +1,5 @@
 """The project's benchmarks: `python -m bench --help`. Reports go to stdout and to build/bench/."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """A Celery application with an empty task. As a program, it sends tasks or works them off, and prints the seconds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

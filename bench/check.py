@@ -4,8 +4,6 @@ Turns with and without a check alternate on one cluster, because two clusters wo
 The nodes' loops are metered in both kinds of turn.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import time

@@ -4,8 +4,6 @@ The speed of a shared machine drifts by more than most changes gain. So all serv
 one a short turn, in random order. An interval comes from resampling whole rounds, in which the drift cancels out.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import platform

@@ -4,8 +4,6 @@ Every topic has a consumer with a backlog, and every topic changes between two s
 in this process, on a real state machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Nodes of FalconQ Cluster, from this tree or an earlier one, and the loads that they are measured under."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -5,8 +5,6 @@ must walk through all steps at once. The second is about polls of flows whose fi
 about polls after all rows have died and were retried, and the fourth about what watchers of flows cost other jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Measures CPU per message with the usual backlog, topics and connections, and with ten times as many of each."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack

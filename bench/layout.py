@@ -1,7 +1,5 @@
 """Imports a node's modules from whichever tree is measured. Before 0.9.0, they lay at the top of the package."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Load from other programs: wrk for HTTP, and a Celery application."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -5,8 +5,6 @@ switch. The slowest one of the whole move also shows what the copy costs others.
 moves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 PostgreSQL syncs its commits, and shares the machine with the writers, one relay and three nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

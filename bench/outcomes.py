@@ -1,7 +1,5 @@
 """Compares the CPU time of messages with and without `keepOutcomeMs`, and shows memory as kept outcomes pile up."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import statistics

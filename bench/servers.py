@@ -1,7 +1,5 @@
 """Starts, measures and stops three servers of one kind. No process outlives the run."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

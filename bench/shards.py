@@ -4,8 +4,6 @@ A small machine can't give twelve nodes a core each. So cgroups cap every node a
 it a small machine of its own. This needs root. Every shard gets the same number of connections, on all of its members.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Iterator, Mapping

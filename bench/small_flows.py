@@ -4,8 +4,6 @@ The first table has the node's CPU time for a flow of three steps, in turns with
 a node on which very many flows wait for an answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The loads for an SQS endpoint. Their requests have the headers that boto3 sends."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from itertools import chain

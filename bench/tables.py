@@ -1,7 +1,5 @@
 """Writes the benchmarks' results as Markdown."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from tabulate import tabulate

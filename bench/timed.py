@@ -1,7 +1,5 @@
 """Measures delivery rates and schedules at scale, on three nodes whose leader is killed: `python -m bench timed`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import tempfile

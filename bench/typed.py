@@ -4,8 +4,6 @@ The message is an order of 20 kB with 200 lines. The forms take turns on one nod
 this process's CPU time. A ratio is the median of the ratios within each round.
 """
 
-from __future__ import annotations
-
 import gc
 import tempfile
 import time

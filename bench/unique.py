@@ -1,7 +1,5 @@
 """Shows what many replacements of one unique key, and many keys, cost one node: `python -m bench unique`."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Minimal clients for other brokers. They send prepared frames and decode only counts, so that they cost little."""
 
-from __future__ import annotations
-
 import select
 import socket
 import statistics

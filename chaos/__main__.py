@@ -1,7 +1,5 @@
 """Break a cluster on purpose, and judge what its clients saw. Only the verdict 'valid' exits with 0."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

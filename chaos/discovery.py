@@ -1,7 +1,5 @@
 """Finds the shards and members of a cluster that runs elsewhere, and holds the credentials for it."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, field
 from http import HTTPStatus

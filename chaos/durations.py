@@ -1,7 +1,5 @@
 """Reads the durations of Chaos Mesh's files."""
 
-from __future__ import annotations
-
 import durationpy
 
 

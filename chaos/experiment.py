@@ -5,8 +5,6 @@ A file's annotations, which begin with `chaos.falconq.io/`, describe the load th
 A file with anything that the local runner can't inject is refused as a whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ A pod has the name of its node. A missing pod or a silent node delays no other. 
 labels stay as they are, because the faults may cut the labeller off too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Runs the nodes of a local cluster, and injects an experiment's faults into them. The load is up to the caller."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

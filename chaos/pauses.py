@@ -1,7 +1,5 @@
 """Finds the pause that each fault has cost each meter (`clients/meters.py`): its longest wait for one publish."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import takewhile

@@ -4,8 +4,6 @@ The report has a timeline, each client's longest pause during each fault, the ve
 repeats the run.
 """
 
-from __future__ import annotations
-
 from html import escape
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The run's processes, namespaces and mounts are removed however it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

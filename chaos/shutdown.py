@@ -3,8 +3,6 @@
 A cluster that does not recover in time is an anomaly. What its ready nodes store is still recorded and judged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

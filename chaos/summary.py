@@ -1,7 +1,5 @@
 """Summarises the histories and verdicts of several runs as two Markdown tables: by run, and by class of fault."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from pathlib import Path

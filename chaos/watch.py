@@ -8,8 +8,6 @@ demands a fault only with `--faults-min`. A tool that proves its faults appends 
 load file. That time counts as one fault, whatever outages it has. One that never ends does not count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -3,8 +3,6 @@
 conda-forge's Python for ARM runs under QEMU's user mode. It follows the Dockerfile's build stage, outside a container.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Certificate authorities and certificates that live as long as a test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trustme

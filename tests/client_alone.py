@@ -1,7 +1,5 @@
 """Part of `.ci/run tutorial`: the client alone works outside the checkout, from a wheel and from a git URL."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A collector of traces: takes spans over OTLP/HTTP, as any other one does, and keeps them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ because they mostly wait. The longest go first. The scenarios of workers wait fo
 group of its own, with its own node.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

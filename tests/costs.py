@@ -4,8 +4,6 @@ A row or a seek takes 2 to 10 microseconds with the code around it, so a step at
 timeout.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager, suppress
 
 from falconq_cluster.server.machine.commands.append import Append, AppendMany

@@ -1,7 +1,5 @@
 """Finds the reference cycles that have become garbage, and names them so that one can find the code."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from types import FrameType, FunctionType

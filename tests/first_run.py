@@ -4,8 +4,6 @@ These tests install the product without the tools for tests: once with the locke
 and once with those of the image. Unlike `make test-all`, they need the package index.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Earlier builds of this project, taken from its git history."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -7,8 +7,6 @@ Rules:
 - The nodes' Python gets the lowest dependencies. A later one gets those of the lock file, and runs the client's tests.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

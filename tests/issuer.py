@@ -1,7 +1,5 @@
 """An issuer of web tokens that lives as long as a test."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An append of a batch with a key, seen message by message."""
 
-from __future__ import annotations
-
 from msgspec.structs import astuple
 
 from falconq_cluster.server.machine.commands.append import (

@@ -3,8 +3,6 @@
 The disks take 3 GiB of memory. Run it with `.ci/run large-disks`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -4,8 +4,6 @@ This applies to what users install: the dependencies and the product's extras. T
 first, in their locked versions, so that their own bounds don't raise ours.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tomllib

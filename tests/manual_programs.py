@@ -1,7 +1,5 @@
 """`.ci/run manual`: the Python of all pages has correct types, and each page names the packages that it needs."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

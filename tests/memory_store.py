@@ -6,8 +6,6 @@ Rules:
   costs one copy of the block list.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from itertools import chain, islice

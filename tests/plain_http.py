@@ -3,8 +3,6 @@
 Every request has a timeout. An unreachable node gives a result, not an exception.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 from dataclasses import dataclass

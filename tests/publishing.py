@@ -1,7 +1,5 @@
 """Converts between a `PublishBatch` and messages that tests can write and compare one by one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 It needs only the standard library, so it also runs on macOS, where the other tests don't.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

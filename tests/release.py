@@ -3,8 +3,6 @@
 Unlike `make test-all`, these tests need the package indexes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -13,8 +13,6 @@ those of the virtual environment, and a skip counts as a failure. CI runs it as 
 Every other test belongs to the one stage that tests/ci/stages.py gives its file.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

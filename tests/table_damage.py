@@ -1,7 +1,5 @@
 """Flips bits in the parts of LevelDB's tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from falconq_cluster.server.storage import tables

@@ -3,8 +3,6 @@
 They are installed from the package index, which `make test-all` does not need.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Lists what a consumer has delivered and not settled, wherever the machine keeps it."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import InFlightRow, decode_row
 

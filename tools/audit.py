@@ -5,8 +5,6 @@ advisories and for packages that could not be checked. Without that it only list
 a build must not depend on what others publish meanwhile.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

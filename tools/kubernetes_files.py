@@ -3,8 +3,6 @@
 Run it with `python -m tools.kubernetes_files`. It needs Helm.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin

@@ -4,8 +4,6 @@ A build uses an export of one commit, so that nothing uncommitted gets into it, 
 that this commit names. Early releases lack some of the packages, and get those that they had.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import re

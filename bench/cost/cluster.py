@@ -1,7 +1,5 @@
 """Runs three whole nodes and their clients in the repeatable process of `world.py`, and counts each path."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import ctypes

@@ -1,7 +1,5 @@
 """Counts the instructions of this tree and of revisions, by running `launcher.py` under valgrind."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

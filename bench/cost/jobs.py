@@ -1,7 +1,5 @@
 """The loads of jobs as applications send them: with keys, kept outcomes and steps."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -5,8 +5,6 @@ each tree. The fork for tree number N imports that tree's product, and writes it
 Without paths it only imports, which compiles the modules.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

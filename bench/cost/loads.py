@@ -1,7 +1,5 @@
 """The loads of plain messages. They are counted with the nodes, so they do as little as they can."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The paths whose instructions are counted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

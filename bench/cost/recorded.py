@@ -5,8 +5,6 @@ processor, interpreter or library changes both counts nearly alike, so the ratio
 are those of an optimised Python 3.14. One without optimisations can raise a ratio by 2.5 %, and so fail.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass

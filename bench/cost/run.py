@@ -1,7 +1,5 @@
 """Counts the instructions for a message on each main path, and compares them with the recorded figures."""
 
-from __future__ import annotations
-
 import re
 import sys
 

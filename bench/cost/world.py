@@ -9,8 +9,6 @@ any revision. It must run before uvloop and the product are imported, because th
 - Random bytes come from a seed.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import random

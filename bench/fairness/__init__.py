@@ -1,7 +1,5 @@
 """Measures fair turns by key: `python -m bench fairness`, with `--only` for one of the parts below."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Compares the CPU time of three nodes for a plain and a fair topic, with the same messages of 100 keys."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Iterator

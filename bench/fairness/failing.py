@@ -3,8 +3,6 @@
 Each run fills an SQS queue through the native port, whose batches are larger, and then uses both ports.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

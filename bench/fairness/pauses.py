@@ -1,7 +1,5 @@
 """Measures what paused keys cost the other keys and a node's memory."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

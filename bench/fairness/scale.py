@@ -1,7 +1,5 @@
 """Measures key queues with a million messages or keys: one state machine and its store, in this process."""
 
-from __future__ import annotations
-
 import statistics
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Draws how long each tenant's jobs wait on three nodes, with and without fairness, while one tenant floods."""
 
-from __future__ import annotations
-
 import statistics
 import threading
 import time

@@ -4,8 +4,6 @@ They use plain sockets, so that the load needs little CPU time.
 Rules: publishers ignore `Retry-After`. A publish that is due while all connections wait is counted as unsent.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """The figures of one run and the bounds that they should keep."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

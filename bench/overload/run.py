@@ -1,7 +1,5 @@
 """Offers a cluster with default settings four times its saturating load, beside thousands of slow clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tempfile

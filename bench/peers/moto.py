@@ -1,7 +1,5 @@
 """moto's SQS server, the usual stand-in for tests. It is one process, and keeps its messages in memory."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """NATS JetStream: a stream with three replicas, in files."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

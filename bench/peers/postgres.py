@@ -1,7 +1,5 @@
 """One PostgreSQL that syncs its commits, as the server of a job queue."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """RabbitMQ: a quorum queue on three nodes, with publisher confirms."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """One Redis, as the broker of another library's worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from bench.servers import Load, Servers

@@ -28,8 +28,6 @@ Dramatiq's and Taskiq's backlogs, and Celery's chords, then run on one node besi
 `starts.py` then measures how soon a developer's node is ready.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import sys

@@ -2,8 +2,6 @@
 
 # ruff: noqa: PLC0415 (each kind imports only its own library)
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -20,8 +20,6 @@ of the queue `results` have a result, and `handled` does not count them.
 A job begins with the time of its publish, in nanoseconds of the monotonic clock that all processes share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Measures the time from the start of a program until its one new node is ready, with all imports."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -6,8 +6,6 @@ four processes. On Redis, Taskiq uses streams, since its broker of lists loses t
 
 # ruff: noqa: PLC0415 (each kind imports only its own library)
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The calls: every operation of the OpenAPI document and every SQS action, each with its most expensive arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence

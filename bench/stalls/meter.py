@@ -4,8 +4,6 @@ A timer of one millisecond stands for the heartbeat. The CPU time that the loop'
 is one step. A profiling signal samples the loop's stack meanwhile, which names the cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import gc

@@ -1,7 +1,5 @@
 """A real node whose steps are recorded, and the clients that call it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -4,8 +4,6 @@ The node gets the large states, and then every call, first alone and then from a
 succeed, unless the call names its refusal. Together they may be refused, but none may fail with an internal error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The steps of a leader that sends the large states as a snapshot, and of the members that install it."""
 
-from __future__ import annotations
-
 import shutil
 
 from bench.falconq import ROOT

@@ -1,7 +1,5 @@
 """The large states. Each is built in a topic of its own, through the API and with a few requests at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ first job begins, lets `warmUpS` pass, measures for `seconds`, and prints a JSON
 (the time in its handlers), `cpuS` and `waitsS` (from the publish of each urgent message to its handler).
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -5,8 +5,6 @@ Our workers run under `falconq worker`, which imports this module again in its c
 
 # ruff: noqa: PLC0415 (each kind imports only its own library)
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ A worker acks, nacks or rejects each delivery at random, or lets its lease expir
 messages come back when their leases expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

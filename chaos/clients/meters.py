@@ -7,8 +7,6 @@ publishes them at once, and writes a line with their results. The first number g
 other one goes through a new client that begins at the next member, so some client always meets the fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

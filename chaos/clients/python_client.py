@@ -1,7 +1,5 @@
 """Publishes with the Python client for `meters.py`, which describes the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -5,8 +5,6 @@ unknown. A publish with an idempotency key is retried at any node until it is ac
 retried. A consumer retries with the same attempt id until it gets its batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ for the end of a pipe that only the run holds, so it cleans up even after `kill 
 run cleans up. Only processes in the run's own namespaces are killed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -4,8 +4,6 @@ A node that exits is restarted with a back-off of one to ten seconds, unless it 
 variable, and it dies with the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -3,8 +3,6 @@
 Samples come from psutil and the data directories, so they cost the nodes nothing. A node that is down has no sample.
 """
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import os

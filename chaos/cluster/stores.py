@@ -4,8 +4,6 @@ All nodes are frozen for a few milliseconds while their stores are copied. Level
 written, so tables are hard-linked. Opening the copy replays LevelDB's own log, so the digest covers that too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -8,8 +8,6 @@ It writes `ready` once each publisher has succeeded, counts between the next two
 figures as a line of JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 The order is reversed after each pair of turns, so that a machine that gets faster or slower favours neither tree.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

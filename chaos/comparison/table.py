@@ -1,7 +1,5 @@
 """Judges this tree's figures against those of the earlier revision, and shows both as a Markdown table."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """Follows one worker's queue, and finds the times in which the worker had room for a waiting job but began none."""
 
-from __future__ import annotations
-
 
 class Backlog:
     """The jobs of one worker. Times are nanoseconds, and the worker's events come in their order."""

@@ -4,8 +4,6 @@ As with kube-proxy, the kernel gives each new connection to a random ready node,
 probes have the timing of the `readinessProbe` in `k8s/falconq.yaml`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The publisher and the busy worker use `Client`, and the other two use `AsyncClient`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -8,8 +8,6 @@
 5. The pauses are held against their limits, and the ordinary judge checks the publishers' messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Judges the pauses that one fault has cost the users, and shows those of all faults as one Markdown table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

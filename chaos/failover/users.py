@@ -5,8 +5,6 @@ reads lines of JSON: `{"user": NAME, "v": 7}` asks for a publish, and `{"hurry":
 writes a line of JSON for each event: `published`, and `began` and `ended` with the monotonic time `t` of a job's run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

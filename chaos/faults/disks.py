@@ -4,8 +4,6 @@ A power loss drops only what was not synced. A node whose disk lost more than th
 operator would do. The cluster is healthy before such a fault, because it does not promise to survive two at once.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

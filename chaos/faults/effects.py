@@ -1,7 +1,5 @@
 """What all faults share: a fault is ended by a function, which also checks that the fault was in force."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ A fault's targets are chosen when it begins, with the run's seed. Beginning a fa
 which works in any state of the nodes. A fault whose spec has a `pulse` comes and goes.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

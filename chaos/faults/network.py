@@ -5,8 +5,6 @@ device; all others take the kernel's bridge. It reads its rules from standard in
 `{"10.77.0.1>10.77.0.2": {"latency": 0.1, "jitter": 0.02, "loss": 5}}`, and exits when that input ends.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

@@ -5,8 +5,6 @@ most file systems. Of the rest, either nothing survives, or random 512-byte sect
 operations do, as on a journaling file system.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import struct

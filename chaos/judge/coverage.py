@@ -1,7 +1,5 @@
 """Finds the reasons why a run without anomalies still proves nothing, such as too little load or too few faults."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass

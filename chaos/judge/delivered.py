@@ -6,8 +6,6 @@ its response. A lease is certain for only nine tenths of its duration, because t
 while it catches up with the wall clock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator

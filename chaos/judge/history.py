@@ -6,8 +6,6 @@ that never ends has an unknown outcome. `info` events record faults, leaders, wa
 jobs of a pipeline with their runs and outcomes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Literal, Self

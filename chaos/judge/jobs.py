@@ -8,8 +8,6 @@ excuse is the death of a worker:
 - Celery sends a task's next steps before it acknowledges the task. So a step may run again for each repeat of a parent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

@@ -4,8 +4,6 @@
 without one is valid if it had enough load and faults (`coverage.py`), and void otherwise.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ An operation's `end` is None unless it succeeded. All tries to publish one value
 it did so between its first request and its first acknowledgement.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass, field

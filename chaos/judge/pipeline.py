@@ -4,8 +4,6 @@ Each publish plans a tree of jobs. The workers report each run, and the outcomes
 A worker is one process with its children, so the one that replaces it has another name.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from chaos.judge.history import Event

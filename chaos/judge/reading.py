@@ -4,8 +4,6 @@ A linearizable read must show everything that was acknowledged, or shown by anot
 A session's read must reach its `FalconQ-Min-Index`, and never show less than the session's previous read.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

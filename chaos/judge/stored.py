@@ -5,8 +5,6 @@ differences between nodes. Each node is compared with the one that has the most 
 further. Topics that were deleted during the run are left to `reading.py`.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Runs Chaos Mesh experiments one after the other, and fails unless each of their faults was injected."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -3,8 +3,6 @@
 Only what is known to stay within the target's members is allowed. Everything else is refused.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Iterator

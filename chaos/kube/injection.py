@@ -7,8 +7,6 @@ A record's `injectedCount` proves nothing. When a fault that has always failed i
 it once more, with nothing left to set, and counts that as a success.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The judge of a run on Kubernetes: one that the run starts itself, or the job of chaos/mesh/judge."""
 
-from __future__ import annotations
-
 import base64
 import io
 import zipfile

@@ -1,7 +1,5 @@
 """Runs kubectl against one context and namespace."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from dataclasses import dataclass

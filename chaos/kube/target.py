@@ -1,7 +1,5 @@
 """The shard that experiments hit, whether kubectl or Helm installed it."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """The limits up to which a pipeline can be filled. A size is for the scale 1, and is multiplied by the run's scale."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

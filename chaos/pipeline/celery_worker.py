@@ -1,7 +1,5 @@
 """The pipeline's Celery worker, with the manual's broker, result backend and settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

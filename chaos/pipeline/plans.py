@@ -7,8 +7,6 @@ Jobs move only to their own stage or a later one. Only the chords fan out within
 together add less to its queue than the first half of its reserve.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 A publish is never retried, because its idempotency key may be forgotten within seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The pipeline's Python worker. `plans.py` describes its messages."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Declares, observes and deletes the topics of one pipeline, with the admin token."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Reports to the run from a worker that is written in Python. `workers.py` describes the protocol."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

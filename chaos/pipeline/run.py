@@ -9,8 +9,6 @@ Each case runs once for each experiment, with topics, a token, workers and a his
 5. The outcomes are read from the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

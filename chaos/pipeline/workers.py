@@ -5,8 +5,6 @@ whose descriptor is in `PIPELINE_REPORTS`: `ready`, `run begins`, `run ends`, an
 all its children. A worker that has ended is replaced by one with another name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

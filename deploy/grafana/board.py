@@ -1,7 +1,5 @@
 """A board: rows of panels about one cluster, which the viewer chooses, as JSON that Grafana 11 reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

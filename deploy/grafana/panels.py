@@ -1,7 +1,5 @@
 """Panels: what a picture shows, how its numbers are read, and which alerts belong to it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The runbook: a panel for each alert, which says what it means and what to do."""
 
-from __future__ import annotations
-
 import zlib
 from functools import cache
 

@@ -4,8 +4,6 @@ Celery copies its settings into each task's class when it *binds* the task, whic
 So this module changes Celery's defaults, and then copies them again into the tasks that have no value of their own.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Task

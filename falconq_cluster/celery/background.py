@@ -4,8 +4,6 @@ The loop must never wait for a pull. A worker without a loop blocks while all it
 responds to `inspect` nor receives a `revoke`. A socket tells the loop when a request has ended.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """All that differs between the supported versions of Celery, which are 5.4 and later."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial, wraps

@@ -4,8 +4,6 @@ Celery applies the options of `apply_async` to one message. The later steps of a
 chord travel inside that message as signatures, so each gets the key as its own option before the message is encoded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Kombu knows only failures of the whole connection. So a worker leaves out a queu
 replies wait in memory. A thread retries each of them.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -8,8 +8,6 @@
   such a task.
 """
 
-from __future__ import annotations
-
 PULLS_MAX = 4
 QUICK_PULLS = 2
 """Tasks are quick if the channel holds them for less than the time of this many pulls."""

@@ -3,8 +3,6 @@
 A worker checks the table when it starts, because a patch whose target was renamed would fail silently.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from typing import Any

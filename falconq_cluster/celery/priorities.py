@@ -1,7 +1,5 @@
 """Orders priorities across the queues of a worker, as Redis does. A pull orders them only within each topic."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ A schedule stores one message for all runs. That message has no task id, and sto
 instead of timestamps. A worker derives the id and the timestamps from each run's message, so a redelivery keeps them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime, timedelta
 from uuid import NAMESPACE_URL, uuid5

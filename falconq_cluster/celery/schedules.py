@@ -4,8 +4,6 @@ Celery builds and routes each task's message as for any call, and the channel ha
 A schedule keeps only the parts that are known to be the same for every run; `runs.py` adds the others.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time

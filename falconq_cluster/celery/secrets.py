@@ -1,7 +1,5 @@
 """Keeps tokens out of what Celery shows. It hides a connection's `password`, but a token is part of an address here."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The state that all channels of one connection share, and the client through which they reach the cluster."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections import deque

@@ -4,8 +4,6 @@ The same five fields mean something else in Celery and in cron, so the translati
 Celery has parsed. Above all, Celery needs both day fields to match. Cron needs either, unless one begins with `*`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from datetime import UTC, timedelta, tzinfo
 from itertools import groupby

@@ -8,8 +8,6 @@ reach the application's, such as a serializer or a chord's errback.
 A handler waits briefly for each write. So while the cluster is healthy, it behaves as if there were no other thread.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

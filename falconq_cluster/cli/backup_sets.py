@@ -5,8 +5,6 @@ every family. A failed run may have left files that are not marked as incomplete
 decided from the directory of shards, which each file has at its beginning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from itertools import islice

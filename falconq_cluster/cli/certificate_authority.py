@@ -5,8 +5,6 @@ then atomically. Only a node's certificate has host names. Nodes identify each o
 a node.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ A command that is decorated with `with_connection` gets `--url`, `--context` and
 `Connection`. Errors are recognized by their code and details, never by the wording of a node.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import re

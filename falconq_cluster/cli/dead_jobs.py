@@ -4,8 +4,6 @@ A dead letter can outlast all that the cluster knows of its job, as when its top
 list of dead jobs is read from the dead letters, so it leads from a job's id to its dead letter in that case too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

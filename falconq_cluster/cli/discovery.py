@@ -3,8 +3,6 @@
 No token is sent while looking, because another program may be listening on one of the default ports.
 """
 
-from __future__ import annotations
-
 import http.client
 import socket
 from collections.abc import Sequence

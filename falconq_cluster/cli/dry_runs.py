@@ -1,7 +1,5 @@
 """Asks the node what a change would remove, so that a command can say so before it makes the change."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ signal and be killed after the whole grace period. A launcher (deploy/docker/fal
 handler is installed, so that the signal is not lost while the interpreter starts.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

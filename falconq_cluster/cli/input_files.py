@@ -1,7 +1,5 @@
 """Checks the arguments that name an input file, or `-` for stdin."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import typer

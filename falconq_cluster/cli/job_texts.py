@@ -1,7 +1,5 @@
 """Describes jobs and workers in words, for the commands that show them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

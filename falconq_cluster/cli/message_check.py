@@ -4,8 +4,6 @@ The check runs the nodes' own parser and uses the topic's settings. It can't for
 a full topic, a quota or an expected offset.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -4,8 +4,6 @@ JSON is validated and then passed on as the bytes that were written, so numbers 
 stream, and may be larger than memory.
 """
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Callable, Iterator

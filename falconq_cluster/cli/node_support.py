@@ -1,7 +1,5 @@
 """Guards for the commands that run a node or open its data, which Windows can't do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 The command says on stderr which name it has found, so that nobody has to guess what it acts on.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

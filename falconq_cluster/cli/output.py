@@ -4,8 +4,6 @@ Results go to stdout and everything else goes to stderr. All commands print thro
 characters: any client can put an escape sequence into a message or a reason, and a terminal would execute it.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Each node and each shard is queried separately, so a silent one is shown as such and does not hide the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

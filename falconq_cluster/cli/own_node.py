@@ -3,8 +3,6 @@
 The node's admin token is sent only to the address in the same settings.
 """
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Gets more out of a response than the client's methods return by default."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from http import HTTPStatus

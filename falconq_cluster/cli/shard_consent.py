@@ -1,7 +1,5 @@
 """`--force` for the commands that can lose messages. The losses are shown before they happen."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Annotated

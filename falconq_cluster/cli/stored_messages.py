@@ -1,7 +1,5 @@
 """Reads a partition as far as it reached when the reading began, so that a command ends while publishers go on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

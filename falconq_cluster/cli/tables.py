@@ -4,8 +4,6 @@ Output to a pipe or a file is never cut. On a terminal, only the columns that th
 numbers, times and ids stay complete.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence

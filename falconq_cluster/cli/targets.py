@@ -4,8 +4,6 @@ A context is used as a whole, so its token is never sent to another cluster's no
 contexts file may hold tokens: it is written for its owner alone, and refused if others can read it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

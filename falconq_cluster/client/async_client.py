@@ -5,8 +5,6 @@ Rules:
 - Every call has a timeout, which `within` changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from types import TracebackType

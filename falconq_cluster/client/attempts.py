@@ -8,8 +8,6 @@ Rules:
 - No two calls use the same id at the same time, whether in threads or in forked processes.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Iterator

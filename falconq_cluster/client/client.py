@@ -5,8 +5,6 @@ Rules:
 - It sends each call in its caller's thread. Threads may share it, and it keeps working after a fork.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Generator

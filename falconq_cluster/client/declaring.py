@@ -1,7 +1,5 @@
 """Loads the implementation of `Client.apply`, which is large and needs further libraries, only when it is used."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from os import PathLike
 from typing import Any

@@ -6,8 +6,6 @@ Rules:
 - A code that this version does not know becomes a plain `ProblemError`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 

@@ -6,8 +6,6 @@ Rules:
   that always fails would take the later ones of its key to the dead letters.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Collects the handlers of queues without a client, and makes ordinary workers of them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Coroutine, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The header with which a worker names itself, so that the cluster can say who runs a job."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -5,8 +5,6 @@ Rules:
 - A method that returns has taken effect. It raises `LeaseLost` if the lease has ended or was settled before.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Makes the rows of an outbox, for a `Queue` and for `falconq_cluster.outbox`, which exports `insert` and `row`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, encode_message, in_trace, new_message

@@ -5,8 +5,6 @@ have another order than their changes. A session sends its changes late, and its
 skips it for this kind of statement, and many applications turn it off. So a listener flushes the session.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from sqlalchemy import Column, Insert, MetaData, Table, Text, event

@@ -1,7 +1,5 @@
 """A kind of step that waits for an answer from outside its flow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from types import UnionType
 from typing import Any, overload

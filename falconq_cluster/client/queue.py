@@ -1,7 +1,5 @@
 """A kind of job as one typed thing. Its methods make the same requests as the calls by name."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from types import UnionType
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict, Unpack, overload

@@ -5,8 +5,6 @@ Rules:
   would fail at each delivery, until all its messages were dead letters.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from decimal import Decimal

@@ -14,8 +14,6 @@ Rules:
   as `workers.leases.is_transient` is true of the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import sys

@@ -1,7 +1,5 @@
 """Encodes the result of a job, and tells whether a node would store it."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Any

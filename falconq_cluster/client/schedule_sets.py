@@ -4,8 +4,6 @@ A schedule belongs to a set by a header of its message. The cluster needs to kno
 its set through backups and moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 

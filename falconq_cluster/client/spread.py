@@ -4,8 +4,6 @@ A key always goes to the same topic, so its messages keep their order. The hash 
 producers of the stream, in any language and of any release, must choose the same topic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

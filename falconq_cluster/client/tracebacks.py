@@ -5,8 +5,6 @@ the application's innermost one, the place of the error, the handler, and then t
 counted. The exception's own text is not repeated, because it is stored as the error.
 """
 
-from __future__ import annotations
-
 import linecache
 import os
 import sys

@@ -4,8 +4,6 @@ Rules:
 - Nothing is added if OpenTelemetry is not installed or there is no current span.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any

@@ -8,8 +8,6 @@ Rules:
   they have waited, so a quick job's result comes soon, and a slow job costs one lookup a second.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Parses names and network addresses. Every error quotes the refused value."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

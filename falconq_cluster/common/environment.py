@@ -1,7 +1,5 @@
 """The environment variables that name a cluster, for the command line and for `Client.from_env`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ There are three kinds of failure. A refusal is a value that the state machine re
 deadline is an error that says whether the outcome is known. A bug stops the process with exit code 70.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 EXIT_BUG = 70

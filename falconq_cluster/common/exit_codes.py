@@ -1,7 +1,5 @@
 """The exit codes that the commands share with the supervisor of workers."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 
 FAILED = 1

@@ -4,8 +4,6 @@ Both have the same files, and neither can depend on the other by name, because t
 So an application's environment has one of them. A node for its tests comes from a separate installation.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

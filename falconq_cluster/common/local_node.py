@@ -5,8 +5,6 @@ Its data stays when it stops. A node counts as ready only after its own log says
 cluster might respond on the same port.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -7,8 +7,6 @@ the check needs no request of its own, and also holds behind a load balancer and
 `clients/typescript/src/errors.ts` has the same header and the same message.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

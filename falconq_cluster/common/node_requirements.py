@@ -1,7 +1,5 @@
 """What a node needs of its machine. The commands and the pytest plugin check this before they start one."""
 
-from __future__ import annotations
-
 import os
 from importlib.util import find_spec
 

@@ -4,8 +4,6 @@ That is the topic's only consumer. Among several it is the one named `default`, 
 If the topic has none yet, it is `default` too, so that workers that start together create the same one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from falconq_cluster.common.errors import FalconQError, bad_field

@@ -4,8 +4,6 @@ Every scalar arrives as the text that was typed, from an argument or from a YAML
 the text means, so a level named `010` or `on` stays a name, while `30s` becomes milliseconds.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Withdraws the request of a connection whose sender has given up."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

@@ -4,8 +4,6 @@ All text input is UTF-8. Excel and Notepad start a file with a byte order mark, 
 becomes part of a message, a token or a name. Line endings are left as they are.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

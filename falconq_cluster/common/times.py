@@ -1,7 +1,5 @@
 """Formats times for responses and message headers."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from functools import lru_cache
 

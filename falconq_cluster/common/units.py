@@ -1,7 +1,5 @@
 """Reads numbers, durations, sizes and rates as people write them (`1h30m`, `64MiB`, `5/s`), and formats durations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from decimal import Decimal

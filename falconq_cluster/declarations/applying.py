@@ -1,7 +1,5 @@
 """The steps of applying a declaration. All its changes are rehearsed and authorised before the first is made."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

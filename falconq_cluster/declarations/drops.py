@@ -5,8 +5,6 @@ again. A change counts if it tightens a limit that drops, and the topic exceeds 
 where in a topic the unfinished messages lie, so any of them is then taken to be at risk.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import replace

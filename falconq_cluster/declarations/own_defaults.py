@@ -1,7 +1,5 @@
 """Creates topics with other defaults than those of the running nodes, as during a rollout of new ones."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tomllib

@@ -4,8 +4,6 @@ Only a node knows the token's roles and its own limit for a schedule's size. It 
 so each change is sent with one detail that no topic can ever meet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

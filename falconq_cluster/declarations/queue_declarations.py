@@ -4,8 +4,6 @@ Attributes have Amazon's names. Durations and sizes may have units, policies may
 and a queue's name may stand for its ARN.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping

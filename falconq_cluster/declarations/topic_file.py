@@ -4,8 +4,6 @@ Several files, or documents of one file, are each validated and then merged. Set
 node uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta

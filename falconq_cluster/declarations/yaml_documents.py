@@ -5,8 +5,6 @@ True, read `5:00` as 300, and keep only the last of two equal keys. A setting st
 it means. A schedule's message has no such names, so its values get the types of YAML 1.2's core schema.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ The application inserts a row, and `falconq outbox` publishes and deletes it aft
 application's side. It opens no connection, and so needs no driver.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.client.outbox_rows import SCHEMA, TABLE, insert, row
 
 __all__ = ("CREATE_SCHEMA", "CREATE_TABLE", "INSERT", "insert", "row")

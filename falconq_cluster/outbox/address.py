@@ -1,7 +1,5 @@
 """Reads `DATABASE_URL`. No error quotes a password, or anything that may be a part of one."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rows of a topic that share a key form a *chain*, and are published in the order of their ids."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from typing import Any

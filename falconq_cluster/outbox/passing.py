@@ -5,8 +5,6 @@ the topic's rows anew, because a row with a low id may commit late, and another 
 a row's body says is remembered, so that each body is read once.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

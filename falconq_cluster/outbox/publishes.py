@@ -1,7 +1,5 @@
 """A row's publish or cancellation, and what its errors mean for the row, for its topic and for the relay."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import datetime
 from http import HTTPStatus

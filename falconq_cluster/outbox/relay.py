@@ -15,8 +15,6 @@ Rules:
 - While a topic is paused for `delayed_full`, rows without a delay go on, unless their chain waits (passing.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -7,8 +7,6 @@ Rules:
 - A statement is judged by its effect, because row-level security and triggers skip rows without an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 If a setting needs something that this machine lacks, the ConfigurationError names both.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

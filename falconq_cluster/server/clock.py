@@ -5,8 +5,6 @@ Rules:
 - Every decision of a node that depends on time asks this clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ divergence and 74 for a disk failure. A start that can't work ends with 78 and a
 finds its store damaged restarts itself in order to repair it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import faulthandler

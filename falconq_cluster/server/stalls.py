@@ -4,8 +4,6 @@ One timer serves the metrics, the gateway's guard and the node's verdicts. It ru
 up, but only a gap in which the process has hardly used the CPU is a *stall*. Otherwise the process was just busy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.clock import Clock, Periodic

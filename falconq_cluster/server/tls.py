@@ -5,8 +5,6 @@ Rules:
 - Files that are being replaced, or do not fit together, leave the old certificate in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl

@@ -1,7 +1,5 @@
 """Reads a node's setting `topic_defaults`, which has the same settings and spellings as `falconq topic set`."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

@@ -1,7 +1,5 @@
 """Finds the workers in an application's modules, sets up the log, and runs the workers in a child."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -4,8 +4,6 @@ A child that responds notices by itself that it is an orphan, and finishes its j
 nobody extends its leases any more, so its jobs would run beside their retries. Their leases are left to expire.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

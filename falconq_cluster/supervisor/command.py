@@ -3,8 +3,6 @@
 The whole `falconq` command reads these options with Typer. The client's distribution has no Typer, and uses `main`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

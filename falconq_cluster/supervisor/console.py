@@ -1,7 +1,5 @@
 """The log on the console, for an application that has given the root logger no handler, and for the supervisor."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

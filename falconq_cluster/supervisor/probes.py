@@ -1,7 +1,5 @@
 """Serves the health probes of `falconq worker` and `falconq outbox`, in threads of their own."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ started. On Linux that includes processes that have left its group, as `timeout`
 their parent as well are recognised by a mark in their environment.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

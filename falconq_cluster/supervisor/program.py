@@ -1,7 +1,5 @@
 """What a child runs, and what else it gets from its supervisor at its start."""
 
-from __future__ import annotations
-
 import signal
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Sends the requests for the leases of a child that is frozen or dead, with that child's addresses and token."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -4,8 +4,6 @@ The application's modules are imported before the client, asyncio and logging ar
 would under `python app.py`. A module may thus begin with gevent's `patch_all`.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import importlib
 import io

@@ -3,8 +3,6 @@
 It stops on a signal, or when a child ends for a reason that would also end its replacement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -10,8 +10,6 @@
 | is any other | is released. |
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Mapping, Sequence

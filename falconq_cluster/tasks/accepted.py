@@ -13,8 +13,6 @@ Rules:
 - Outside a task, a step runs once, with the client's own timeout and errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Declaring an actor sends no request, so a module of actors can be imported witho
 delayed messages, so there are no delay queues.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -5,8 +5,6 @@ those that the library will ask for next. The Python worker's `Ahead` decides ho
 `LeaseKeeper` holds them, and releases those that the library has not asked for in time, even while a task blocks it.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

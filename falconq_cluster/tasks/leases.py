@@ -5,8 +5,6 @@ under gevent and eventlet, so a task that blocks keeps its lease. It therefore s
 libraries replace.
 """
 
-from __future__ import annotations
-
 import _thread
 import logging
 import math

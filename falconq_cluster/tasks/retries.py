@@ -8,8 +8,6 @@ The original lacks the new counter. This process remembers the retry, and runs i
 process would run the original, so a task may be tried more often than its library allows.
 """
 
-from __future__ import annotations
-
 import threading
 
 from falconq_cluster.client import Message, Postpone, ProblemError

@@ -4,8 +4,6 @@ Tasks are pulled only when the worker requests the next one. Transient errors ar
 ends the worker. Taskiq has no nack, so the broker watches the asyncio task that processes each delivery.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -3,8 +3,6 @@
 The version bounds of a package extra apply only if it is installed, so each adapter checks its library on import.
 """
 
-from __future__ import annotations
-
 import re
 from importlib import metadata
 

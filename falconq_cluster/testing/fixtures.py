@@ -1,7 +1,5 @@
 """The pytest fixtures. All are plain functions, so they work with any plugin for asynchronous tests."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Runs the workers of a flow within a test."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator, Mapping, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Jobs for tests that call a handler directly."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ The system chooses its ports, so that sessions and xdist workers never collide. 
 its data when the session ends. It waits for the end of a pipe, so it also does that after pytest was killed.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs the outbox's relay within a test."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

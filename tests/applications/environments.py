@@ -1,7 +1,5 @@
 """A virtual environment with the client and an application, and the processes that run in it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

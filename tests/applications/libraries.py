@@ -1,7 +1,5 @@
 """The oldest supported versions of the task libraries, and the applications that pin them."""
 
-from __future__ import annotations
-
 import re
 import sys
 

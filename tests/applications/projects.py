@@ -1,7 +1,5 @@
 """Whole applications, with the settings that docs/clients/applications.md gives them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

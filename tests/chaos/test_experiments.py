@@ -1,7 +1,5 @@
 """Runs each experiment of `make chaos` briefly on a real cluster, which needs root. A void run fails too."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

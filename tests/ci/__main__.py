@@ -3,8 +3,6 @@
 Without arguments it runs a fixed set, which takes about 25 minutes on two cores. A release needs --all.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import signal

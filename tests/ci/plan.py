@@ -1,7 +1,5 @@
 """Adds to the chosen stages the steps that install what they need."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

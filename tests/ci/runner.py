@@ -1,7 +1,5 @@
 """Runs steps side by side as far as the slots allow, shows their output one after the other, and times them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ A plain run has the stages of `FIXED_SET`, whatever has changed. All others run 
 No stage fails because the machine is slow, so limits on wall time belong to the benchmarks.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

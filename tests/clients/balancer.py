@@ -1,7 +1,5 @@
 """A TCP load balancer on loopback, which treats connections as a Kubernetes Service does."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import socketserver

@@ -3,8 +3,6 @@
 Unlike `make test-all`, it needs Maven Central, from which it fetches OpenAPI Generator once.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """With a client by openapi-python-client: publish, receive, acknowledge, and meet two errors by their codes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

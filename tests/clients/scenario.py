@@ -4,8 +4,6 @@ Rules: each job is published with a key, half of them again during the trouble; 
 What became of them is asked of the cluster, not of the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager

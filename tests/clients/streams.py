@@ -3,8 +3,6 @@
 Rules: a message has a name of its own, so that a lost one and one that was stored twice are both seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

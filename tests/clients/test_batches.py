@@ -1,7 +1,5 @@
 """Workers in both languages keep an API's limits with full batches, and TypeScript's batches behave as Python's do."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

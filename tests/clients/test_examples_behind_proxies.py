@@ -1,7 +1,5 @@
 """The example programs in Go and plain Python follow the retry rules of docs/clients/languages.md."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Rules: generators and linters run with their defaults; each program publishes, r
 and a 429 whose codes are typed.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 Rules: a trouble begins while every client publishes and works, and ends when all of them are through.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 (the imported names are fixtures)
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The seven seconds after which any request gives up are made endless here. So a c
 request, and no test needs to measure a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Type checkers follow a queue's types without a plugin, and TypeScript's queues behave as Python's do."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

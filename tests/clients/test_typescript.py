@@ -1,7 +1,5 @@
 """The TypeScript client, installed from its package, against real nodes and the proxy faults of the Python client."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import itertools

@@ -4,8 +4,6 @@ It needs `tofu` on the path. The argument is a folder that has the AWS provider;
 conda-forge has both: `micromamba create -p DIR -c conda-forge opentofu terraform-provider-aws`, then DIR/plugins.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

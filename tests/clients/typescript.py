@@ -1,7 +1,5 @@
 """The TypeScript client as its users get it: packed by npm, and installed in a project outside the checkout."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

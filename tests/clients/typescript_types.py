@@ -1,7 +1,5 @@
 """`make typescript-types`: generates the TypeScript client's types from the schemas of the OpenAPI document."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

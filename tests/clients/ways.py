@@ -3,8 +3,6 @@
 Rules: each is given all nodes, the leader first, and repeats as its guide says; none knows of any trouble.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from asyncio.subprocess import PIPE, Process

@@ -3,8 +3,6 @@
 Rules: whatever a test started is ended when it ends, also when it fails; then the nodes' logs are shown and kept.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from pathlib import Path

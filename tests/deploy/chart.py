@@ -1,7 +1,5 @@
 """Renders the Helm chart, either offline or against a stand-in for the API server that holds given objects."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Fixtures: pods from what is rendered."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path

@@ -6,8 +6,6 @@ was killed is removed by the next one. The Dockerfile is built as it stands; onl
 the packages of Debian and conda-forge.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

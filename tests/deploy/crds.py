@@ -3,8 +3,6 @@
 Rules: a field that the definition does not name is a mistake; a kind without a definition here is one too.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The metrics that nodes export, for tests of what refers to them."""
 
-from __future__ import annotations
-
 import re
 
 from prometheus_client import CollectorRegistry

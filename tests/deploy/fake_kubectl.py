@@ -3,8 +3,6 @@
 Rules: what kubectl can do without a cluster is done by the real one. A command that is not known fails the script.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import shutil

@@ -4,8 +4,6 @@ Rules: everything is named after this test run and removed by `close`, or by the
 pod's address may change while it is stopped, and its name then leads to the new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

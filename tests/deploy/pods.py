@@ -4,8 +4,6 @@ Rules: command, environment, ports and probes are the rendered ones, nothing is 
 volume of its own. `close` ends every process by its pid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -3,8 +3,6 @@
 Rules: references are resolved as Kubernetes does it; one that leads nowhere raises what the pod's events would say.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks a topic's messages on every pod after a rolling update."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.cluster.support.clients import Http

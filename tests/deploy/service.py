@@ -5,8 +5,6 @@ learnt late. A client that retries sends the same key again until its time is ov
 was told the first time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """What a chaos run on Kubernetes decides without a controller. tests/kube has the runs themselves."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

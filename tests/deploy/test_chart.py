@@ -1,7 +1,5 @@
 """The Helm chart renders valid objects, keeps its secrets, and refuses changes that would harm a cluster."""
 
-from __future__ import annotations
-
 import ast
 import base64
 import copy

@@ -1,7 +1,5 @@
 """The production files for Kubernetes fit each other, and say the same as those for systemd."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

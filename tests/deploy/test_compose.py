@@ -1,7 +1,5 @@
 """The compose file is one that docker-compose takes, and its three nodes are a cluster."""
 
-from __future__ import annotations
-
 import subprocess
 from asyncio import to_thread
 from collections.abc import Iterator

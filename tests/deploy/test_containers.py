@@ -1,7 +1,5 @@
 """Containers of the image are a cluster, whatever is done to one of them."""
 
-from __future__ import annotations
-
 import time
 from asyncio import to_thread
 from collections.abc import AsyncIterator, Iterator

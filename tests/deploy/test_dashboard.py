@@ -1,7 +1,5 @@
 """Prometheus, set up as for compose, scrapes a loaded cluster, and every expression of Grafana's boards has data."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

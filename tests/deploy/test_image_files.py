@@ -1,7 +1,5 @@
 """The image is made of the versions that the tests use, and of nothing unchecked."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

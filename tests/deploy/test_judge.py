@@ -1,7 +1,5 @@
 """Load and judge run as the rendered Job over pods as they are rendered, in containers, while the leader is killed."""
 
-from __future__ import annotations
-
 import json
 from asyncio import to_thread
 from collections.abc import Iterator

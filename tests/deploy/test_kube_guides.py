@@ -1,7 +1,5 @@
 """The guides have the commands that tests/kube takes from them. Most of those tests don't run in CI."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

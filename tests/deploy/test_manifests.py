@@ -1,7 +1,5 @@
 """The generated file equals the chart, Kubernetes would take both, and they do what the guide says."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Every rule is tested, and made of metrics that a node has; every alert is documented; the operator takes them all."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

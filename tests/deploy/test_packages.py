@@ -1,7 +1,5 @@
 """The packages that an index would offer."""
 
-from __future__ import annotations
-
 import tarfile
 import tomllib
 import zipfile

@@ -4,8 +4,6 @@ The rendered StatefulSet runs with processes in place of containers, and network
 Rules: nothing is set that was not rendered; a probe's times are the rendered ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -3,8 +3,6 @@
 Rules: order, waits and budget are the rendered ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

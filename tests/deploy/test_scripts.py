@@ -1,7 +1,5 @@
 """The scripts of the guide, on pods with volumes: scaling, certificates, and the restore of a backup."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """With three shards and all features, every selector finds the pods of its own shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The systemd units are well formed, and forbid nothing that a node or a backup needs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -3,8 +3,6 @@
 What KEDA asks of a node is tried on one (tests/cluster/walk).
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

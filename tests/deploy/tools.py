@@ -3,8 +3,6 @@
 Rules: what is not installed skips the test, which the summary lists; with FALCONQ_REQUIRE_ALL it fails it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Each has only the client and what the guide names, from the package index. It th
 scenarios.py with the same worker. Further projects have an outbox in PostgreSQL, and run with_outbox.py.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 Without Chromium a test is skipped, or fails if FALCONQ_REQUIRE_ALL is set.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

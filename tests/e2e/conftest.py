@@ -1,7 +1,5 @@
 """All tests in this folder share one browser, and therefore one event loop."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Generator
 
 import pytest

@@ -5,8 +5,6 @@ containers and pods add and remove interfaces on other workers. Those tests need
 does, so without it they are skipped, and the browser stays on the machine's network.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

@@ -1,7 +1,5 @@
 """Takes the dashboard's pictures in docs/img, of a small shop on a local cluster: `python -m tests.e2e.screenshots`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

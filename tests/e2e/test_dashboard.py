@@ -1,7 +1,5 @@
 """The dashboard in a real browser, on one node with 500 topics, ten priorities, very long names and access control."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """/v1/docs in a real browser: all of the contract is there, readable, and nothing comes from elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 

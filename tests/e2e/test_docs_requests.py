@@ -1,7 +1,5 @@
 """/v1/docs sends requests to its node, and its examples run in each language."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The dashboard shows a consumer that nacks everything and an SQS queue's dead letters, also with tokens and shards."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

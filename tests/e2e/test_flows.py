@@ -1,7 +1,5 @@
 """The dashboard lists flows with their own status, retries their dead steps, and answers their questions."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

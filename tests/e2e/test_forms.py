@@ -1,7 +1,5 @@
 """The dashboard's forms store what they show, and its actions ask before they remove jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tomllib

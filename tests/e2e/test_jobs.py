@@ -1,7 +1,5 @@
 """With only the dashboard, a stranger finds why one customer's jobs fail among 100,000 others, and retries those."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

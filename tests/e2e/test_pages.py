@@ -1,7 +1,5 @@
 """What pages of other sites can do to a node, tried with a real browser: nothing; those that are let in: everything."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The dashboard shows a queue as one thing: one row, one page and one list of dead jobs, without a consumer's name."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The dashboard shows work queues, full topics, waits for room and losses, on a real node."""
 
-from __future__ import annotations
-
 import re
 
 import pytest_asyncio

@@ -1,7 +1,5 @@
 """The dashboard of a cluster with several shards."""
 
-from __future__ import annotations
-
 import re
 
 from playwright.async_api import expect

@@ -1,7 +1,5 @@
 """Signing in as in production, and what a token with few roles is shown."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """The site of docs/, as `make site` builds it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A visit of the dashboard on one open node, or with a token on two shards."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 Rules: ends with 1 when something is wrong. The text is of one run and says what was run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -1,7 +1,5 @@
 """The example request of each operation of the OpenAPI document, as a starting point for variations."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from urllib.parse import quote, urlencode

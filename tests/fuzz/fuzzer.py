@@ -7,8 +7,6 @@ same seed makes the same requests as long as the answers are the same. Values co
 that requests meet what others made.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

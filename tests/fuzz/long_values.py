@@ -4,8 +4,6 @@ A node parses requests on its event loop, so one that costs much CPU time stops 
 node's own CPU time for a valid batch of the same size. Other load on the machine changes both costs alike.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace

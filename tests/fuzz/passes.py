@@ -3,8 +3,6 @@
 Rules: a leader gets kill -9 while requests go on. In the end all stores are equal byte for byte.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import tempfile

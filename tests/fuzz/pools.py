@@ -3,8 +3,6 @@
 Rules: a pool stands beside the schema, not in its place. What answers named (ids, versions) is asked for again.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The reports of long fuzzing runs, under build/."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 TARGET = Path(__file__).parents[2] / "build" / "fuzz"

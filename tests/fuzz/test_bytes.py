@@ -1,7 +1,5 @@
 """Every reader of bytes keeps its promise for some hundred damaged inputs; `.ci/run fuzz` has many more."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fuzz.bytes.doors import DOORS

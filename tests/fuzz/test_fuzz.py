@@ -1,7 +1,5 @@
 """Three nodes bear whatever the OpenAPI document allows and forbids, also while the leader dies."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 

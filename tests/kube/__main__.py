@@ -3,8 +3,6 @@
 Other arguments go to pytest, such as `-k shards`. A cluster that you started with `cluster/cluster.sh up` stays up.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

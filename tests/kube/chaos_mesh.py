@@ -6,8 +6,6 @@ a network fault, as on a kernel without netem. When its duration is over, such a
 recovered, as the controller does. It keeps its finalizer until the test releases it.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

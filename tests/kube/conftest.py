@@ -1,7 +1,5 @@
 """Namespaces for the tests. One that exists already is never used or deleted."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Kills and evicts pods and containers."""
 
-from __future__ import annotations
-
 import json
 
 from tests.kube.kubectl import kubectl, start_idle_pod

@@ -1,7 +1,5 @@
 """Finds the commands and the YAML of a guide, which are its indented blocks."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 

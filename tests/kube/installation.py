@@ -1,7 +1,5 @@
 """A reader's checkout and shell, and the cluster that the reader installs from it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

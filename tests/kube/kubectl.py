@@ -1,7 +1,5 @@
 """kubectl and waiting, for the tests' own steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Chaos runs on a Helm release, which has neither a judge nor a labeller. A run passes only if its faults happened."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

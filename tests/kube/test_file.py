@@ -1,7 +1,5 @@
 """The generated file, applied with kubectl alone."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

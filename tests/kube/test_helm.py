@@ -1,7 +1,5 @@
 """The Helm guide's commands: installing, scaling, several clusters in one namespace, and the subchart."""
 
-from __future__ import annotations
-
 import json
 import re
 

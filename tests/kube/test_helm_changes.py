@@ -1,7 +1,5 @@
 """Wrong changes of a Helm release harm at most one pod, and what its values declare is applied."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """`make deploy`: the way back from a wrong first install, and taking over an installation of the last release."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """The guides' procedures, one after the other: first on what `make deploy` installs, and then on three shards."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """A release of the last version moves to the production files, and the judge runs on the result."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

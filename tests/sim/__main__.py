@@ -4,8 +4,6 @@ A failing seed prints its transcript and the command that replays it. The exit c
 `--complete` is given and a kind or an operation never ran.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """Adds up what a set of runs did, and finds the kinds and operations that never ran."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import combinations
 from typing import get_args

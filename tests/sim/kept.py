@@ -5,8 +5,6 @@ the mix of faults, clients and speeds that led to the defect. `kept.json` holds 
 of kinds do not affect it. To keep a seed, add `dataclasses.asdict(draw_profile(seed))` there.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple

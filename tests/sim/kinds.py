@@ -9,8 +9,6 @@ predicts each result. If the seed has `shared_topics`, the feature is also used 
 features, through the real broker (clients/shared.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from random import Random

@@ -3,8 +3,6 @@
 `kinds.py` draws a profile from a seed. Stories and kept seeds name theirs.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -4,8 +4,6 @@ Nothing that an entry writes may depend on when a node last restarted. So this m
 nodes did after every entry. Workloads check their responses against the same replay.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack

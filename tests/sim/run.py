@@ -5,8 +5,6 @@ nodes must serve and agree within 30, and each node must accept a message. In th
 while limits are in force (room/workload.py).
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Callable, Sequence

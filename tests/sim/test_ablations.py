@@ -1,7 +1,5 @@
 """The simulation notices each disabled guard, in a seed or in a story."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that is cut off responds to every request within a second, whatever that waits for (P10)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

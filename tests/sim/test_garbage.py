@@ -5,8 +5,6 @@ outlasts a request is a leak. These tests send every kind of request, to its sha
 collector is off. They then look for unreachable objects, and for whatever else is still held for the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter

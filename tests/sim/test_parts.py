@@ -1,7 +1,5 @@
 """The simulated parts keep their own promises: time, disk, store, links."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

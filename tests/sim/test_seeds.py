@@ -3,8 +3,6 @@
 The stages `seeds`, `kept-seeds`, `fixed-seeds` and `prove` run whole seeds in bulk.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The invariants of shards hold in a simulation of several groups, and each fails without its guard."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Coroutine
 from random import Random

@@ -1,7 +1,5 @@
 """A sick member costs its clients a second, and a cluster that is slow everywhere only slows down (P7, P30)."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import partial
 from itertools import cycle

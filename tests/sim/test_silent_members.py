@@ -1,7 +1,5 @@
 """How long the relay stays with a silent member of another shard, and which silences it does not act on."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The followers replace a leader whose network is slow, and no other slow link causes an election (P7)."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """Each story of tests/sim/stories ends as it must."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.stories.player import StoryPlayer, stories

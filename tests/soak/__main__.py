@@ -1,7 +1,5 @@
 """Runs a mixed load on a sharded cluster whose nodes are killed again and again: `python -m tests.soak`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

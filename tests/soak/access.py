@@ -5,8 +5,6 @@ revoked. Its messages are entered in the topic's catalog, so an accepted one mus
 one must reach none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The list of all actors of the soak."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.soak.access import Tokens

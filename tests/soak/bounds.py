@@ -4,8 +4,6 @@ Each limit is derived from a setting, from a constant of LevelDB, or from the si
 retain. That size depends on how far the consumers are behind, so it is measured during the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

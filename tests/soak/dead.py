@@ -3,8 +3,6 @@
 A dead letter is identified by the id of its original message. One that is redriven before it is read is not checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

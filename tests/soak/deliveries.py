@@ -8,8 +8,6 @@ The checks rely only on what is certain from outside. For example, a message who
 settled for the order of its key, but only a confirmed ack forbids its redelivery.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

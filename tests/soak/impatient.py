@@ -7,8 +7,6 @@ Faults restart the nodes too often for a slow leak to show. So after the load, w
 node must stay level.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import resource

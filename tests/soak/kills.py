@@ -6,8 +6,6 @@ once, so that even a short run has them all. In the last third of the run, one m
 shows how much memory a long-lived process needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

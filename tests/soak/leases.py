@@ -4,8 +4,6 @@ A client knows only that a request took effect between its sending and its respo
 timing explains what was seen. The cluster's clock may run 5% fast, so only nine tenths of a lease are relied on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from tests.soak.world import Outcome, World

@@ -1,7 +1,5 @@
 """What operators do while the load runs: monitoring the cluster, and moving families to a new shard."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

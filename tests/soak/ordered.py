@@ -4,8 +4,6 @@ A lane is the unit of ordering: a key or a partition. A delivery must be either 
 last message of its lane for which an ack was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import abstractmethod

@@ -4,8 +4,6 @@ A publish with an idempotency key is retried until it succeeds, and sometimes on
 publish without a key is never retried. It must be stored once if it was acknowledged, and otherwise at most once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """A work queue whose workers acknowledge, nack, reject, extend and abandon their leases."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

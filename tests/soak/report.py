@@ -3,8 +3,6 @@
 Figures of the last third stand beside those of the first, because unbounded growth shows there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import zip_longest
 from pathlib import Path

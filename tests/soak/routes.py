@@ -4,8 +4,6 @@ A soak fails for a route that it never used, but it runs only before a release. 
 each route is named here, so that a new one gets its place in the soak at once. The easiest place is a script.
 """
 
-from __future__ import annotations
-
 from tests.cluster.support.clients import described
 
 SCRIPT_ROUTES = {

@@ -8,8 +8,6 @@ A run also fails if it never used a feature that an actor declares, or a route o
 listed in `UNUSED_ROUTES`. `make test` already fails for a route that routes.py does not name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

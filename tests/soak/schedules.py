@@ -1,7 +1,5 @@
 """A schedule that runs for the whole soak, a consumer with a rate, and schedules that come and go."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.cluster.support.timed_scenarios import most_within, ms_of

@@ -3,8 +3,6 @@
 botocore only signs the requests. An SDK would hide the retries whose outcomes the checks must know.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from dataclasses import replace

@@ -4,8 +4,6 @@ Some messages fail until they are dead-lettered. Move tasks bring them back, and
 Every message must be deleted in the end. In the FIFO queue, only a dead letter may be overtaken within its group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

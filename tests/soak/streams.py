@@ -4,8 +4,6 @@ The client resumes with the last event id that it saw, as `EventSource` does. On
 up to that id are acknowledged and must never be redelivered. Later ones may be.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

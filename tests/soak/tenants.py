@@ -8,8 +8,6 @@ The consumers are not created in the order of their names. A restarted node load
 depends on the order of creation makes the replicas differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 These clients also write most of the load's bytes, which tests that nodes reclaim disk space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

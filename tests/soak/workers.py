@@ -4,8 +4,6 @@ A worker acknowledges most messages. It fails the others, or abandons their leas
 consumer, it returns a key's later messages unprocessed after a failure. Once the load stops, nothing fails any more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -10,8 +10,6 @@ Each request goes to a random node of any shard, and has one of four outcomes:
 Every native response is also checked against the OpenAPI document. A failed check is recorded, and the run continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

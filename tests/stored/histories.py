@@ -6,8 +6,6 @@ The command wrote `histories-13.xz` once. It runs this file within that release'
 release's mixed model. Never record them again with later code.
 """
 
-from __future__ import annotations
-
 import lzma
 import subprocess
 import sys

@@ -5,8 +5,6 @@
 The command wrote `legacy.tar.gz` once. Tests with real nodes use the same requests against a running old build.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

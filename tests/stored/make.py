@@ -6,8 +6,6 @@ The command writes the file of the latest cluster version. Run it again whenever
 row, and to resolve a merge conflict in the file. The file of a released version is never written again.
 """
 
-from __future__ import annotations
-
 import random
 import tarfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The stored files of earlier releases, unpacked for a test."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Opens the stored data of earlier versions as a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

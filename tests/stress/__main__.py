@@ -1,7 +1,5 @@
 """`make stress`: publishes and handles 1.5 million messages a minute while leaders are killed."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import Annotated

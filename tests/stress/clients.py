@@ -4,8 +4,6 @@ Message `n` is due `n / rate` seconds after the start, however slow the cluster 
 it, which is later than that if the producer's memory is full or this process is busy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import string

@@ -1,7 +1,5 @@
 """Measures CPU time and sync time during a run. They tell a slow machine or disk from a slow product."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

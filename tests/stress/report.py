@@ -3,8 +3,6 @@
 Whatever could grow or slow down is compared between the first and the last third of the run.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import defaultdict

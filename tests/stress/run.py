@@ -3,8 +3,6 @@
 After the load, the worker takes what is left, the ledger is checked, and the stores are compared byte for byte.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

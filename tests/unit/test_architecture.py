@@ -1,7 +1,5 @@
 """The architecture holds: imports go down the layers, the machine is pure, and each library has its place."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess
@@ -104,7 +102,6 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
 }
 MACHINE_MAY_IMPORT = frozenset(
     [
-        "__future__",
         "base64",
         "bisect",
         "collections",

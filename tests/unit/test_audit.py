@@ -1,7 +1,5 @@
 """A strict audit fails for what was published, and when it could not look."""
 
-from __future__ import annotations
-
 import json
 import runpy
 

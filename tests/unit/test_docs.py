@@ -1,7 +1,5 @@
 """What can be set, counted, refused or asked is documented, and the documents name nothing else."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

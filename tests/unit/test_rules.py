@@ -1,7 +1,5 @@
 """Each numbered rule is explained in docs/internals/, and has tests."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -6,8 +6,6 @@ It fails if a test fails, or if fewer tests pass than expected, so that a suite 
 Other arguments go to pytest, and then any number may pass.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

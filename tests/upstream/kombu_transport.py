@@ -3,8 +3,6 @@
 It runs in kombu's source tree, and takes every class of `t/integration/common.py` unchanged.
 """
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 

@@ -4,8 +4,6 @@ The tests mostly wait, so shares of them run at the same time. Each share has it
 results. Only the tests that skip themselves with any other backend get a Redis.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A plugin for pytest: runs one share of a suite, and writes down how each of its tests ended."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

@@ -4,8 +4,6 @@ A page marks each such part with a comment that names it, and ends it with anoth
 hand. The Python reference is generated as a whole.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Rules: docs/README.md is the index, and its lists are the navigation. A link tha
 that file, so that the same links work on a code host and on the site.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The tables of the manual whose rows are declared in the source: settings, limits, errors, metrics and routes."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

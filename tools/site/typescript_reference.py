@@ -1,7 +1,5 @@
 """Writes docs/reference/typescript-client.md. Run it with `make typescript-types`, which installs the compiler."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

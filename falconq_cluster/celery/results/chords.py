@@ -25,8 +25,6 @@ While a chord is queued, its header is kept much longer, because it may wait beh
 wait lasts until earlier results expire, so an ordinary expiry would come too soon.
 """
 
-from __future__ import annotations
-
 import logging
 import operator
 import time

@@ -4,8 +4,6 @@ A task that the pool will finish keeps its lease. Any other is released, and mus
 library has a buffer which Celery does not clear, and it does not tell its requests when they start.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ Two pools have time limits. With gevent, a timer of our own replaces Celery's. W
 timers, so each child keeps its clock in a small file, and a timer that has fired reads that before it acts.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import math

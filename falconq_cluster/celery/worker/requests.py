@@ -1,7 +1,5 @@
 """The one mixin for Celery's requests, whose handlers run in the worker's main process."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The boot steps that adapt a worker."""
 
-from __future__ import annotations
-
 import logging
 from collections import ChainMap
 from collections.abc import Callable

@@ -5,8 +5,6 @@ Rules:
 - Only answers with a Content-Length are read, as nodes give them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ Rules:
 - What is done after the end of the measured time is not in the rate, but its latency counts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ Rules:
 - The load ends by itself, or when it is stopped; it leaves no connection open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -5,8 +5,6 @@ Rules:
 - It needs nothing from elsewhere.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from html import escape

@@ -5,8 +5,6 @@ Rules:
 - A message is made once: building it is not measured.
 """
 
-from __future__ import annotations
-
 import random
 import string
 from collections.abc import Awaitable, Callable

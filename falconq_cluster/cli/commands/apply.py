@@ -1,7 +1,5 @@
 """`falconq apply` makes topics, consumers, schedules and SQS queues match a file, and asks for confirmation."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ The download is verified while it is written, because a node that stops ends its
 file gets its name only when it is complete and on disk.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ It uses a topic of its own, and deletes it however the run ends. It asks for con
 is not on this machine. Progress goes to stderr, at most twice a second.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import secrets

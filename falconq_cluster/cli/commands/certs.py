@@ -1,7 +1,5 @@
 """`falconq certs` creates a private certificate authority, and certificates for nodes and clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime

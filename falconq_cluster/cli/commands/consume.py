@@ -3,8 +3,6 @@
 `consume` acknowledges the messages that it has printed, and releases the others.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -3,8 +3,6 @@
 A token is never printed. It is never taken from a flag either, because other users can read command lines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`falconq job answer` answers an open question of a flow."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

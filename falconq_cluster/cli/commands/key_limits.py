@@ -1,7 +1,5 @@
 """`falconq limit` manages the limits that single partition keys have of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """`falconq dev` runs a cluster on this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated

@@ -3,8 +3,6 @@
 A change to the cluster's members or identity must be confirmed by typing the node's name.
 """
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`falconq outbox` publishes the rows that applications have committed to an outbox in PostgreSQL."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

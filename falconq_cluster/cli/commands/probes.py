@@ -1,7 +1,5 @@
 """`falconq ready` and `falconq may-stop` check the node on this machine, for orchestrators and scripts."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -5,8 +5,6 @@ without duplicates. A pipe is published as it arrives. An entry with a refused v
 one that can't be read ends the command with the number published so far.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 import time

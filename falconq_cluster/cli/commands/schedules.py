@@ -1,7 +1,5 @@
 """`falconq schedule` manages schedules, which publish a message at recurring times."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import TYPE_CHECKING, Annotated
 

@@ -4,8 +4,6 @@ Every setting is a flag, generated from its declaration. Secrets are not, becaus
 failed start is reported as a log line, unless a person is watching.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

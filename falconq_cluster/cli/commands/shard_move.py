@@ -3,8 +3,6 @@
 The cluster carries the moves out. These commands only begin them and show their progress, so they can be interrupted.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

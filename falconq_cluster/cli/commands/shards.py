@@ -1,7 +1,5 @@
 """`falconq shard` shows and changes the shards of a cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

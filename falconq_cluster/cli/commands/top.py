@@ -3,8 +3,6 @@
 It keeps running while nodes fail: the error appears above the last sample. `--once` prints a single frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

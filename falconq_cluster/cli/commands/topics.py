@@ -1,7 +1,5 @@
 """`falconq topic` manages topics and their settings."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any

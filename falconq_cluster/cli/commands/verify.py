@@ -1,7 +1,5 @@
 """`falconq node verify` reads the data of a stopped node, and lists what is wrong with it."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

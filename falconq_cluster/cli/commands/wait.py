@@ -1,7 +1,5 @@
 """`falconq wait` waits for a job's end, and prints its result."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`falconq worker` runs an application's workers, with logging, signals and health probes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

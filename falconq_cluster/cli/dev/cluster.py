@@ -1,7 +1,5 @@
 """Runs the nodes of a local cluster as child processes."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

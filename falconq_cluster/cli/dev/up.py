@@ -4,8 +4,6 @@ The nodes that it has started are always stopped before it returns. If a port is
 never publishes to somebody else's cluster.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Calls about consumers. Their settings have the same names as in the HTTP API."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls about the limits that single partition keys have of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

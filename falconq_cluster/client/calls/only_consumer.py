@@ -3,8 +3,6 @@
 A node can choose it too, but a worker needs the name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any

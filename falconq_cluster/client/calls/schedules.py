@@ -1,7 +1,5 @@
 """Calls about schedules, which publish a message to their topic at recurring times."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from falconq_cluster.client.answers import Answer, Schedule

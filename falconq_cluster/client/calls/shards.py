@@ -1,7 +1,5 @@
 """Calls that show and change the shards of a cluster, and their results. Every change can be retried safely."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

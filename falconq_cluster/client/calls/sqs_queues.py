@@ -1,7 +1,5 @@
 """Calls about the SQS queues of topics, for the command line. Programs use an AWS SDK instead."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

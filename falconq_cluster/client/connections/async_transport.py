@@ -9,8 +9,6 @@ Rules:
 - The probes of `silence.py` run in a task of their own, which ends with the pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

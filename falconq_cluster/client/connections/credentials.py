@@ -1,7 +1,5 @@
 """The client's access token, and the certificates that it trusts."""
 
-from __future__ import annotations
-
 import contextvars
 import inspect
 import ssl

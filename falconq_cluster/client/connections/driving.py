@@ -4,8 +4,6 @@ Such a generator does no I/O. It yields a `Pause`, or an action that the client 
 the action's result, or raises its `ProblemError`. Any other exception, such as a cancellation, closes the generator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

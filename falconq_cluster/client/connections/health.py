@@ -4,8 +4,6 @@ An address may be a load balancer, so the nodes that respond there are told apar
 All times are monotonic seconds. Threads share this state without a lock, because a lost update costs only a probe.
 """
 
-from __future__ import annotations
-
 import math
 
 PATIENCE_S = 0.5

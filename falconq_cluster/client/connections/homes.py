@@ -5,8 +5,6 @@ cluster, as a private address can. So an address is used only after a probe with
 cluster id. A stale entry does no harm, because every node relays.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

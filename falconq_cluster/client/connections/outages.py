@@ -8,8 +8,6 @@ The call still fails at once. But its error is retryable, so workers and task br
 `clients/typescript/src/errors.ts` has the same statuses.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from falconq_cluster.client.connections.nodes import Nodes

@@ -18,8 +18,6 @@ The calls of a batch began at about the same time, so the first one's deadline s
 of the next try, and the batch is withdrawn once no call waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

@@ -9,8 +9,6 @@ Rules:
 - Long polls, streams and probes need no slot. Neither do the requests of workers, which bound themselves.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections import Counter, OrderedDict

@@ -7,8 +7,6 @@ Rules:
 - The probes of `silence.py` run in a thread of their own, so that they delay no response.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

@@ -5,8 +5,6 @@ Rules:
 - Redirects are not followed, nothing is compressed, and `HTTPS_PROXY` is not read.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

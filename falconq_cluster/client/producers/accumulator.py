@@ -9,8 +9,6 @@ Rules:
   so that the retry of one message can't overwrite a later one.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 from asyncio import CancelledError

@@ -8,8 +8,6 @@ Rules:
 - What the program has not learned by its end is reported then (`exiting.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -10,8 +10,6 @@ Rules:
   each message, except inside their `with` block.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

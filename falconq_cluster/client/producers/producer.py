@@ -8,8 +8,6 @@ Rules:
 - Closing the client flushes the producer, and so does the end of the program (`exiting.py`).
 """
 
-from __future__ import annotations
-
 import contextvars
 import threading
 import time

@@ -5,8 +5,6 @@ those. Its validation reads other aliases, would silently use a default for a fi
 forbid the computed fields. So a worker renames the fields first. The values keep their JSON text.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping
 from contextlib import suppress

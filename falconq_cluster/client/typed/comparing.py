@@ -6,8 +6,6 @@ A value has no plainer form if Pydantic has validated it, or if its union allows
 Pydantic's private attributes are no part of a message.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Mapping

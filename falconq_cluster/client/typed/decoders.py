@@ -4,8 +4,6 @@ Pydantic validates its own types and msgspec everything else. Pydantic is import
 A type that would not be checked as its annotations say is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import lru_cache

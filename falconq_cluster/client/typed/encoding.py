@@ -5,8 +5,6 @@ Rules:
 - A `msgspec.Raw` is checked and then sent byte for byte, so its numbers keep their spelling.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Looks into records, which are Pydantic models, dataclasses, attrs classes and structs. It imports no Pydantic."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from types import UnionType

@@ -4,8 +4,6 @@ A value is encoded, decoded with the queue's type as its reader will do it, and 
 bytes that have passed are the ones that are sent.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Every other default is written, because a reader may have another one, or none.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from functools import lru_cache

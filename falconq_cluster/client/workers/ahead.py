@@ -5,8 +5,6 @@ which handlers have ended while the worker had work. The concurrency divided by 
 for CPU-bound handlers, which don't run in parallel.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

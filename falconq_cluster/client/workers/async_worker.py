@@ -1,7 +1,5 @@
 """The worker for asyncio. Its `async` handlers run in the caller's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Generator, Iterable, Sequence

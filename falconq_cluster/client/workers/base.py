@@ -1,7 +1,5 @@
 """What both kinds of worker share: their handlers, and the runs that are in progress."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Protocol, overload

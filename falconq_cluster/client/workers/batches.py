@@ -7,8 +7,6 @@ With the consumer's `batchSize`, each pull is the turn of one key. A short batch
 so the worker has caught up only when a key comes round again with no full batch in between.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A node sends this form as it has stored it, and it is half as long as JSON. The jobs equal those of a JSON response.
 """
 
-from __future__ import annotations
-
 import struct
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta

@@ -3,8 +3,6 @@
 A message that does not fit fails its try like any other error, because a newer worker may know its type.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, get_args, get_origin

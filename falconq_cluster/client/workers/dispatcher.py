@@ -5,8 +5,6 @@
 - It keeps a job whose forward finds its target full (`forwards.py`). A drain postpones it instead (`draining.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

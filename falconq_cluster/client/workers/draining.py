@@ -4,8 +4,6 @@ Such a job counts no failure, so it could return for ever. A drain therefore pos
 a pull is empty. It runs the job again only after another has succeeded, which may have freed room.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.client.values import DELAY_MS_MAX
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.outcomes import NO_ROOM_S, NoRoom, Postpone, refusal_for_room

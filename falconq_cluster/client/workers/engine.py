@@ -19,8 +19,6 @@ An event only says that something may have changed, so a waiter checks its own c
 | `Keeper.has_outcomes` | `Keeper` | A request with outcomes, progress or extensions is due. |
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import Future
 

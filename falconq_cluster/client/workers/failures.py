@@ -3,8 +3,6 @@
 An exception holds its frames, and they hold the handler's variables, such as a database session with its locks.
 """
 
-from __future__ import annotations
-
 import contextvars
 import gc
 import inspect

@@ -12,8 +12,6 @@ refusing it. Each one that gets through lets two more follow, so a line empties 
 still full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The message as a worker's handler gets it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future

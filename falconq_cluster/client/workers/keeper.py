@@ -1,7 +1,5 @@
 """The part of an engine that owns its leases: it sends their extensions and their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence

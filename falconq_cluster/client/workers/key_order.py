@@ -5,8 +5,6 @@ all are settled, and leaves it to this worker to handle them one after the other
 releases the rest. That counts as no failure, and the cluster delivers them again after the one that failed.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -9,8 +9,6 @@ A job's result is the outermost value other than None, so middleware need not pa
 exception that a layer returns counts as raised. Both rules apply to each item of the list that a batch handler returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

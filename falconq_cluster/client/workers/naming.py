@@ -6,8 +6,6 @@ topics, so a worker that has seen its topic appear also waits a moment for those
 without its topic, because its first pull creates that.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.client.calls.only_consumer import choose, consumer_names

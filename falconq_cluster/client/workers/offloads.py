@@ -5,8 +5,6 @@ Such work outlasts the wait for it, so the end of the handler is not the end of 
 that is not part of a job. AnyIO's threads bypass both, and are recognised by the context in which they run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import sys

@@ -1,7 +1,5 @@
 """The options of a worker, and their defaults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from types import UnionType
 from typing import Any

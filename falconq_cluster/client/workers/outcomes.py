@@ -4,8 +4,6 @@ A message is acknowledged when its handler returns. When the handler raises, the
 message is redelivered.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The inputs of an `Engine`, which is one run of a worker, and the state that all its parts share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

@@ -5,8 +5,6 @@ itself after a second signal, and when work that it has given up could keep the 
 every task, and Python for the threads of every pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

@@ -4,8 +4,6 @@ A lease begins when the node responds, but can be extended only when the whole r
 only as many bytes as the link has shown that it carries in a small part of the lease.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@
 - If there is no job at all, it visits the queues that the list lacks. That shows a wrong token or a missing topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

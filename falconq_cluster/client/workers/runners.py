@@ -13,8 +13,6 @@ values, and libraries keep objects there that only one thread may use, such as s
 reserve, since they are part of work that the cluster has accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

@@ -4,8 +4,6 @@ They give the duration of its leases, how many jobs it may lease ahead, and the 
 The worker sends the duration with each pull, because a response doesn't say how soon its leases must be extended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Signals that stop a worker. They bypass the event loop, so they also arrive while a handler blocks it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

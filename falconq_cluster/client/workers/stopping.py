@@ -1,7 +1,5 @@
 """The end of a worker's run: its handlers get time to finish, and every other lease is released."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

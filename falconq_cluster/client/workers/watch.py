@@ -5,8 +5,6 @@ call's work has ended, so that a job never runs beside its own retry. Without on
 delivery fails at its time limit, and the work is counted for as long as it goes on.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """The worker for programs without asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Callers: who sends a request, and what their token allows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.server.auth.roles import Role

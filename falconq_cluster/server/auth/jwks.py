@@ -7,8 +7,6 @@ Rules:
 - Only asymmetric keys are used, each for one algorithm.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

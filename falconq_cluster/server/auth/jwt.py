@@ -5,8 +5,6 @@ Rules:
 - A result is cached until the token expires, and for at most five minutes, so that a withdrawn key stops working.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from fnmatch import fnmatchcase

@@ -4,8 +4,6 @@ Signature Version 4 needs the secret itself, but the cluster stores only a token
 therefore an HMAC of that digest under a secret of the nodes. It is stored nowhere, and a backup does not reveal it.
 """
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64encode
 

@@ -1,7 +1,5 @@
 """Roles as people write them: `publish`, `consume:orders`, `manage:orders.*`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """The cluster's access tokens. They are replicated, so a change is known to each node once it has applied it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from falconq_cluster.server.broker.api.access import Token, TokenRequest

@@ -1,7 +1,5 @@
 """Makes the callbacks of `BrokerEngine` awaitable. Cancelling an `await` cancels the work that it began."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ Rules:
 - A request that does not fit its topic is refused before anything is proposed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ A time is resolved to offsets in this node's store before the operation is propo
 it applies the entry. Messages that are published later have higher offsets in any case.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ A dead-letter queue is an ordinary queue, so its topic may still store messages 
 that its consumer `sqs` has not settled are dead letters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import nsmallest
 

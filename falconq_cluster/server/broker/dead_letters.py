@@ -4,8 +4,6 @@ A message that was published to a dead-letter topic before release 0.9.0 is list
 queue, the list has the messages of its dead-letter topic first, and then those of its dead-letter queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ the sizes of record batches. They are upper bounds, because a counter can includ
 order, and a batch counts whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice

@@ -11,8 +11,6 @@ Rules:
 - A bug in a submitter's callback never raises into the Raft code that calls the engine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

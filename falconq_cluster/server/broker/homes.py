@@ -1,7 +1,5 @@
 """Asks the other shards about topics, and chooses a new topic's shard, before settings are proposed."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """Sets and reads the limits that single partition keys have of their own."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.async_engine import AsyncEngine
 from falconq_cluster.server.broker.delivery.results import known_topic
 from falconq_cluster.server.broker.engine import BrokerEngine

@@ -5,8 +5,6 @@ Rules:
 - Members may have different limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A reader can extend the list that it follows, as when it retries dead jobs that 
 the list's end, which is the first part of the highest id at that time, and messages with later ids are left out.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.engine import BrokerEngine
 
 

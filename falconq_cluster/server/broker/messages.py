@@ -3,8 +3,6 @@
 An operation names the position that this node's store shows. If the message has moved, the machine finds it by its id.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial

@@ -5,8 +5,6 @@ between the handler and its task. It counts the time of each piece, and holds th
 spent. So handlers need no code of their own for it, whatever they wait for. They only must keep each piece short.
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections.abc import Callable, Coroutine, Generator

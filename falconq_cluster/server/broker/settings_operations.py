@@ -4,8 +4,6 @@ During an upgrade, a request may give a setting of the next cluster version its 
 already behaves that way. Any other value of such a setting leads to an operation that the cluster refuses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import asdict

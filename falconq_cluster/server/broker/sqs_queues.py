@@ -1,7 +1,5 @@
 """Proposes the operations on SQS queues. Their messages are published and pulled like those of any topic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cached_property, partial
 

@@ -4,8 +4,6 @@ Users choose the names, and each name becomes a time series in Prometheus. So on
 separately. The rest are counted together, which keeps the sums right.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ the topic with all its settings, on the condition that the topic is still missin
 request that asks for a work queue.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Protocol
 

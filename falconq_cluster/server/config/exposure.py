@@ -1,7 +1,5 @@
 """Refuses to listen on a public address without TLS and authentication."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.addresses import Address
 
 

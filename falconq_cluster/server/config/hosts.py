@@ -3,8 +3,6 @@
 Entries are converted to lower case, as browsers send them. `*` matches everything, and `*.name` matches subdomains.
 """
 
-from __future__ import annotations
-
 import re
 
 HOST_PATTERN = re.compile(r"\*|(\*\.)?[a-z0-9_]([a-z0-9_.-]*[a-z0-9_])?", re.ASCII)

@@ -3,8 +3,6 @@
 Settings that would accept no token, or would fail only when the first token arrives, are refused at startup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parses the list of a cluster's members. Every error quotes the refused value."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.addresses import Address, check_name
 
 MEMBER_COUNT_MAX = 7

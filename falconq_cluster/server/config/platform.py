@@ -9,8 +9,6 @@ Rules:
   and still do that.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import select

@@ -1,7 +1,5 @@
 """Reads the settings of the local node, for commands that run beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Describes invalid settings: which one is wrong, where it was set, and what to write instead."""
 
-from __future__ import annotations
-
 import difflib
 import errno
 import re

@@ -4,8 +4,6 @@ The value is one secret, or two separated by white space. The node sends the fir
 rotate its secret one node at a time. A secret that is short enough to guess is refused. No error contains a secret.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from falconq_cluster.common.text import EncodingError, decode

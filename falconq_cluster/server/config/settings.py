@@ -4,8 +4,6 @@ Every setting has a default that is safe on a laptop. An invalid value is refuse
 the setting, the value and what to do. `make reference` writes each group to a table of docs/reference/configuration.md.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from functools import cached_property

@@ -4,8 +4,6 @@ All sources accept the same spellings: units for durations and sizes, `~` in pat
 around a value is ignored, such as the carriage return that a shell keeps from a file with Windows line endings.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tomllib

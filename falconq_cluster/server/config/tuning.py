@@ -4,8 +4,6 @@ A node accepts them like any other setting, but its help leaves them out. Add no
 constant beside the code that uses it.
 """
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from falconq_cluster.server.config.sources import FromAllSources

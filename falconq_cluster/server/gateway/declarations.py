@@ -6,8 +6,6 @@
 - A new route declares one `HttpOperation` per method beside its handler and passes it to `Route`; HEAD uses GET's.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Limits of a node's HTTP server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from falconq_cluster.server.machine.stored_settings import Quotas

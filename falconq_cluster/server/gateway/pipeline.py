@@ -10,8 +10,6 @@ through `serve`.
 An unexpected error is logged and reported as `internal`. Its details are never sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

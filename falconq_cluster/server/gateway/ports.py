@@ -5,8 +5,6 @@ Rules:
 - The methods of `NodeStatus` that only read return at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Protocol
 

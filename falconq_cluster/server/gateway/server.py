@@ -8,8 +8,6 @@ Rules:
 - Every response names the node, the leader and the log index that it reflects.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ Rules:
   `InFlightChanged` and `DelayedAdded`. Those only wake somebody, and nothing that is stored may depend on them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.machine.commands.base import Refused

@@ -11,8 +11,6 @@ To add a setting:
 3. Add it to the clients, the dashboard, tests/stored/make.py and the manual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Annotated, Any, NamedTuple, Self, get_type_hints

@@ -6,8 +6,6 @@ applied by today's machine, whose rules differ in details. The result may theref
 and `raft/snapshots/legacy.py` makes all members continue from one node's result.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Rules:
 - The manual shows the first line of the docstring of each limit that is no setting.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 

@@ -7,8 +7,6 @@ Rules:
 - Log time goes back only by a SetClockBack (P11).
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 import msgspec

@@ -7,8 +7,6 @@ has loaded a topic on which one is possible. The entry that raises the version t
 stored positions, which makes equal replicas agree and still exposes one whose topics or consumers differ.
 """
 
-from __future__ import annotations
-
 import struct
 from hashlib import blake2b
 from zlib import crc32

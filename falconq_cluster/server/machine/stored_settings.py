@@ -8,8 +8,6 @@ rolling upgrade.
 New settings go into `later_settings.py`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.machine.times import DurationMs

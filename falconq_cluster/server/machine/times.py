@@ -5,8 +5,6 @@ between the two shards. Log times are close to the wall clock in every shard, so
 durations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from operator import add

@@ -6,8 +6,6 @@ Rules:
   cluster version 9, changes keep the order in which they were made.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby

@@ -22,8 +22,6 @@ What only old versions or their data need has the version in its name. None of i
 - The modules named legacy.py convert data from before release 0.1.0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster import __version__

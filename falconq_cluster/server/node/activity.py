@@ -13,8 +13,6 @@ A sample is taken in short steps, each in its own loop iteration. The pause betw
 that a sample takes, which bounds the share of CPU time however many topics there are.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ Rules:
   wait for a compaction when the process ends.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -9,8 +9,6 @@ Rules:
   about the disk's health, so it neither counts as a repair nor has to wait after one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

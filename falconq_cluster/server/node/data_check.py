@@ -5,8 +5,6 @@ followed by a pause that limits the rate of reading. The time at which the last 
 restarts don't change when the next pass is due. An interrupted pass starts again from its beginning.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Callable, Iterator

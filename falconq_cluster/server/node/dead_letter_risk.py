@@ -3,8 +3,6 @@
 If it has consumers, a letter that all of them have settled is no longer needed. Otherwise every letter is.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from falconq_cluster.server.broker.room.fill import drops_for_size

@@ -11,8 +11,6 @@ Rules:
   would not fit below the mark.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -6,8 +6,6 @@ Rules:
   order and duplicates.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from hashlib import blake2b

@@ -8,8 +8,6 @@ A node should have no cycles that outlast an iteration of its loop. If a bug or 
 frees them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -8,8 +8,6 @@ Rules:
 - Fields are only added, with a default: members of other releases read them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -8,8 +8,6 @@ Leadership and connections are polled, so a connection that drops and returns be
 and quota refusals cause an event only when they begin.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Protocol, assert_never

@@ -1,7 +1,5 @@
 """Finds the largest topics while a sample reads one topic after the other."""
 
-from __future__ import annotations
-
 from heapq import heappush, heappushpop
 
 from falconq_cluster.server.broker.api.activity import TopicActivity

@@ -12,8 +12,6 @@ Rules:
   members grows alike, so without slots a majority would pause at once.
 """
 
-from __future__ import annotations
-
 import gc
 import mmap
 import sys

@@ -1,7 +1,5 @@
 """Converts data from before 0.1.0 at the first start, unless other members still run such a build."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

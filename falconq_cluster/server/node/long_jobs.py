@@ -5,8 +5,6 @@ whose jobs take an hour needs no attention once one of them has ended, while a j
 is usual. A job that waits for room is not slow, so only its time since the consumer's last wait counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 

@@ -5,8 +5,6 @@ without consumers. A loss is new if a total has grown between two readings. The 
 caught up, so the replay of a log shows none. A purge does not count as a loss here, because somebody has asked for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 

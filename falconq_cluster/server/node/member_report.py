@@ -4,8 +4,6 @@ Rules:
 - Averages come from the node's metrics, and cover the last second in which anything was measured.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from falconq_cluster.common.times import rfc3339

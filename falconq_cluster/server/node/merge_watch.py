@@ -4,8 +4,6 @@ Each round makes a hard link to every new table file, so that the file survives 
 then checks the files that have been merged, and removes their links (storage/held.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.clock import Clock

@@ -4,8 +4,6 @@ Rules:
 - Counters are read at each scrape, so counting costs one addition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from falconq_cluster.server.broker.broker import Broker

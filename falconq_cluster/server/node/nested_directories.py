@@ -4,8 +4,6 @@ A node that starts empty below the data that it was meant to use looks healthy, 
 already holds a node or a restored backup is never refused, so an installation that is nested on purpose keeps working.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -8,8 +8,6 @@ Rules:
 - A clean stop flushes the store.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Rules:
 - Nothing is read before the data directory is locked, so a running node is never disturbed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ Rules:
 - Clients never use up the files that Raft, the journal and the store need: without them the node would stop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import resource
 

@@ -6,8 +6,6 @@ Rules:
 - An unreachable node is a result, not an exception. Every wait has a limit.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

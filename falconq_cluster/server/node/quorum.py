@@ -5,8 +5,6 @@ recent report shows that it is ready and keeps up. In doubt it does not count: w
 The members that count must also reach each other: those that reach only this node can elect no leader without it.
 """
 
-from __future__ import annotations
-
 from itertools import combinations
 
 from falconq_cluster.server.node.gossip import REPORT_MS, Bulletins

@@ -4,8 +4,6 @@ Rules:
 - A line has all current reasons. A change that is undone between two checks is not logged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.clock import Clock, Periodic

@@ -1,7 +1,5 @@
 """Disconnects a process whose event loop will never run again."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

@@ -5,8 +5,6 @@ Rules:
 - A request to move leadership ends in a bounded time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 

@@ -11,8 +11,6 @@ A lease that expires or is released gives no run time, because it does not show 
 Neither does that of a worker which acknowledges its jobs before it runs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from math import exp

@@ -5,8 +5,6 @@ reports stored messages and lag, because other nodes would differ by the entries
 node reports waits for room and recent losses, so that a change of leader hides neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from heapq import nlargest
 from operator import add, attrgetter

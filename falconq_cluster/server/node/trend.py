@@ -8,8 +8,6 @@ if those take longer.
 - The *pace* is the rate of completions while the workers were at work. It starts anew when they return from an absence.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from falconq_cluster.server.broker.api.activity import RATE_WINDOW_MS

@@ -7,8 +7,6 @@ Rules:
   look like many mistakes.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ A pull that finds nothing never reaches the log, so only the node that received 
 announce the consumers of such pulls in their periodic reports to each other (bulletins), a bounded number at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from falconq_cluster.server.broker.jobs.workers import WorkerRegistry

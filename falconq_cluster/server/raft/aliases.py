@@ -1,7 +1,5 @@
 """Properties for the values that each step reads dozens of times."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Any
 

@@ -6,8 +6,6 @@ Rules:
 - Nothing is applied while a snapshot replaces the store, or while that is damaged (P27).
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from falconq_cluster.server.raft.core import Core

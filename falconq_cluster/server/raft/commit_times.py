@@ -1,7 +1,5 @@
 """When each commit index became known, which turns a lag in entries into a lag in time (P30)."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 
 MARKS_MAX = 256

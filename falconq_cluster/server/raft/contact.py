@@ -17,8 +17,6 @@ Rules:
 - The result does not affect consensus. It only ends the client requests that are waiting on this node.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.elections.timer import LATE_MS
 from falconq_cluster.server.raft.frames import AppendReply, KeepaliveReply, PreVote, PreVoteReply, Vote

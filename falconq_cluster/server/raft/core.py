@@ -5,8 +5,6 @@ Rules:
   after a sync of everything written before it. Others go to `network` and leave at once.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ Rules:
 - A node whose disk stalled does not campaign until a sync was fast again (P7).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

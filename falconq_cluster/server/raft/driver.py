@@ -8,8 +8,6 @@ Rules:
 - An unexpected exception in a step or callback stops the process before it can diverge (L12).
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Callable
 

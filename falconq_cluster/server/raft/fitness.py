@@ -4,8 +4,6 @@ The probe, the gateway, the broker's waits and the relay all read this verdict, 
 It is renewed after each step and at each heartbeat, and the broker hears of every change.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.contact import Contact
 from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.ports import Unfit

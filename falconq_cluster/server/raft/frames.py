@@ -8,8 +8,6 @@ Rules:
 - A frame that cannot be decoded raises `FrameError`, which closes the connection.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.config.shards import FIRST_SHARD

@@ -5,8 +5,6 @@ derived from the wall clock, and that grows faster than any log. The ids of ever
 counter, and can't have overtaken it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.machine.operations.ids import RAISED_INDEX_MAX

@@ -7,8 +7,6 @@ Rules:
 - A leader counts a reply only for its own term, member and reset (S11, S12, L1).
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -6,8 +6,6 @@ Rules:
 - Nothing is applied beyond the synced log (P2).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ Rules:
 - A reading of elapsed time belongs to the term of the leader that made it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.server.clock import Clock

@@ -5,8 +5,6 @@ Rules:
 - Bulletins may be lost: when the buffer is full, the oldest one is dropped.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

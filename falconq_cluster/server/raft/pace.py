@@ -14,8 +14,6 @@ A stall of the process proves nothing, because on a busy machine all members hav
 excuses the sync or the round trip that it may have prolonged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

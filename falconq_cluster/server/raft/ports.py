@@ -5,8 +5,6 @@ Rules:
 - `send` never blocks and never raises for a lost peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol

@@ -4,8 +4,6 @@ Rules:
 - All times are readings of `Clock.monotonic_ns`, and are used only for diagnostics.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ Rules:
 - A damaged store is not opened: a placeholder stands in for it until a snapshot replaces it (P27).
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Callable
 from typing import TYPE_CHECKING

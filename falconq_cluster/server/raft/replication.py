@@ -6,8 +6,6 @@ Rules:
 - A peer is hidden from the library while it needs a snapshot (L3) or its window is full (L13), and this node leads.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from falconq_cluster.common.errors import StopProcess

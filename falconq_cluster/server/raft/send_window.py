@@ -4,8 +4,6 @@ Rules:
 - A follower is sent more only while its window has room, so a backlog of any size takes bounded memory on both sides.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 

@@ -1,7 +1,5 @@
 """The timeouts and limits of consensus."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -6,8 +6,6 @@ Rules:
 - Nothing here changes state, except for a leadership transfer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.machine.room.rule import Depth

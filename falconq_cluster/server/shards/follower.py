@@ -1,7 +1,5 @@
 """Keeps a shard's copy of the directory current: each member polls shard 0, and the leader stores the changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """This node's shard, for asynchronous code: its state, its engine, and waiting for its copy of the directory."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator, Sequence

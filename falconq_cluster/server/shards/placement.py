@@ -5,8 +5,6 @@ made here. The machine still chooses a home itself if a request reaches it witho
 choice if several members place the same family.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

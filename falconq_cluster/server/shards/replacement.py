@@ -5,8 +5,6 @@ is cut off from it gets no copy. So the leaders of such shards ask other shards 
 that names a replacement goes into the group's own log, where it stops every member, and survives a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import islice

@@ -1,7 +1,5 @@
 """Serves the calls of other nodes (transport/calls.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Assembles the components that a node needs in a cluster with shards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The access tokens in a cluster that may have shards. Other shards get them with their copy of the directory."""
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.common.errors import FalconQError

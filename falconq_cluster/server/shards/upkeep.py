@@ -5,8 +5,6 @@ for a move or a shard half removed, the leader of shard 0 undoes that. If a rest
 also gives the family back to the shard that has kept a copy.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import structlog

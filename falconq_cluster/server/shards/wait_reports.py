@@ -5,8 +5,6 @@ why its consumer waits, to recognise a circle of topics that wait for each other
 paused further on. A worker repeats a refused publish, so a report that gets lost is followed by another.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

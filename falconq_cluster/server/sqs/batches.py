@@ -1,7 +1,5 @@
 """What the three batch actions share: the checks of a whole batch, and the form of their results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """What the handler of an action knows about its request, besides the parameters."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from multidict import MultiMapping

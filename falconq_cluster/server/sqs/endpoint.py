@@ -4,8 +4,6 @@ The gateway serves the connections and applies its limits, origin checks, quotas
 each action is a route named `sqs:<action>`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 This package uses Amazon's texts wherever they are published, because programs such as Terraform match them.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.machine.state.sqs_queues import queue_name
 from falconq_cluster.server.sqs.protocol.errors import AwsError, ErrorType, type_of_status

@@ -4,8 +4,6 @@ An attribute is a header of the same name, so native clients see it, and SQS cli
 second header holds its type unless that is `String`. A binary value is stored in base64.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The actions on move tasks, which empty a dead-letter queue."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from falconq_cluster.server.broker.sqs_queues import QueueService

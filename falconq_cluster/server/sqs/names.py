@@ -1,7 +1,5 @@
 """Queue names, ARNs, and the opaque texts that clients hand back: receipt handles, task handles and page tokens."""
 
-from __future__ import annotations
-
 import re
 import struct
 from base64 import b64decode, b64encode

@@ -3,8 +3,6 @@
 It follows the rules of the corresponding SQS actions, and works whether or not the node has an SQS port.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import islice

@@ -1,7 +1,5 @@
 """The actions that create, change, list and delete queues."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice, takewhile
 

@@ -1,7 +1,5 @@
 """Checks and stores the settings of queues, for the SQS port and the native one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from falconq_cluster.server.broker.sqs_queues import QueueService

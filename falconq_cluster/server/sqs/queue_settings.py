@@ -1,7 +1,5 @@
 """Validates and merges the attributes, tags and permissions of a queue. Nothing here reads or changes any state."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """ReceiveMessage, which is a pull of the queue's consumer, and the actions that take its receipt handles."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 Every member has a default, so that the handler can report a missing one with Amazon's error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from urllib.parse import unquote
 

@@ -1,7 +1,5 @@
 """SendMessage and SendMessageBatch. They validate messages and pass them to the broker's publish path."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Verifies LevelDB's checksums. It stores a CRC-32C masked, which means rotated and increased by a constant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import google_crc32c

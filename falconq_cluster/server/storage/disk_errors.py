@@ -6,8 +6,6 @@ Rules:
 - For a full disk the message names the directory.
 """
 
-from __future__ import annotations
-
 import errno
 
 from falconq_cluster.common.errors import (

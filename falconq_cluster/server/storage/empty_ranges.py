@@ -4,8 +4,6 @@ LevelDB steps over deleted keys up to the next live one, even far beyond the end
 of many small scans would step over the same deleted keys, until a compaction has removed them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from falconq_cluster.server.storage.store import Change

@@ -5,8 +5,6 @@ Rules:
 - `replace_file` is atomic, and durable when it returns.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import Protocol

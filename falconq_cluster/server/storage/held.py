@@ -9,8 +9,6 @@ Rules:
 - LevelDB checks an index when it opens a table. So a table that was just written or opened needs no link yet.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from contextlib import suppress

@@ -13,8 +13,6 @@ Rules:
 - LevelDB is closed only when no call into it runs and no iterator is open: it frees memory that they use.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ Rules:
 - The kernel releases the lock when the process ends for any reason, so a stale lock cannot exist.
 """
 
-from __future__ import annotations
-
 import fcntl
 import time
 from pathlib import Path

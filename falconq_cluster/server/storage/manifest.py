@@ -9,8 +9,6 @@ this record and the later ones name.
 LevelDB syncs each edit before it writes the next one, and uses a table only after that.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from pathlib import Path

@@ -6,8 +6,6 @@ Rules:
 - It removes links to tables that the store no longer names before it writes any, so no new table follows a link.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ Rules:
 - The reading and writing side calls `retire` before a close is requested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 

@@ -7,8 +7,6 @@
 A handle is an offset and a size. A block is parsed only after its checksum has matched.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ Rules:
 - The library writes the text, a bounded number of rows at a time.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from bisect import bisect_left
 from collections import defaultdict

@@ -4,8 +4,6 @@ A log event has a stable name in the past tense and named fields, and goes to st
 a key or a token.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any, TextIO

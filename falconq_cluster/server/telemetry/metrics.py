@@ -5,8 +5,6 @@ Rules:
   label `shard`. `make reference` writes the help texts to docs/reference/metrics.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client import (

@@ -1,7 +1,5 @@
 """Enqueues tasks and looks up their results. Defining a task sends no request, and needs no address."""
 
-from __future__ import annotations
-
 import hmac
 import math
 import time

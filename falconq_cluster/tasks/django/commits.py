@@ -1,7 +1,5 @@
 """Puts off a publish until the open transactions of this thread have been committed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Converts a Django task to a message, and a job to a `TaskResult`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import operator

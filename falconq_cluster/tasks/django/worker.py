@@ -1,7 +1,5 @@
 """Runs tasks in a child of `manage.py falconq_worker`, each in a thread, and sends Django's signals."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

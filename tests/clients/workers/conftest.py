@@ -1,7 +1,5 @@
 """Runs each scenario that takes a `stage` against each kind of worker, as a process beside one real node."""
 
-from __future__ import annotations
-
 import itertools
 import secrets
 import shutil

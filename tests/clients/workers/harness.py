@@ -61,8 +61,6 @@ A message is `{"name": …, "steps": [[step, argument], …]}`, and its handler 
 | `reject` | raises `RejectMessage` from a function named `origin`. |
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

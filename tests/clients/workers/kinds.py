@@ -1,7 +1,5 @@
 """The kinds of worker against which each scenario with a `stage` runs, and the marks that leave some out."""
 
-from __future__ import annotations
-
 SUPERVISED = ("supervised_threads", "supervised_asyncio")
 KINDS = ("threads", "asyncio", "typescript", *SUPERVISED)
 """Each has a fixture `NAME_program`, which returns a command and its working directory."""

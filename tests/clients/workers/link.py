@@ -1,7 +1,5 @@
 """A link between a worker and a node on loopback. It can be slow, refuse requests, and count them."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

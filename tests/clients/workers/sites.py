@@ -1,7 +1,5 @@
 """Runs `falconq worker` in a folder with application.py, and finds every process that it has started."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Which consumer a worker uses if it names none."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.clients.workers.harness import CONSUMER

@@ -1,7 +1,5 @@
 """What every worker promises. Each scenario runs against each kind of worker, as a process beside one real node."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """What every worker promises of flows."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.client import JobFailed

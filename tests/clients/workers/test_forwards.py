@@ -1,7 +1,5 @@
 """What every worker promises when a forward finds no room, or no cluster: the job waits, and its try never fails."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 

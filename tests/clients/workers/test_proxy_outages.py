@@ -1,7 +1,5 @@
 """Workers behind a proxy that responds by itself while no node is up, as Traefik does with 404."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.clients.workers.harness import with_own_node

@@ -1,7 +1,5 @@
 """The middleware of docs/clients/middleware.md, under `falconq worker`, with the real libraries and PostgreSQL."""
 
-from __future__ import annotations
-
 import decimal
 import json
 import threading

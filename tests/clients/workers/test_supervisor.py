@@ -1,7 +1,5 @@
 """What `falconq worker` promises beyond the contract: it ends the work of a job, whatever that does."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

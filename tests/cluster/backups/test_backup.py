@@ -1,7 +1,5 @@
 """A backup of a serving cluster is restored, and everything that it promises is there."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pty

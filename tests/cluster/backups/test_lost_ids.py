@@ -1,7 +1,5 @@
 """The id, lease or receipt of a job that a restore or a recovery has lost never names another job."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

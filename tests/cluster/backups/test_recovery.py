@@ -1,7 +1,5 @@
 """What the operator's guide does when a majority of disks is lost, and with a copy of one member's data."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The manual's way to get one topic back from a backup, followed word for word but for the temporary node's port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

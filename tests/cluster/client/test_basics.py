@@ -3,8 +3,6 @@
 The tests check each message's outcome by querying the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

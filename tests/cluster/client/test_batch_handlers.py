@@ -1,7 +1,5 @@
 """A queue's batch handler gets the jobs of one key, and gives each its own outcome. See also test_worker_batches.py."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -1,7 +1,5 @@
 """Bursts of calls on real nodes: with few files, through faults, and with a node that is too old to share requests."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Clients that keep running while an operator deletes, restores, restarts or replaces what they use."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing

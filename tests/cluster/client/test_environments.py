@@ -1,7 +1,5 @@
 """Both clients behind proxies, after forks, and with the values that Python programs pass to them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import itertools

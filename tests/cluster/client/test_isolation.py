@@ -1,7 +1,5 @@
 """A suspect is alone in its whole process, and is blamed only if it was."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A job keeps its own facts wherever its message is, with the default retention and on a work queue."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A job is followed from its publish to its result, with both clients and with the commands."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

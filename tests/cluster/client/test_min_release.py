@@ -1,7 +1,5 @@
 """A client needs nodes of its own release or a later one, except for what an operator does during an upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

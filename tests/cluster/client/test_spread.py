@@ -1,7 +1,5 @@
 """A stream that is spread over several topics keeps the order of each key, from the producer to the worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator

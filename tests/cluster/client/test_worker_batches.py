@@ -1,7 +1,5 @@
 """A batch handler gets lists of jobs, and a pull whose response is lost costs no lease time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

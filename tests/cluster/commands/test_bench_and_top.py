@@ -3,8 +3,6 @@
 Rules: figures are looked at for being there, not for their size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`falconq dev up`: it starts nothing on ports of others, and a killed node comes back."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The local cluster of `make run`, and how the Makefile finds a Python and creates its environment."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

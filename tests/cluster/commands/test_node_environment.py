@@ -1,7 +1,5 @@
 """Commands and successors that run in a node's own environment, as they do in its container."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

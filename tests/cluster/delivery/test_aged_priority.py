@@ -4,8 +4,6 @@ Rules: time is log time, which the answers tell: a message's `timestamp` is when
 length after the pull. So every pull is judged exactly, however slow the machine is.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Dead letters and consumers on real nodes, while their leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

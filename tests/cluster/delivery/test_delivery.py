@@ -3,8 +3,6 @@
 Rules: a message is delivered once to its consumer, a more urgent one first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Fair turns through a real node: the client, long polls, the command line and the task brokers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

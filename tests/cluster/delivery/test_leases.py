@@ -1,7 +1,5 @@
 """Leases and event streams on real nodes, while their leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

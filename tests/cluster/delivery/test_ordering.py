@@ -3,8 +3,6 @@
 Rules: when a message was handed out is read from the answers, by the cluster's clock, as in test_leases.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

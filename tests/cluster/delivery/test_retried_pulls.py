@@ -1,7 +1,5 @@
 """A retried pull finds its leases after a change of leader, however many other messages are leased."""
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.client import AsyncClient, NewMessage

@@ -1,7 +1,5 @@
 """Full disks on all members at once: new messages are refused, nobody ends, and room brings everything back."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """With default settings, nodes refuse what their disks can't hold, and workers can drain all that was accepted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

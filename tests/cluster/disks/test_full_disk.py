@@ -4,8 +4,6 @@ The store gets a real file system of a few megabytes, or a disk that reports err
 Rules: the journal has room all the while, so it is the store that meets the end of the disk.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Full disks are drained out of order, and a follower rejoins although a snapshot does not fit beside its store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

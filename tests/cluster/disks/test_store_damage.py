@@ -3,8 +3,6 @@
 Rules: only blocks that hold messages are damaged, and none that the node has read since its start.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -3,8 +3,6 @@
 Single bits are flipped in old messages that no client reads, so that no test depends on how soon the check comes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -4,8 +4,6 @@ The programs of docs/clients/python.md and the commands of docs/clients/cli.md r
 worker runs as a process of its own, and is stopped with a signal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

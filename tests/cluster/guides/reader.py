@@ -6,8 +6,6 @@
 - An example that runs a worker is stopped once it has printed its text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

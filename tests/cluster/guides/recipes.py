@@ -1,7 +1,5 @@
 """Each recipe of docs/guides/recipes.md does what it says on real nodes. Only waits, ports and paths are changed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The programs of docs/clients/tasks.md, with the workers of Dramatiq and Taskiq."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

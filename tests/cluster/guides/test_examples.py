@@ -1,7 +1,5 @@
 """The example programs in plain HTTP do what they say on real nodes, also while a leader dies."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 A reader keeps one `make run`, so a page must not depend on a topic being new if an earlier page has used its name.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The guides about jobs also work where every new topic has the `topic_defaults` of the production files."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

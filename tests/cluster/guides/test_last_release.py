@@ -3,8 +3,6 @@
 The last release brings its own test of its manual. It runs here in an export of that release, whose nodes are replaced.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Finding and helping jobs on real nodes. The requests are relayed to a shard with two members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

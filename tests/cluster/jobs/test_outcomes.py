@@ -1,7 +1,5 @@
 """On real processes, an id tells how its job has ended: after retention, elections, a move and a restore."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

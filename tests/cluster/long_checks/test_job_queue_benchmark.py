@@ -1,7 +1,5 @@
 """The benchmark of job queues can run each of its works with the Python client, and those of the task libraries."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from functools import partial

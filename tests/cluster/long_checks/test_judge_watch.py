@@ -1,7 +1,5 @@
 """`python -m chaos watch` judges real nodes, with shards, TLS and tokens, and can demand evidence of a fault."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The end of the soak tells a message that waits for its redelivery from one that never comes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Scripts of the soak hold when a request was applied and never answered."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from random import Random

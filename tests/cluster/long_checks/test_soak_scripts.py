@@ -1,7 +1,5 @@
 """The soak's scripts pass against a real node, and each of them fails when the node's responses are altered."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

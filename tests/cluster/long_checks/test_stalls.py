@@ -1,7 +1,5 @@
 """The benchmark of stalls calls every operation."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.stalls import calls, run

@@ -1,7 +1,5 @@
 """Publishers that retry with keys store each message once while leaders die."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

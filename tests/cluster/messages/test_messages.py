@@ -1,7 +1,5 @@
 """Changing and cancelling single messages on real nodes, while their leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Batches and delayed messages keep their promises while leaders die."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

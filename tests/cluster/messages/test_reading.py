@@ -1,7 +1,5 @@
 """Local, minimum-index and linearizable reads on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Retention on real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

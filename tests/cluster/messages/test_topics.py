@@ -1,7 +1,5 @@
 """Topics as resources on a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Every node tells the same story of the cluster, and shows all members and all leases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A real cluster of a build before 0.1.0 refuses a rolling upgrade, and has everything after a stop of all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.common.errors import EXIT_CONFIGURATION

@@ -1,7 +1,5 @@
 """A node may stop only if the others are connected to each other."""
 
-from __future__ import annotations
-
 from tests.cluster.support.waiting import until
 
 

@@ -1,7 +1,5 @@
 """A member is replaced while the cluster serves: real processes, the commands of the guide."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What the metrics say of consumers is what they were given."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Rules: a clean stop exits 0 and hands leadership over; nothing acknowledged is lost on the way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Real nodes work without what only Linux has."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The metrics show full topics, waits for room and losses, and a restart or a new leader invents no loss."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

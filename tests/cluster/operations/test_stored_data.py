@@ -1,7 +1,5 @@
 """The data directories and backups of every release open whole, on real nodes that the real release has written."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A message's trace, from its publish to its settlement, as a collector gets it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -3,8 +3,6 @@
 No request of that release's client fails, and no message is lost or stored twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A PostgreSQL for all tests of the outbox, and a database and relays for each."""
 
-from __future__ import annotations
-
 import uuid
 
 import psycopg

@@ -1,7 +1,5 @@
 """Adds and counts rows, and reads the messages that they have become."""
 
-from __future__ import annotations
-
 from falconq_cluster import outbox
 from tests.cluster.support.waiting import wait_for
 

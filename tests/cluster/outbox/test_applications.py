@@ -1,7 +1,5 @@
 """`outbox.insert` in SQLAlchemy's sessions, and `drain_outbox` in an application's tests."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import ForeignKey, NullPool, create_engine, event, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine

@@ -1,7 +1,5 @@
 """Rows that cancel a flow by its unique key."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import create_engine
 

@@ -1,7 +1,5 @@
 """A row's delay counts from when it was written, and rows that exceed the limit of delayed jobs hold up few others."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import psycopg

@@ -1,7 +1,5 @@
 """Eight writers feed two relays behind PgBouncer, while relays, writers and the leader are killed."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

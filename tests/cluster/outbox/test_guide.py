@@ -1,7 +1,5 @@
 """The examples of docs/guides/outbox.md run as they stand, also with a flow and the settings of production."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

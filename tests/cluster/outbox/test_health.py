@@ -1,7 +1,5 @@
 """A relay is not ready while policies or proxies keep it from its work, and neither of them costs a row."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import urlsplit
 

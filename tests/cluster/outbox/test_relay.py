@@ -1,7 +1,5 @@
 """What a relay does with bad rows, an unusable table, an absent cluster, and signals."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Real nodes whose wall clocks jump, and waits that outlast restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

@@ -4,8 +4,6 @@ These tests check P5 on real processes.
 Rules: the shim kills a node in place of its N-th durable step, for every N until forming needs no more steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import deque

@@ -3,8 +3,6 @@
 Rules: the copy listens elsewhere, as on a machine of its own.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 

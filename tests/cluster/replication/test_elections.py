@@ -4,8 +4,6 @@ These tests check P6 and P7 on real processes.
 Rules: what is prepared on a stopped node is what the node itself would have written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Rules: the counts are those of the promise; every round ends with the killed nodes back and in agreement.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Three nodes of which one is configured otherwise: each says why there is no cluster, and none floods its log."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

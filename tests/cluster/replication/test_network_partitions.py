@@ -3,8 +3,6 @@
 Rules: links heal before the check; what a client was told before is held against what is stored after.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Release 0.2.0 does not, so these tests also bring back a node that it has stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -3,8 +3,6 @@
 `make partitions` measures how long clients wait. These tests check what they are told.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

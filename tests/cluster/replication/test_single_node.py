@@ -3,8 +3,6 @@
 Rules: the count is that of the promise; the order of system calls is read from a trace of the real process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

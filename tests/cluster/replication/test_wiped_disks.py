@@ -4,8 +4,6 @@ A wiped node is a learner until both others confirm it (P4). These tests also re
 Rules: a wiped node brings nothing to a majority, neither votes nor acknowledgements.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

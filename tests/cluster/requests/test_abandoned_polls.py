@@ -1,7 +1,5 @@
 """A node's memory stays level while waves of workers abandon their long polls."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.support.impatient import connections, gauge, raw_request, reset

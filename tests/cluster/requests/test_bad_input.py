@@ -3,8 +3,6 @@
 Rules: the log's index is the same on every node before and after.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A node frees a leak of frozen cycles by itself, and its pause causes no election."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -3,8 +3,6 @@
 Rules: as many are accepted as the setting says, not one more or less, whichever nodes were asked and whoever leads.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

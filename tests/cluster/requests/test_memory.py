@@ -1,7 +1,5 @@
 """Whatever clients send or leave unread, the memory of a real node stays bounded, and it serves others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

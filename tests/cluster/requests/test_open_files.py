@@ -3,8 +3,6 @@
 Rules: what is acknowledged meanwhile is there afterwards; the journal and the store open files all the time.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ One script runs on each path, with a topic and a token of its own. Everything th
 is written into a transcript, and the transcripts must be equal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

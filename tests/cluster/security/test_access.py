@@ -1,7 +1,5 @@
 """Tokens and TLS on real nodes: what one node decides holds on all, over kills of the leader."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

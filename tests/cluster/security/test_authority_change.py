@@ -1,7 +1,5 @@
 """Running clients follow a change of their CA's file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

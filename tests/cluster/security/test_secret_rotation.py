@@ -4,8 +4,6 @@ The tests follow the three steps of docs/operate/cluster.md on real nodes, while
 Rules: every publish is acknowledged in the end and stored once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable

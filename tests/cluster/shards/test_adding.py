@@ -1,7 +1,5 @@
 """Added and restored shards, with real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.cluster.support.clients import Answer, Http

@@ -1,7 +1,5 @@
 """`falconq cluster backup --keep` counts whole sets, on a cluster of two shards."""
 
-from __future__ import annotations
-
 import json
 from itertools import count
 

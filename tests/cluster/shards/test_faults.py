@@ -4,8 +4,6 @@ Each family has its own clients and history, and its clients send to the nodes o
 repeats the faults for longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.client import AsyncClient

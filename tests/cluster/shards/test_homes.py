@@ -1,7 +1,5 @@
 """Any node serves any topic: the relay, lists, pulls, tokens and placement across three shards of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A client that disconnects from a relayed request affects neither other clients nor the node's own calls."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

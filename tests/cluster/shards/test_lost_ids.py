@@ -1,7 +1,5 @@
 """A family's new home issues no id that an earlier one has issued, however the family has come there."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.support.operated_shards import sharded

@@ -1,7 +1,5 @@
 """A move keeps all of a family's data, or reports why it is impossible. Backups and restores account for moves."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Families move between real shards, and their clients' ids, leases and streams stay valid."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import product

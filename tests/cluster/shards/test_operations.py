@@ -1,7 +1,5 @@
 """Commands, the Python client and the task brokers, on three real shards of one member each."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

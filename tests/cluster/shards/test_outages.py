@@ -1,7 +1,5 @@
 """While one shard is dead or hangs, the topics of the others work for every kind of client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import ExitStack

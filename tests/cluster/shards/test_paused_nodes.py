@@ -1,7 +1,5 @@
 """A node that wakes from a short pause carries out the writes of clients that have stayed, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

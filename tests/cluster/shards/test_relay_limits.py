@@ -1,7 +1,5 @@
 """A node's resources for relayed requests are bounded, and waiting requests leave capacity for the others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Restores of shards that go wrong, and the commands that recover from them, on real processes."""
 
-from __future__ import annotations
-
 import json
 
 from tests.cluster.support.operated_shards import sharded

@@ -1,7 +1,5 @@
 """Handlers that publish into a full topic of another shard, with real nodes and real workers."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

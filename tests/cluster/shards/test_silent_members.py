@@ -4,8 +4,6 @@ No timeout of the nodes ends within a test, so only the relay's own verdict can 
 tests/sim/test_silent_members.py checks how long that takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import contextmanager

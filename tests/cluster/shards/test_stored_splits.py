@@ -1,7 +1,5 @@
 """Splits that release 0.8.0 has begun or finished, in data directories and backups that this release opens."""
 
-from __future__ import annotations
-
 import aiohttp
 import pytest
 

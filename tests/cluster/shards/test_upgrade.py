@@ -1,7 +1,5 @@
 """Clusters from before cluster version 13 stop all their nodes for the upgrade, and then move families."""
 
-from __future__ import annotations
-
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.server.machine.format.keys import ARRIVAL
 from tests.cluster.support.clients import Http

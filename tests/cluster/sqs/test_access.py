@@ -1,7 +1,5 @@
 """The SQS endpoint with tokens and TLS: key pairs, roles, quotas and revocation."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess

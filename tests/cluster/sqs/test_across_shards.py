@@ -1,7 +1,5 @@
 """The SQS endpoint across three shards, with tokens, and with TLS between the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Unchanged SQS clients against one cluster of three nodes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A FIFO group keeps its order when its delayed messages are released late."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The SQS port of a node that starts, traces and drains."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.cluster.support.single import single_node

@@ -1,7 +1,5 @@
 """The SQS port behind a proxy, and with browsers and clients that differ from Amazon's SDKs."""
 
-from __future__ import annotations
-
 import json
 import re
 from http.client import HTTPConnection

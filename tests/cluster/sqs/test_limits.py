@@ -1,7 +1,5 @@
 """SQS workers that reach temporary limits, or whose node restarts."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The SQS actions on messages, in both protocols, on one node."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import md5, sha256
 from urllib.parse import urlencode

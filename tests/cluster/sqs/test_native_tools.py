@@ -1,7 +1,5 @@
 """SQS queues as the native API and the commands show them, with tokens, and relayed between two shards."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

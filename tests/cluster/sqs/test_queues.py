@@ -1,7 +1,5 @@
 """The SQS actions on queues, in both protocols, on one node."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

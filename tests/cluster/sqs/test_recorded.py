@@ -1,7 +1,5 @@
 """Edge cases in which the endpoint follows Amazon SQS's published responses, including texts that programs match."""
 
-from __future__ import annotations
-
 import json
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener

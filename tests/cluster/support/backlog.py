@@ -1,7 +1,5 @@
 """A cluster with default settings on small disks, and the publishers and workers that fill and drain it."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -3,8 +3,6 @@
 The check goes on when the process gets SIGUSR2.
 """
 
-from __future__ import annotations
-
 import runpy
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The program of docs/clients/celery.md, with more tasks, for the workers of test_celery.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

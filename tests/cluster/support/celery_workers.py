@@ -1,7 +1,5 @@
 """Real Celery workers with the tasks of celery_tasks.py."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -5,8 +5,6 @@ refused (certainly not applied, because it was never sent or the API says so), o
 the same payload, because a publish without a key could then be stored twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

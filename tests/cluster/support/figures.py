@@ -1,7 +1,5 @@
 """Shows the figures that a test has measured."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

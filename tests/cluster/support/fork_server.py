@@ -3,8 +3,6 @@
 A forked node is a direct child of the test process, so it is signalled and waited for like any other.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

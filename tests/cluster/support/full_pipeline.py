@@ -1,7 +1,5 @@
 """A pipeline whose second stage is full and has no workers, so that a forward of the first one waits for room."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

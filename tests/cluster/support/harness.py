@@ -4,8 +4,6 @@ Everything is on loopback and in one directory, and every wait has a deadline. `
 whatever happened before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -4,8 +4,6 @@ The first argument is a directory. If the file `STEP` exists in it, the first mo
 to `STEP.reached`, and waits until that is removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Clients that disconnect before their response arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

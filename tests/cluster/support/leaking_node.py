@@ -3,8 +3,6 @@
 The collection that frees them takes longer than an election timeout, as it would with a large state.
 """
 
-from __future__ import annotations
-
 import runpy
 import signal
 import sys

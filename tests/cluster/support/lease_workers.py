@@ -1,7 +1,5 @@
 """Workers that lease and settle messages on real nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any

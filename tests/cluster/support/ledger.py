@@ -4,8 +4,6 @@ Every acknowledged message must be stored once, at its offset and with its prior
 one with an unknown outcome is stored at most once. Nothing else is stored, and offsets have no gaps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import count

@@ -1,7 +1,5 @@
 """The expected output of the README's first run, and helpers for the tests that follow its steps."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

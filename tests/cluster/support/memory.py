@@ -1,7 +1,5 @@
 """Measures and limits the memory of a node, and provides clients that make it hold bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """A real nginx in front of nodes, on a free loopback port. It needs no privileges and writes only to its own folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

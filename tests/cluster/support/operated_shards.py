@@ -1,7 +1,5 @@
 """Real shards as an operator handles them, with the `falconq` command. The links between them can be cut."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

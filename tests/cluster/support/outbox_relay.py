@@ -1,7 +1,5 @@
 """`falconq outbox` as a child process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 They run verbatim, except for the ports of the nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -3,8 +3,6 @@
 The first argument is a folder. The node pauses only if a file there has the topic's name, and deletes that file.
 """
 
-from __future__ import annotations
-
 import runpy
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A PostgreSQL server and a PgBouncer of a test's or a benchmark's own, on loopback."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

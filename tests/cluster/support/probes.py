@@ -1,7 +1,5 @@
 """Asks the health probes of `falconq worker`."""
 
-from __future__ import annotations
-
 from http.client import HTTPConnection
 
 from tests.cluster.support.waiting import DEADLINE_SECONDS

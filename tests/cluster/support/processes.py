@@ -4,8 +4,6 @@ A process never outlives the tests: it gets SIGKILL when they die. Ports lie bel
 restarted node finds its ports free. Settings are passed as environment variables, and none is inherited.
 """
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import os

@@ -6,8 +6,6 @@ no byte from a sender to a receiver and closes nothing, as a network that drops 
 held arrives, as TCP would send it again. Nothing is ever lost inside a connection that stays open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

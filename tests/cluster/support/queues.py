@@ -1,7 +1,5 @@
 """One topic of a node, used with single HTTP requests. Unlike a client, it repeats nothing that is refused."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

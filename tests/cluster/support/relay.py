@@ -1,7 +1,5 @@
 """A small HTTP relay on loopback that alters requests and responses as proxies do."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import threading

@@ -1,7 +1,5 @@
 """Releases other than this one, which real nodes run with the dependencies of the tests."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Loads real shards with the clients of the chaos experiments, and judges their histories."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterator

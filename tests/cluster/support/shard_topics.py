@@ -1,7 +1,5 @@
 """Publishes to the topics of real shards, and reads what they have stored."""
 
-from __future__ import annotations
-
 from tests.cluster.support.clients import Answer
 from tests.cluster.support.shards import FIRST, Shards
 from tests.cluster.support.waiting import until

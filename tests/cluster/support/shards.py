@@ -1,7 +1,5 @@
 """Several shards of real processes. Each shard is a `Cluster` whose nodes have the settings of a shard."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator

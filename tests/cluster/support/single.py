@@ -1,7 +1,5 @@
 """One real node for all tests of a module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real node whose disk has as much free space as the test says."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

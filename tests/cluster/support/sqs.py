@@ -1,7 +1,5 @@
 """SQS clients for tests. Each has an explicit endpoint on loopback and dummy credentials."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

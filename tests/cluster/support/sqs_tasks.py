@@ -1,7 +1,5 @@
 """A Celery application with Celery's own SQS transport. Each task leaves a file with its result."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

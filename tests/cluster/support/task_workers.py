@@ -1,7 +1,5 @@
 """Runs real workers of Dramatiq and Taskiq, and waits for their results."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, contextmanager
 

@@ -1,7 +1,5 @@
 """Waits for conditions, with a deadline. A wait that fails says what it waited for."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

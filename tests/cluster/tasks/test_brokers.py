@@ -1,7 +1,5 @@
 """The three task brokers in this process, against a node that requires tokens: refusals, acks and their own APIs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

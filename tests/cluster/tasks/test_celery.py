@@ -3,8 +3,6 @@
 Messages go through Kombu alone, and the tests check their outcomes by querying the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

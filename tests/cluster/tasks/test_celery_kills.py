@@ -1,7 +1,5 @@
 """A chord of Celery tasks on three nodes, while leaders and a worker are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

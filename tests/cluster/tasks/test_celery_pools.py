@@ -1,7 +1,5 @@
 """Real Celery workers with each pool: blocking tasks, shutdowns and revocations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

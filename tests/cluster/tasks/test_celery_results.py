@@ -3,8 +3,6 @@
 Celery's own tests of states and workflows run in `make celery-suites`, and test_celery_kills.py has a large chord.
 """
 
-from __future__ import annotations
-
 import contextvars
 import multiprocessing
 import pickle

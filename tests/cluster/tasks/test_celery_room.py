@@ -1,7 +1,5 @@
 """Real Celery workers finish the tasks that they have accepted, whatever is full and whether or not the node is up."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

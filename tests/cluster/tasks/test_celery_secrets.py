@@ -1,7 +1,5 @@
 """No token leaves a Celery worker, however it was configured."""
 
-from __future__ import annotations
-
 import json
 import os
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The tasks that Celery, Dramatiq and Taskiq send on a task's behalf keep its key, in real workers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Dramatiq's and Taskiq's workers lease quick tasks ahead, where the Python worker would."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """Celery, Dramatiq and Taskiq applications behind nginx, while the leader is killed and the whole cluster is down."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

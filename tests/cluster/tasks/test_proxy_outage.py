@@ -1,7 +1,5 @@
 """Task libraries behind a proxy that responds with 404 while the only node restarts, as Traefik does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import closing

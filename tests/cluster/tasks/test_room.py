@@ -1,7 +1,5 @@
 """Dramatiq and Taskiq finish the tasks that they have accepted, whatever is full and whether or not the node is up."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

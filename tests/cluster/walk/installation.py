@@ -4,8 +4,6 @@ Each machine is a folder with an address of its own. The commands run as written
 paths. `ssh`, `systemctl` and `pip` are stand-ins, and files keep their owner.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Evaluates the shipped autoscalers and alerts against a running queue, as KEDA, Kubernetes and Prometheus would."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import tempfile

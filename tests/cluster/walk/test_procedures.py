@@ -1,7 +1,5 @@
 """The operators' procedures work one after the other on the production installation, with one node and with three."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

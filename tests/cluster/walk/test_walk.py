@@ -3,8 +3,6 @@
 The programs and commands are those of the pages. Only addresses, directories and the guides' topics are replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

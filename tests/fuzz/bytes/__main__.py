@@ -1,7 +1,5 @@
 """`.ci/run fuzz`, the first half: damaged bytes for every door, and its report."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

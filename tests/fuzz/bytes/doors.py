@@ -1,7 +1,5 @@
 """What reads bytes of others, each with valid inputs and a promise that no damage to them may break."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The doors of files: journals, snapshots, backups."""
 
-from __future__ import annotations
-
 import io
 import struct
 import zlib

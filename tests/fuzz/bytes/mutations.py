@@ -1,7 +1,5 @@
 """Damage to valid bytes: the same seed does the same damage."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The doors of the network: requests, tokens, TLS, and what nodes say to each other."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

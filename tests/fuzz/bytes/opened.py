@@ -1,7 +1,5 @@
 """A door that is ready for inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A number of damaged inputs for one door."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Damaged SQS requests in both protocols, served by the real endpoint, broker and machine, and damaged signatures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Records a new run for each ablation that its recorded run no longer catches: `python -m tests.sim.ablations`."""
 
-from __future__ import annotations
-
 import logging
 from typing import Annotated
 

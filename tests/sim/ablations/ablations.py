@@ -6,8 +6,6 @@ caught: by an invariant, by a node that stops itself, or by a cluster that does 
 that does so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass

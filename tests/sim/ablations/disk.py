@@ -1,7 +1,5 @@
 """Replacements that disable the durability guards of the disk and the journal."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Replacements that disable the guards of elections, log time and reads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from falconq_cluster.server.broker.delivery.dispatcher import Dispatcher

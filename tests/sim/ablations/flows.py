@@ -1,7 +1,5 @@
 """Replacements that disable the rules of flows and their questions."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.broker.upkeep.flow_checks import FlowChecks

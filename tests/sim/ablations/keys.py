@@ -1,7 +1,5 @@
 """The guards of key queues, each replaced by a mistake that the simulation must notice (P16)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

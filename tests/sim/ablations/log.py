@@ -1,7 +1,5 @@
 """Replacements that disable the guards of the log, of snapshots and of commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 All nodes and the replay of the log run with the same replacement, so only an independent model can notice it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

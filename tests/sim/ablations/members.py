@@ -1,7 +1,5 @@
 """Replacements that disable the guards of membership: which nodes and disks count toward a majority."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 from unittest.mock import patch

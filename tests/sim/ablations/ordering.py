@@ -1,7 +1,5 @@
 """Replacements that disable the rules of ordered consumers, of consumer management and of event streams."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """The type of an ablation's replacements."""
 
-from __future__ import annotations
-
 from typing import Any
 
 Patches = list[tuple[Any, str, Any]]

@@ -1,7 +1,5 @@
 """Ablations of the links between shards."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

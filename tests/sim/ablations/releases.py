@@ -1,7 +1,5 @@
 """Replacements that disable the guards of mixed releases."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker import engine
 from falconq_cluster.server.machine.format.rows import unformed
 from falconq_cluster.server.machine.versions import FIRST_VERSION

@@ -1,7 +1,5 @@
 """Replacements that disable the guards of the background check and of a store's repair."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Replacements that disable the rules of times to live, retention, edits and expected offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

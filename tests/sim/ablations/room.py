@@ -1,7 +1,5 @@
 """Replacements that disable the rule for room, and what lets room return."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.broker.room.waits import RoomWaits

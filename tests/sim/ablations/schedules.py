@@ -1,7 +1,5 @@
 """Replacements that disable the rules of schedules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

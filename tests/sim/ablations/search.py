@@ -4,8 +4,6 @@
 does. The ablation's test then fails, until `python -m tests.sim.ablations` has found and recorded another run.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

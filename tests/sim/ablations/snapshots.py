@@ -1,7 +1,5 @@
 """Replacements that disable the guards of the transfer of a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.raft.snapshots.incoming import IncomingStore

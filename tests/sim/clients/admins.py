@@ -3,8 +3,6 @@
 Its messages have no marker, so no check looks for them after their topic is deleted.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from falconq_cluster.server.machine.commands.append import Append

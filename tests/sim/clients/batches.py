@@ -4,8 +4,6 @@ A batch is stored entirely or not at all. No message is stored twice or before i
 is at the position that every response has named.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

@@ -1,7 +1,5 @@
 """The base of the workloads whose requests run as tasks of a node, through its real `Broker`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@
 - Once the workers have stopped, the leader joins all neighbouring gaps.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from falconq_cluster.server.broker.delivery.polls import ranges_of

@@ -1,7 +1,5 @@
 """Publishers that retry with an idempotency key or a sequence number, and an operator who shortens the window."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Like the broker, they name the position that some node's store shows. They retry
 sometimes when it is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

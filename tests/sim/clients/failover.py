@@ -5,8 +5,6 @@ their own, so only the node's verdict on itself can end their wait. Real clients
 `make partitions` measures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

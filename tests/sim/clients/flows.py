@@ -6,8 +6,6 @@ caller was told that it counted. In the last phase, each final job must run or b
 gives up the failed flows and deletes all outcomes, and nothing may be left.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ gives up, cancels, redrives and deletes outcomes. No caller may be told anything
 (models/outcomes.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -1,8 +1,6 @@
 """Publishers of batches with an idempotency key. Each message must be stored once, and every response must name its
 id."""
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

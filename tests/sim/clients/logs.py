@@ -6,8 +6,6 @@
 - Then the disks are low, and all finished messages must go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Partitions are added during the run. As in the product, a key's partition follow
 node that gets the publish. The clients of the third topic are in streams.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ A body names its customer and its edit, as in `b.7`. The committed log must show
 pause, and that no edit is delivered after one that was stored later. In the last phase all jobs must end.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

@@ -4,8 +4,6 @@ A worker may be late or crash, and retries through any node. In the end each mes
 unsettled.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

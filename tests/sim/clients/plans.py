@@ -5,8 +5,6 @@ last phase, a long poll waits beside a due retry of a full key. It must propose 
 must then get the retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

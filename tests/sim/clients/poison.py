@@ -5,8 +5,6 @@ only if faults have ended as many of its leases while it ran alone. With a singl
 letter instead, and a job starts again only after a supervisor has reported a crash.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ deletes their consumers. Each request carries a unique number that the dispatche
 end every response can be compared with what the log did for that request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial

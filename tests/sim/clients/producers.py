@@ -5,8 +5,6 @@ Requests with a key are retried through any node, some requests are cancelled, a
 end every response is compared with what is stored.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random

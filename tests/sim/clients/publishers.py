@@ -5,8 +5,6 @@ promises that nothing was applied, and the checks hold the node to that. Message
 are found on disks and in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

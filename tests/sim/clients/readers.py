@@ -1,7 +1,5 @@
 """Clients that make linearizable reads, which `reads.py` checks."""
 
-from __future__ import annotations
-
 from tests.sim.clients.reads import SHOWN, Read
 from tests.sim.clients.workload import DEADLINES_MS, Workload
 

@@ -3,8 +3,6 @@
 A read is refused, or shows everything that was acknowledged or read through any node before it began.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

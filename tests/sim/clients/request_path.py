@@ -8,8 +8,6 @@ old log entries have, or an atomic batch whose parts the planner would merge. Th
 retry always takes the same path as the first try.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

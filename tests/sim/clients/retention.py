@@ -4,8 +4,6 @@ Publishers retry with a key and race for an expected offset, consumers retry att
 messages have the same size, so that a limit of bytes is also a limit of messages.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

@@ -13,8 +13,6 @@ some runs the topic has no room for a while.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from datetime import datetime
 from functools import partial

@@ -5,8 +5,6 @@ requests to one node at one instant, which puts the operations of several featur
 consumers are created in random order. After the run they drain every consumer. `models/shared.py` checks the outcome.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Simulated SQS clients: they send, receive and settle, and meanwhile change, purge, empty and delete their queues."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import count
 

@@ -4,8 +4,6 @@ One consumer has exclusive streams that replace each other, and the other has sh
 last delivery that it has seen, from an earlier one, or from none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ One tenant floods the topic. The operator switches fairness and the limit for ea
 and cancels messages or changes their priority. Retention removes messages by count, or once they are settled.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from falconq_cluster.server.broker.publish.partitioner import partition_of_key

@@ -5,8 +5,6 @@ lease to the response with the next is an upper bound, and a violation is never 
 publishes of one key that are both stored.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from random import Random

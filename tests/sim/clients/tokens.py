@@ -1,7 +1,5 @@
 """An administrator who creates, replaces, withdraws and revokes access tokens, and declares ended ones again."""
 
-from __future__ import annotations
-
 from functools import partial
 from hashlib import sha256
 from random import Random

@@ -3,8 +3,6 @@
 A worker knows only the lease that it was given. It may settle it late, twice, through another node, or not at all.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from random import Random
 

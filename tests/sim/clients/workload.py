@@ -3,8 +3,6 @@
 Each workload draws from its own random generator, and sends nothing after `stop`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext

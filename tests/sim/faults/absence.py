@@ -3,8 +3,6 @@
 The others are enough if those with an intact disk are a majority of the members that their best log names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.sim.faults.nemesis import FOREVER_US

@@ -4,8 +4,6 @@ The restored cluster is a new one, whose log begins where the backup ends. The r
 can put one back.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 

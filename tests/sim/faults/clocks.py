@@ -1,7 +1,5 @@
 """Faults of all wall clocks together: a jump forward, and its correction by an operator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.machine.commands.cluster import SetClockBack

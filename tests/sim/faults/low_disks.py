@@ -1,7 +1,5 @@
 """Low disks, which refuse new work and make the leader remove the finished messages of logs early."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch

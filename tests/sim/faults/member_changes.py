@@ -4,8 +4,6 @@ A new node has a new name and an empty disk, and is started once the cluster kno
 itself, unless it has lost its disk or never joined. Its host is then taken away.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.machine.commands.cluster import AddMember, RemoveMember

@@ -4,8 +4,6 @@ At most one node at a time has a wrong member list. That list always names anoth
 lists only itself is a cluster of its own. The wrong clock is always the same one, so that a majority is right.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.sim.world.cluster import Host, SimCluster

@@ -5,8 +5,6 @@ impossible at the moment. At most a minority of disks is lost or damaged at a ti
 beyond that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

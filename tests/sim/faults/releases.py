@@ -8,8 +8,6 @@ A node is rolled back only while no node has reported that the cluster's version
 before that node is back. It then refuses to start, and gets the release that it asks for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

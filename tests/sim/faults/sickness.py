@@ -1,7 +1,5 @@
 """Gray failures: the member keeps running and keeps its clients' connections, but is of little or no use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import repeat

@@ -4,8 +4,6 @@ If the rules promise nothing, the damage is undone, as a specialist might salvag
 from those stores without loss, which shows that no node has destroyed a last copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.node.node import Node

@@ -3,8 +3,6 @@
 A window widens only when a frame is sent. One that is stuck therefore stays stuck, and fails its seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest.mock import patch

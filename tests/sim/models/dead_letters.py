@@ -4,8 +4,6 @@ A message that a consumer rejected, or that ran out of deliveries, must appear i
 unchanged, unless retention removed it before it could be moved.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 

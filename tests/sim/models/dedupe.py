@@ -5,8 +5,6 @@ result. A producer's sequence numbers are appended in order, each once. The mode
 duplicate or a gap in the sequence, and the machine must agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

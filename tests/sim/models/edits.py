@@ -5,8 +5,6 @@ edited message keeps its id, its content and its time to live, and exists in at 
 its batch stay where they are.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from falconq_cluster.server.machine.commands.append import Part

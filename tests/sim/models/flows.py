@@ -9,8 +9,6 @@ question, and `7!` the final job. The model learns of successes only from the lo
 - Nothing of a cancelled flow forwards, dies or starts.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@
 The checks are incremental, so an event that changes nothing costs almost nothing.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from typing import Protocol

@@ -10,8 +10,6 @@ docs/guides/topics.md and docs/guides/queues.md:
 - A message that was rejected or ran out of deliveries is dead-lettered once, and a redrive returns it once.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence

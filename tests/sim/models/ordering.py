@@ -11,8 +11,6 @@ and P20 of docs/internals/protocol.md:
   and releases the rest. A stream that was replaced receives nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -9,8 +9,6 @@ docs/internals/protocol.md). The work of one entry is bounded, so an ordered pul
 behind, but only for a bounded number of pulls (P12).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import gcd
 

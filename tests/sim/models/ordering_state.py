@@ -6,8 +6,6 @@ partition has one queue per level. A lane is the unit of ordering, which is a ke
 message in flight, all of its queues are blocked. Without ordering, there are no lanes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

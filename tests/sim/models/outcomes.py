@@ -11,8 +11,6 @@ that failed, so a consumer has one message of a job at a time.
 - A job of a flow may be kept for longer, with all its results, because that flow may be open.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ An older topic with exactly the old default must have been converted by the end 
 overflow. An SQS queue drops, as at Amazon.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.server.machine.commands.codec import AnyOperation, Result

@@ -7,8 +7,6 @@
 - While a job could start, the dispatcher is told to pull.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

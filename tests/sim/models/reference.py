@@ -11,8 +11,6 @@ of this package. The replay then serves as the truth for these checks:
 - Of several conditional updates that name the same version of a topic, at most one changes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 

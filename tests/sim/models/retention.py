@@ -14,8 +14,6 @@ The model is given each applied entry, and checks its results:
 `retention_consumers` checks pulls, `edits` checks edits, and `retention_end` checks the final state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.server.machine.commands.append import (

@@ -7,8 +7,6 @@
 - A retried pull with the same attempt id returns the same messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 

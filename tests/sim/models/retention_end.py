@@ -6,8 +6,6 @@
 - The responses that clients received match the log, and at most one append succeeded for each expected offset.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 

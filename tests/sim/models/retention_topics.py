@@ -4,8 +4,6 @@ The model keeps every message that was ever appended, and marks those that are g
 `retention_consumers`, `retention_end` and `edits`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 

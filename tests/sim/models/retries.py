@@ -4,8 +4,6 @@ The delay starts at `minMs` and is multiplied by `factor` for each earlier failu
 direction, and stays between `minMs` and `maxMs`.
 """
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 from falconq_cluster.server.machine.commands.deliver import Range

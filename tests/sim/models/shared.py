@@ -12,8 +12,6 @@
 - In the end each consumer has received each acknowledged message, unless a feature was allowed to remove it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The model does not predict which visible message a receive chooses. It checks th
 empty receive had none, that each message is in exactly one queue, and that receipts and counters do what Amazon's do.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@
 - A consumer's lag and its lost messages add up, and retention of settled messages removes no unsettled one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 

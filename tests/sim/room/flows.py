@@ -7,8 +7,6 @@ Each topic has one worker, which runs one job at a time and keeps its lease whil
 the last phase an operator deletes the outcomes of finished flows. All jobs must then end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -9,8 +9,6 @@
   topic drops them only if the operator names that, or has set it while an earlier cluster version dropped by default.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

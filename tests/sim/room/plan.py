@@ -4,8 +4,6 @@ All messages have the same size, so a forward of one step adds as many bytes as 
 of handler, because a job that simply succeeds frees room and so hides a pipeline that is stuck.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -6,8 +6,6 @@ outcomes don't hold up the jobs under the same limit until they take `REMAINS_FA
 of size can excuse a standstill, because the room under all others returns by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A worker extends its leases. If a forward is refused for room, it keeps the leas
 takes. Such a job holds its slot, unless it waits for its own topic, whose other jobs may be the ones that free room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial

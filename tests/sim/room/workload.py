@@ -8,8 +8,6 @@ Capacity limits and low disks also refuse other clients, whose models and final 
 hold only during this last phase, and the disks have room again between the end of the faults and that phase.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import sha256

@@ -4,8 +4,6 @@ The nodes are busy meanwhile: bytes arrive between two iterations of their loops
 opens the gaps between a cancellation and its handling. The other HTTP clients of the run become impatient too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from itertools import count

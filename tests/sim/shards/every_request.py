@@ -4,8 +4,6 @@ A route's request is made from the examples of its OpenAPI operation, so a new r
 examples name something that `prepare` lacks. A new SQS action needs its parameters in `_SQS_PARAMETERS`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Several Raft groups in one simulated world. Each node has the product's gateway, relay and upkeep."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Publishes numbered messages, remembers what became of each, and compares that with what the shards show."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.sim.shards.groups import Groups, Reply

@@ -4,8 +4,6 @@ Every message that was confirmed before the earliest of these backups began is f
 named its family. If all shards are restored from one set, no message may be missing at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 from typing import NamedTuple

@@ -5,8 +5,6 @@
 3. An operator who does only what the errors say gets every family served again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from random import Random

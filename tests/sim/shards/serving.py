@@ -1,7 +1,5 @@
 """The parts of a simulated node that serve requests, and what requests can leave behind in them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import SimpleNamespace

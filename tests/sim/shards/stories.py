@@ -1,7 +1,5 @@
 """One story for each invariant of shards. Each brings about the moment in which only one guard keeps it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from unittest.mock import patch

@@ -5,8 +5,6 @@ responses say which content each job must run with. No replica may ever show two
 older one is past its `replaceWithinMs` (P28).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

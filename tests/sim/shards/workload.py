@@ -4,8 +4,6 @@ The run's own cluster is shard 0, with all its other clients and faults. Their t
 and in the same log as the relayed requests. The added shards get those faults of the seed that suit a small group.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Story commands for disks that are always slow, for replicas that diverge, and for damaged stores."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace as replace_fields

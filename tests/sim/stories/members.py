@@ -1,7 +1,5 @@
 """Story commands for membership changes."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial

@@ -6,8 +6,6 @@ means the current leader, while a name given by `call` stays with its node. A st
 five nodes instead of three.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Story commands for what is promised for a certain time: idempotency keys and leases."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from falconq_cluster.server.machine.commands.append import Append, AppendDeduped, Appended, DedupeId, Duplicate

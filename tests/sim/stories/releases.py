@@ -1,7 +1,5 @@
 """Story commands for upgrades and rollbacks."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 

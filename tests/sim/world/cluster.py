@@ -5,8 +5,6 @@ power loss, and is restarted later as a supervisor would restart it. A node may 
 injected fault explains, such as a full disk. Any other exit or exception is a `Violation` and ends the run.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Clients put unique markers into their messages. The disk records which markers h
 that durability can be checked without trusting the nodes.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The latency of a simulated disk, which faults change during a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -3,8 +3,6 @@
 Each of them records two states: the one that a reader sees, and the one that would survive a power loss.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

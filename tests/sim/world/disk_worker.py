@@ -4,8 +4,6 @@ Jobs run one at a time, in order. Each step of a job is a separate event whose d
 speed. Other events run between the steps, so a crash can interrupt a job between any two of them.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """asyncio on virtual time, and TCP between simulated processes, so that the real gateway runs in the simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

@@ -4,8 +4,6 @@ Log time follows the wall clock, and is used for timestamps and due times. Elaps
 length of a lease. A model needs both to check an entry.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from falconq_cluster.server.machine.format import keys

@@ -8,8 +8,6 @@ A lost connection drops a suffix of what was in flight. Each end learns of the l
 connection delivers nothing more.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Callable, Collection, Mapping

@@ -4,8 +4,6 @@ The node's code runs unchanged. Only the clock, disk, store, network and random 
 PySyncObj takes time and randomness from module globals, so these are patched for the duration of a run.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

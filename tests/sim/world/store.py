@@ -5,8 +5,6 @@ docs/internals/protocol.md). A snapshot is a full copy, because simulated states
 store raises an error, and so does a read of its process that reaches a damaged key.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ Every I/O call and timer of a process goes through `Process.touch`, which is whe
 crash can therefore fall between any two side effects.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from heapq import heappop, heappush

@@ -4,8 +4,6 @@ The hash covers each event and its simulated time, so equal hashes show that a r
 transcript is formatted only on request, because most runs never print it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 

@@ -1,7 +1,5 @@
 """The client with which a script talks to its topic."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from http import HTTPStatus

@@ -3,8 +3,6 @@
 If the response to a pull is lost, the order of the remaining deliveries proves nothing, and that check is skipped.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from tests.soak.scripts.reading import numbers

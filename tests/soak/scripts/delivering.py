@@ -3,8 +3,6 @@
 If the response to a pull is lost, its messages stay leased until they time out. The checks of pulls allow for that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 No consumer receives a message before it is edited, so every edit must succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Scripts that follow jobs from their publish to their outcomes, and act on them as an operator would."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING, Any

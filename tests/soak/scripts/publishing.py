@@ -1,7 +1,5 @@
 """Scripts for conditional publishes, idempotency keys and producer sequences."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Scripts for peeks, replays, long polls and the content of messages."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 Trimming happens in the background, so the scripts wait for it. Retained messages must be readable at all times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A script retries every request until it is answered. Publishes have idempotency 
 the expected responses are exact even while nodes are killed. The topic is deleted afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.soak.scripts import consumers, delivering, editing, jobs, publishing, reading, retention

@@ -1,7 +1,5 @@
 """What a load has measured is counted right, and drawn."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree as ET
 
 import pytest

@@ -1,7 +1,5 @@
 """A load as a server sees it, and what it says of a server that hangs, fails or leaves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The measurement of overload notices each bound that is missed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from bench.overload.clients import Slice

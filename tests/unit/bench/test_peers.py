@@ -1,7 +1,5 @@
 """`make bench`: its tables show what was measured, and its clients count what servers answer."""
 
-from __future__ import annotations
-
 import random
 import socket
 import subprocess

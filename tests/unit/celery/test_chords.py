@@ -1,7 +1,5 @@
 """A chord over a store in memory, in which each task is killed, or runs again, at every call of that store."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 from types import SimpleNamespace

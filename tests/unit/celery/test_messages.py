@@ -1,7 +1,5 @@
 """What of AMQP becomes what of a node: addresses, names, times and messages, without any node."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """An adapter refuses a library that is too old, and the extras name the same bounds."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

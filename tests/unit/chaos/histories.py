@@ -1,7 +1,5 @@
 """Histories made by hand: each call is one line, each line one tick later."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from chaos.judge.coverage import Requirements

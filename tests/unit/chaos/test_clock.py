@@ -1,7 +1,5 @@
 """The wall clock of a process is off by what the control file says, at once; its other clocks are right."""
 
-from __future__ import annotations
-
 import os
 import struct
 import subprocess

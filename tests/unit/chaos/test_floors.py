@@ -1,7 +1,5 @@
 """The experiments know a cluster only by its processes and its HTTP interface."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path
@@ -24,7 +22,7 @@ PROGRAMS = {
 """These run in processes of their own, and the libraries that they import are what is measured or judged."""
 PURE = {"chaos.judge"}
 PURE_MAY_IMPORT = {
-    "__future__", "array", "bisect", "collections", "dataclasses", "gc", "itertools", "msgspec", "pathlib", "typing",
+    "array", "bisect", "collections", "dataclasses", "gc", "itertools", "msgspec", "pathlib", "typing",
 }  # fmt: skip
 
 

@@ -1,7 +1,5 @@
 """The verdict that a pipeline's accepted work gets done, on histories that are made by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each anomaly is found in the smallest history that has it, and none in histories without."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The labels follow each shard's leader, even while pods are missing or silent."""
 
-from __future__ import annotations
-
 import socket
 
 import aiohttp

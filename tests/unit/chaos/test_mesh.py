@@ -1,7 +1,5 @@
 """The experiments are what Chaos Mesh takes, and what the local runner takes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

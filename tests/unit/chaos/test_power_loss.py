@@ -3,8 +3,6 @@
 Rules: the operations are those of a process of its own, on real files.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A report is one file that needs nothing else."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from chaos.judge.coverage import Requirements

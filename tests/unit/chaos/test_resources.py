@@ -1,7 +1,5 @@
 """What nodes use, as it is written down and drawn."""
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 from xml.etree import ElementTree as ET

@@ -1,7 +1,5 @@
 """`falconq certs`: certificates that are good for what they say, and keys that nobody else reads."""
 
-from __future__ import annotations
-
 import json
 import socket
 import ssl

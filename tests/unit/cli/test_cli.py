@@ -1,7 +1,5 @@
 """The command line offers every setting, and refuses in one sentence."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """`falconq cluster backup` leaves a whole backup, or none."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

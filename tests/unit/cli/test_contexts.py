@@ -1,7 +1,5 @@
 """A cluster's name stands for its nodes and its token, which is never shown and never sent to other nodes."""
 
-from __future__ import annotations
-
 import json
 import socket
 import stat

@@ -1,7 +1,5 @@
 """What a node imports."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

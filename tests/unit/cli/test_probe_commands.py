@@ -1,7 +1,5 @@
 """Whoever stands beside a node learns from a command whether it serves and whether it may go."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`falconq shard balance` evens out the leaders of the hosts with few transfers."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from falconq_cluster.cli.commands.shards import plan_transfers

@@ -1,7 +1,5 @@
 """What `falconq top` shows of responses that are complete, partial or missing."""
 
-from __future__ import annotations
-
 import pytest
 from typer.testing import CliRunner
 

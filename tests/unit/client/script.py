@@ -1,7 +1,5 @@
 """A cluster that answers by a script: what the client's core asks for, and in which order, is all that a test sees."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """A cancellation never leaves a producer's caller waiting for ever."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

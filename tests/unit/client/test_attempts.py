@@ -1,7 +1,5 @@
 """A consume that was given up may take messages later: the client asks under its id until it has some."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from inspect import isawaitable
 from typing import Any

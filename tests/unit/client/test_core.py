@@ -1,7 +1,5 @@
 """Batches, event streams and outcomes of a worker, without any connection."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Which requests are repeated, where, when, and what a caller is told in the end."""
 
-from __future__ import annotations
-
 import json
 import time
 from email.utils import formatdate

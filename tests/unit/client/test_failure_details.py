@@ -1,7 +1,5 @@
 """A failure carries the frames that its reader needs."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """A client goes straight to a topic's home, but only to addresses that have proven to be that shard."""
 
-from __future__ import annotations
-
 from falconq_cluster.client.calls import messages, topics
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.homes import Homes

@@ -1,7 +1,5 @@
 """What the outcome of one request means for its call, as a table."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.client.calls import messages, queues, topics

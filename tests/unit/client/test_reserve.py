@@ -1,7 +1,5 @@
 """Which publishes ask for the reserve, and which errors are worth waiting out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

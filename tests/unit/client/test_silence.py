@@ -1,7 +1,5 @@
 """When a request leaves a silent node, and when it stays."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,7 +1,5 @@
 """The client passes on the trace that a program is in, and continues that of a message."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Requests of both clients as a server sees them."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

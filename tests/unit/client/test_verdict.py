@@ -1,7 +1,5 @@
 """What a supervisor makes of a dead child: the table of `supervisor/verdict.py`."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """Trouble with the cluster says nothing about a job, so it ends a wait only at its deadline."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from contextlib import ExitStack

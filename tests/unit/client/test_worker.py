@@ -1,7 +1,5 @@
 """Workers over a queue in memory: what runs where, and what is settled how."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

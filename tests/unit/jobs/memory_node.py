@@ -3,8 +3,6 @@
 It starts in milliseconds, so each test has its own, and uses it through the Python client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Many calls at once: they use a bounded number of connections, and publishes share requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A `Queue` looks up, lists, retries, cancels and schedules its jobs, with either kind of client."""
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import dataclass
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A `Queue` is a typed work queue, and `Handlers` become ordinary workers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

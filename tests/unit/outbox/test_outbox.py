@@ -1,7 +1,5 @@
 """The outbox's rows, its chains, and the checks of its command. tests/cluster/outbox has the rest."""
 
-from __future__ import annotations
-
 import json
 import sys
 from contextlib import nullcontext

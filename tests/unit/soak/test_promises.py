@@ -1,7 +1,5 @@
 """Each check of the soak notices the fault that it is meant for."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

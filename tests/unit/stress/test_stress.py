@@ -1,7 +1,5 @@
 """`make stress` notices each broken promise and missed goal, and its page shows them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

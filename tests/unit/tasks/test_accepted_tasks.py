@@ -1,7 +1,5 @@
 """Which errors a request for an accepted task waits out, and what it logs meanwhile."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.client.errors import CLASSES, ProblemError

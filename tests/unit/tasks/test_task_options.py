@@ -1,7 +1,5 @@
 """The options that the task brokers read."""
 
-from __future__ import annotations
-
 from falconq_cluster.tasks.queues import _warn_of_unique_key, key_of
 
 

@@ -1,7 +1,5 @@
 """Access tokens, as the gateway and the broker exchange them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS, Quotas

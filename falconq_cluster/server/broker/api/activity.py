@@ -1,7 +1,5 @@
 """The activity of all topics and consumers: their counts, rates and recent history, as node/activity.py samples it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

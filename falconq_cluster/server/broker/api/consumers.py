@@ -1,7 +1,5 @@
 """Requests and responses about consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

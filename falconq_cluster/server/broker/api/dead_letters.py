@@ -1,7 +1,5 @@
 """Requests and responses about dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

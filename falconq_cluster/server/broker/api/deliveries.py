@@ -1,7 +1,5 @@
 """The messages that a pull, a consume, a peek, a replay or an event stream returns."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The timeline of a log entry that carried requests of this node's clients, in readings of `Clock.monotonic_ns`."""
 
-from __future__ import annotations
-
 import msgspec
 
 

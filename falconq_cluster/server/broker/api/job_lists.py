@@ -1,7 +1,5 @@
 """Requests and responses about lists of jobs, and about actions on a selection of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Requests and results about a single message. A result shows the state at a single log index."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ A batch keeps its messages in parallel lists, so a message without options costs
 validated everything that does not depend on the topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The limits of a pull that takes from several topics or shards, one after the other."""
 
-from __future__ import annotations
-
 
 class PullBudget:
     """The messages and bytes that still fit into one response."""

@@ -1,7 +1,5 @@
 """Requests for a consumer's next messages. Their results are in deliveries.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

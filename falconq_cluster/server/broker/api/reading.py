@@ -1,7 +1,5 @@
 """Requests that read messages without moving a consumer: peek and replay."""
 
-from __future__ import annotations
-
 import msgspec
 
 ORDER_OFFSET = "offset"

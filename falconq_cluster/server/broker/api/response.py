@@ -1,7 +1,5 @@
 """An HTTP response, as a handler of the gateway returns it, and as a node receives it from another shard."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from types import MappingProxyType
 

@@ -1,7 +1,5 @@
 """The memory that one node allows for responses that its clients have not read yet (`unread_bytes_max`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Requests and responses about schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Requests that settle or extend leases, and their results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """What the native API shows of SQS queues."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Requests and results about a job together with its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 

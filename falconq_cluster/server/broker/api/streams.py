@@ -1,7 +1,5 @@
 """The request that opens an event stream, and the parts that the broker then yields."""
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.broker.api.deliveries import Deliveries

@@ -1,7 +1,5 @@
 """How long the recent jobs of one consumer waited and ran, as node/timings.py samples them."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from dataclasses import dataclass, field

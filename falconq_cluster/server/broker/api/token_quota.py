@@ -1,7 +1,5 @@
 """A token's quotas on the resources that all tokens share: remembered keys, messages in flight, and waiting polls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Requests and results about topics and their partitions."""
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.broker.api.sqs_queues import QueueSummary

@@ -1,7 +1,5 @@
 """Lets the gateway shorten the long poll of a request that was relayed or routed again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

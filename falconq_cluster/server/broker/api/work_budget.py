@@ -8,8 +8,6 @@ Waiting pieces are queued by kind, and the kind that has used the least time goe
 few slow reads, and not for all of them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ its nonce with the worker's *tag*, a hash of the worker's id. The other 88 bits 
 stream stays wholly random, and nodes remember its last bytes as a further tag of the worker.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import msgspec

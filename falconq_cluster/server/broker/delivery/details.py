@@ -5,8 +5,6 @@ When disks are low, results are still stored until the disks' whole reserve is u
 fit into one operation, because `body_bytes_max` is below an operation's maximum size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.server.broker.api.settlements import LeaseAction

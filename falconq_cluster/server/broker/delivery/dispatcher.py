@@ -18,8 +18,6 @@
 - A node that can't serve (it is *unfit*) refuses polls, because after an empty response the client would ask it again.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Turns a forward into an operation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import asdict, replace

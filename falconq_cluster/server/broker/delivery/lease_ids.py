@@ -5,8 +5,6 @@ only a client that received the id can settle the message. A range id stands for
 except those that the same request also names singly. An invalid lease fails alone, and the others are settled.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b

@@ -6,8 +6,6 @@ and the operation becomes a `LeaseEach`. The messages are read together, and han
 they joined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ It knows what differs between a consume and a pull under leases: how to validate
 available to it, which operation to propose, and how to read that operation's result. The dispatcher decides when.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Hashable
 from typing import ClassVar

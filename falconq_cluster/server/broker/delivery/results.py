@@ -3,8 +3,6 @@
 Messages, cursors and the log index are read in one loop iteration, so that they belong together (P13).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import groupby
 

@@ -16,8 +16,6 @@ A pull over several topics is a pull from each of them. Its retry returns the le
 messages only if there are none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 

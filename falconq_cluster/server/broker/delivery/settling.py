@@ -5,8 +5,6 @@ command, further requests of the same consumer add their leases to it, and each 
 is not withdrawn when its client disconnects, because the work that it reports has been done.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any

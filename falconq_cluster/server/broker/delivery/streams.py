@@ -11,8 +11,6 @@ Rules:
   received, and acknowledges them.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from msgspec.structs import replace

@@ -5,8 +5,6 @@ the other, so that each gets only what the earlier ones left of the limits. Mess
 if a later topic fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from random import Random

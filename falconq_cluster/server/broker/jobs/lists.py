@@ -1,7 +1,5 @@
 """Reads pages of a consumer's jobs, and the list of its workers. Long reads pause to let other work run."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

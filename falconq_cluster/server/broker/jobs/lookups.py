@@ -10,8 +10,6 @@ Rules (P25):
   another node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial

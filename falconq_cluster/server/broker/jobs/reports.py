@@ -4,8 +4,6 @@ All of them are read in one loop iteration, so a result shows one log index. A p
 add up to `pull_bytes_max`.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.common.errors import FalconQError

@@ -4,8 +4,6 @@ A search runs in steps, so that other work can run in between. One search runs a
 is bounded. A message whose outcome is kept needs no search, because one row has its position.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 
 from falconq_cluster.common.errors import FalconQError

@@ -5,8 +5,6 @@ at a time, and repeats those that an entry had no room for. Each id succeeds or 
 fails only if nothing was done, and the cause lies outside its ids, as with overload or a missing role.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus

@@ -4,8 +4,6 @@ Each request first catches up with the leader. It then walks through the steps i
 The reported status always covers all steps, even if the response lists only some of them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -16,8 +16,6 @@ Rules:
   that never says that the flow has ended if a step may have changed since.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

@@ -11,8 +11,6 @@ Rules:
 - The timer's cost is fixed. When more lookups wait, each is only woken less often.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Nothing of this is in the log. A node that restarts learns of each worker again with that worker's next request.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass

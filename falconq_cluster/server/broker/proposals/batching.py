@@ -8,8 +8,6 @@ Rules:
 - Messages of one (topic, partition, level) keep the order of their submission.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ requests, as long as requests keep arriving.
 A lone worker never waits, and any other operation, such as a publish, ends the wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.clock import Alarm, Clock

@@ -1,7 +1,5 @@
 """How long a node has been without a leader: after a while, operations are refused instead of waiting for one."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.limits import BrokerLimits
 from falconq_cluster.server.broker.proposals.proposer import Proposer
 from falconq_cluster.server.clock import Alarm, Clock

@@ -11,8 +11,6 @@ Rules:
 - Everything is bounded in count and bytes.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Rules:
 - Operations that this version can't decode are not appended (machine/commands/codec.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

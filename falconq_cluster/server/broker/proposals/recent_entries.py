@@ -4,8 +4,6 @@ Rules:
 - An entry is remembered when it is applied, before its requests are answered.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.api.entry_times import EntryTimes
 from falconq_cluster.server.clock import Clock
 from falconq_cluster.server.raft.ports import RaftView

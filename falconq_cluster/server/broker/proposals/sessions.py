@@ -8,8 +8,6 @@ Rules:
 - If an older opening of the node is applied late, it ends the current session, so the node opens another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.broker.limits import BrokerLimits

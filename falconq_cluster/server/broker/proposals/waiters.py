@@ -6,8 +6,6 @@ Rules:
 - An exception in a submitter's callback never reaches the code that applies the log.
 """
 
-from __future__ import annotations
-
 import heapq
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -5,8 +5,6 @@ passes through unchanged. All publishes are submitted in the order of their arri
 command is made before that, they are submitted in time to join it, which saves a further commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

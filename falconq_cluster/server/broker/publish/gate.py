@@ -1,7 +1,5 @@
 """Keeps a topic's publishes in order while some of them wait for this node to catch up with the leader."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Rules:
   0, and the append is never rerouted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 

@@ -9,8 +9,6 @@ because a delayed message enters the topic later anyway.
 The planner validates everything that depends on the topic's settings, and the state machine validates it again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate

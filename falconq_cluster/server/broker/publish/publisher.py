@@ -5,8 +5,6 @@ quotas, and passes the batch to the coalescer. The whole path works with callbac
 simulation can run it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

@@ -5,8 +5,6 @@ spread over several loop iterations. If the topic gains partitions meanwhile, th
 that were routed by the old number, and their messages are planned again in their order (P16).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Stores the W3C trace context of a request or a message among the message's headers."""
 
-from __future__ import annotations
-
 import msgspec
 
 from falconq_cluster.server.broker.api.publish import PublishBatch

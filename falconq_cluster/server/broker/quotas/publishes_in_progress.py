@@ -7,8 +7,6 @@ Rules:
 - Refusals are sent at a limited rate, so clients that retry at once can't keep the loop busy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

@@ -8,8 +8,6 @@ Rules:
   each of its messages counts as a publish of its own, so that it leaves no debt that shuts out other programs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from falconq_cluster.common.errors import FalconQError

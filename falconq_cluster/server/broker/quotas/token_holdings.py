@@ -7,8 +7,6 @@ Rules:
 - A message that is in flight needs no further room, so it is redelivered even when the quota is used up.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence

@@ -8,8 +8,6 @@ Rules:
   first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 from weakref import WeakValueDictionary

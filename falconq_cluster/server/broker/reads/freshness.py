@@ -5,8 +5,6 @@ requests share the next one. The reply does not prove that its sender still lead
 Every wait has a deadline, and a node that can't serve does not wait.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from functools import partial

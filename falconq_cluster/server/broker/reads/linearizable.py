@@ -5,8 +5,6 @@ was sent, and later reads share the next one. The query is sent again after a ch
 no reply comes. A read that is not confirmed in time is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.common.errors import FalconQError, detached

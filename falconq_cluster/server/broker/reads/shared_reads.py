@@ -1,7 +1,5 @@
 """Long reads that go over all topics, one at a time and shared by the requests that wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 

@@ -4,8 +4,6 @@ The credit counts toward the limits that a node checks before it proposes: a tok
 takes reads of the store, so that is done only when a write does not fit without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from falconq_cluster.server.broker.api.publish import PublishBatch

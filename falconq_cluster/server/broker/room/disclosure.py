@@ -4,8 +4,6 @@ The state machine writes a refusal without knowing who will read it. It may desc
 the writer has no role, and it may name a paused partition key, which other readers than the writer may not see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.common.errors import FalconQError

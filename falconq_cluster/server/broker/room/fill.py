@@ -1,7 +1,5 @@
 """Describes how full a topic is and what it has lost, for responses, metrics and waits."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.operations.homes import is_foreign
 from falconq_cluster.server.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.server.machine.room.admission import fullest

@@ -4,8 +4,6 @@ The node's sample of all topics finds them (node/activity.py). A refusal only re
 come in floods. The names are added where the caller is known: other readers see a refusal too, as in a wait for room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -17,8 +17,6 @@ see another level of the quota than the others, and so have overdrafts of their 
   topic's size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 

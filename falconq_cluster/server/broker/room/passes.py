@@ -5,8 +5,6 @@ Jobs that keep creating further jobs would pass such a limit without end. So dur
 waits has an unfinished job of an open flow. So no flow stays blocked, and a chain of jobs stops once it blocks none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ because a node refuses many writes before it proposes them. A worker repeats a r
 wait is forgotten once that has stopped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 
 import msgspec

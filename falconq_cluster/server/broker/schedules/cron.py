@@ -4,8 +4,6 @@ cronsim parses an expression and finds its matches. It never gets a time zone, b
 clocks change by whole hours, and can loop forever where they don't.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Turns requests about schedules into log operations, and reads schedules for responses."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import chain, islice

@@ -5,8 +5,6 @@ skips the times for which it has already run. If that would silence it for longe
 for those times again.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.limits import BrokerLimits
 from falconq_cluster.server.broker.schedules.runs import next_run_ms, spans_of

@@ -4,8 +4,6 @@ A run that is a little late, as after an election, is published like any other, 
 that is later than `schedule_late_ms_max` is *missed*, together with all others that are that late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice, takewhile
 

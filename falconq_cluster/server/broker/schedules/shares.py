@@ -7,8 +7,6 @@
 - A schedule stores its token's quotas, so that they still apply after the token has expired or was revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

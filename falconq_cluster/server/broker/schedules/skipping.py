@@ -1,7 +1,5 @@
 """Explains why a schedule with `skipIfUnsettled` skips its runs: what its last job is waiting for."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.api.schedules import AwaitedJob, AwaitedReason
 from falconq_cluster.server.machine.commands.schedules import RunOutcome
 from falconq_cluster.server.machine.format.rows import ScheduleRow

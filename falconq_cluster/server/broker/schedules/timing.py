@@ -7,8 +7,6 @@ whenever the clock matches.
 Each time is found in a bounded number of steps, and whatever goes wrong is a `FalconQError`.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import deque

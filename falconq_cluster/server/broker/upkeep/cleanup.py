@@ -7,8 +7,6 @@ Rules:
   `expire_interval_ms`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import islice

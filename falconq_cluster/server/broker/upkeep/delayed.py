@@ -7,8 +7,6 @@ Rules:
 - A ReleaseDelayed that finds nothing due changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.broker.upkeep.duty import Duty

@@ -4,8 +4,6 @@ A duty only finds its next operations. It keeps no state that matters, because t
 in the machine's state.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 

@@ -11,8 +11,6 @@ that the walk has passed, the flow's revision rises. The walk then begins again,
 earlier one has found (P33).
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sized
 from dataclasses import dataclass, field

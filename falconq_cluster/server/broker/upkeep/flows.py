@@ -8,8 +8,6 @@ all tasks in a slow *round*, which finds the changes that no event announces.
 This module keeps no state that matters. A new leader checks all tasks, and walks from their start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 

@@ -15,8 +15,6 @@ Rules:
   that the topic still has (P15).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

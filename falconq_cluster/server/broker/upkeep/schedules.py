@@ -7,8 +7,6 @@ Nothing that is kept here decides whether a run happens. The next runs are in th
 on from there, and a run that is proposed twice takes effect once.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 

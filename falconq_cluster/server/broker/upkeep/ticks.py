@@ -5,8 +5,6 @@ in a quiet cluster the waits would lose their progress. The leader therefore pro
 entry has been written after the end of the last wait. A cluster without waits writes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Upkeep on the leader: passes applied events to retention, expiry, delayed messages, schedules and flows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import get_args
 

@@ -4,8 +4,6 @@ The files are the same for everybody: all data comes from the API, with the user
 allows only these files. It also lets the page reach the other members, to find one that is alive when this node is not.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import cached_property

@@ -9,8 +9,6 @@ Rules:
 - Refusals and administrative requests are logged (`audit.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial

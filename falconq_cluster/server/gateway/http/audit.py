@@ -6,8 +6,6 @@ Rules:
 - Each refusal gets its own line, or is counted in a summary line at the end of its second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextvars import ContextVar
 

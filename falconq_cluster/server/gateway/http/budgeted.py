@@ -7,8 +7,6 @@ Rules:
 - Buffers that outlive a request count too. If there is no room to keep them, the response closes the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

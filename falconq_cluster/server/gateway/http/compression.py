@@ -5,8 +5,6 @@ Rules:
 - A response with a strong ETag is not compressed, because such a tag identifies exact bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 

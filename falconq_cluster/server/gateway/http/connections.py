@@ -6,8 +6,6 @@ Rules:
 - When the spare slots are full, the oldest spare connection without a request is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ In such a protocol the path does not determine the route, so an `Endpoint` has o
 wrapped in an `Exchange`, which sets the real route once it has read the request.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Protocol

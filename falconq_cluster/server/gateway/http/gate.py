@@ -8,8 +8,6 @@ Rules:
 - A request that is still waiting at its deadline is refused, and its work is not done.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

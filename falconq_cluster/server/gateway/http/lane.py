@@ -8,8 +8,6 @@ Rules:
 - While the work budget is spent, a request waits as bytes, as if its socket had not been read yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from enum import IntEnum

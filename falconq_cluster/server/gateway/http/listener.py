@@ -5,8 +5,6 @@ Rules:
 - One loop iteration accepts a bounded number of connections, so neither new nor connected clients starve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@ For example, a token must not move messages from a topic that it may not consume
 to setting a topic's dead-letter topic or queue, to redrives, and to SQS move tasks. Each function raises `forbidden`.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.auth.caller import Caller
 from falconq_cluster.server.auth.roles import Role

@@ -10,8 +10,6 @@ Rules:
   as a program. A node with tokens checks names only if `http_hosts` is set, since such a page has no token.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Mapping, Sequence

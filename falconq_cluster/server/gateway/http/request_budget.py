@@ -7,8 +7,6 @@ A request counts from its first byte to its response. The budget acts in three s
 3. The request that needs more room is refused. Large ones are refused first, which leaves room for acknowledgements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -6,8 +6,6 @@ Rules:
 - A known path with another method gets 405 with `Allow`. An unknown path gets 404.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

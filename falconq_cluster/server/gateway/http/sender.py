@@ -6,8 +6,6 @@ Rules:
 - A client that stalls is disconnected. While the limit is nearly reached, that happens ten times sooner.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

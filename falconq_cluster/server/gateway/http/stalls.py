@@ -11,8 +11,6 @@ Rules:
 - A process that has just woken answers a probe only after it has kept running for a moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

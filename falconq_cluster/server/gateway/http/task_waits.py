@@ -1,7 +1,5 @@
 """Lets a request wait for tasks, and leaves no reference cycle if its client disconnects meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

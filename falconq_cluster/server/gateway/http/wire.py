@@ -5,8 +5,6 @@ Rules:
 - Response heads are built here, because `web.Response` takes longer than all other work of a small publish.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, aclosing

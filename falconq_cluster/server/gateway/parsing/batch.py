@@ -4,8 +4,6 @@ Most bodies are decoded and validated at once. A body that is large or has any i
 by message, over several loop iterations, so that each invalid message gets its own error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from itertools import chain, compress, groupby

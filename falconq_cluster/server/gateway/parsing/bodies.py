@@ -4,8 +4,6 @@
 - Other modules read the bodies of publishes, whose messages must be kept byte for byte.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -10,8 +10,6 @@ Rules:
   and `falconqkeepoutcomems` how long the outcome is kept.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ A record has the same limits as a message in JSON. One invalid record refuses th
 validated by itself, because responses embed it without another check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 

@@ -3,8 +3,6 @@
 No condition is ignored. Topics and schedules have an `ETag`. For any other resource, no `ETag` matches.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

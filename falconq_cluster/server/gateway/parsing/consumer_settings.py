@@ -1,7 +1,5 @@
 """Reads a consumer's settings, for its routes and for the files of `falconq apply`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Validators that many routes share: names, attempts and media types."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.addresses import NAME_PATTERN
 from falconq_cluster.common.errors import FalconQError, bad_field, quoted
 from falconq_cluster.server.machine.delivery.repeated_pulls import DIGITS_MAX, is_number

@@ -5,8 +5,6 @@ Rules:
 - The depth check scans 64 KiB per loop iteration, at C speed, so a larger body blocks the loop no longer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from array import array

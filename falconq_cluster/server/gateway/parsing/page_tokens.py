@@ -1,7 +1,5 @@
 """The `next` and `after` of lists of messages: a position, then `~` and the list's end (`broker/listings.py`)."""
 
-from __future__ import annotations
-
 import re
 
 from falconq_cluster.common.errors import FalconQError, bad_field, quoted

@@ -4,8 +4,6 @@ Unknown, repeated and conflicting fields are refused by name. A message's JSON i
 the checks that depend on the topic's settings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal

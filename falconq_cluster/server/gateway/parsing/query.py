@@ -5,8 +5,6 @@
 - Bounds and choices come from the declaration; headers with numbers use the same reader.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Quotas of topics and access tokens, in requests and responses."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ A stored message is always JSON: UTF-8 text and forms become strings, and all ot
 headers `contentType` and `encoding` record the original type and the encoding.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from codecs import BOM_UTF8
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads a schedule's settings, for its routes and for the files of `falconq apply`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

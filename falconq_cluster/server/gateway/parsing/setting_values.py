@@ -5,8 +5,6 @@ validate it and convert it for the state machine, and how to convert it back. JS
 repeated names can be refused.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ and the values that a response shows are all derived from it. machine/later_sett
 A refused body gets one sentence for each mistake. An unknown setting is a mistake and is never ignored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from typing import Any

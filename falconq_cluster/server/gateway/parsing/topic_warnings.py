@@ -1,7 +1,5 @@
 """Warns about changes to a topic's settings that are valid, but probably not what the user intended."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.api.topics import TopicBefore, TopicInfo, TopicRequest
 from falconq_cluster.server.machine.stored_settings import REJECT
 

@@ -3,8 +3,6 @@
 They are replaced before a body is validated, so all responses have only the plain form.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from itertools import islice

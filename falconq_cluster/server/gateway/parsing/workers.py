@@ -1,7 +1,5 @@
 """Reads the header with which a worker names itself."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from urllib.parse import unquote
 

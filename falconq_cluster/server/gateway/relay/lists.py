@@ -1,7 +1,5 @@
 """Merges the lists of topics from all shards. If a shard fails, the response is its error, never a shorter list."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from http import HTTPStatus

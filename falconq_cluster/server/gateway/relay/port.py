@@ -1,7 +1,5 @@
 """The accepting side of the shard address. After the handshake, relayed requests are served like those of clients."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets

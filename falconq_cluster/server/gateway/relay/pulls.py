@@ -9,8 +9,6 @@ That call does not report messages that are already leased. So a retry with a `P
 leases of its earlier try.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Mapping, Sequence

@@ -10,8 +10,6 @@ Rules:
   the other quotas, and writes the audit log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

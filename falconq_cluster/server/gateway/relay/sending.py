@@ -1,7 +1,5 @@
 """Sends a client's request, or a variant of it, to one shard."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

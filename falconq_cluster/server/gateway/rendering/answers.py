@@ -6,8 +6,6 @@ Rules:
 - Errors are problem+json (RFC 9457).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from typing import Literal

@@ -3,8 +3,6 @@
 Members also send each other their reports, so a new field of `ReportAnswer` needs a default.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

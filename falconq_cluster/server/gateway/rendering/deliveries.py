@@ -5,8 +5,6 @@ run of consecutive stored messages), so no struct is built for a message. `Messa
 the output, and a test keeps the two equal.
 """
 
-from __future__ import annotations
-
 import struct
 from binascii import hexlify
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The status and the counts of a flow, for its own route and for lists of jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

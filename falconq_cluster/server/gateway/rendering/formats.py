@@ -7,8 +7,6 @@
   and with a prefix, so that no publisher can forge a real HTTP header.
 """
 
-from __future__ import annotations
-
 import re
 import string
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The fields of a lookup that say what has become of a job, overall and for each consumer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any
 

@@ -3,8 +3,6 @@
 `Retry-After` is the time until a retry can succeed if the error knows it, and 1 second otherwise.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """Responses that clients cache and revalidate: they have an `ETag`, and get 304 while it is current."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

@@ -5,8 +5,6 @@ For all of them:
 - Every struct and field has a description, which /v1/openapi.json shows.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The JSON form of how long a consumer's jobs wait and run."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

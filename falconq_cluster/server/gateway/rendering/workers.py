@@ -1,7 +1,5 @@
 """The JSON form of workers and of the jobs that they run."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

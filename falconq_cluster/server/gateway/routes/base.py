@@ -4,8 +4,6 @@ With `consistency=linearizable`, a read sees everything that any node acknowledg
 refused. Parameters are validated before anything waits, and the read itself happens in one loop iteration.
 """
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping

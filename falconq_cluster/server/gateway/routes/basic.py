@@ -8,8 +8,6 @@ Rules:
 - Every route waits for `FalconQ-Min-Index` before it does anything.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

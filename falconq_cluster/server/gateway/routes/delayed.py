@@ -1,7 +1,5 @@
 """The route that lists a topic's delayed messages."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

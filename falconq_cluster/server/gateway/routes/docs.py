@@ -3,8 +3,6 @@
 The document is built once. The page loads it from this node, and loads nothing from anywhere else.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import cached_property

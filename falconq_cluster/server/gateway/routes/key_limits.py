@@ -3,8 +3,6 @@
 A key may contain any character, so it is named in the body or the query, and not in the path.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

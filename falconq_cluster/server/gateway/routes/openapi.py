@@ -4,8 +4,6 @@ The same routes give the same bytes on every node. tests/clients checks that com
 from the document.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

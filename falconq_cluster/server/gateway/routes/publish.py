@@ -4,8 +4,6 @@ An application/json body has the message and its options as fields. A CloudEvent
 as headers. A body of any other type is the message itself.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from functools import lru_cache

@@ -10,8 +10,6 @@ neither lengthens the wait of the others nor spends CPU time on batches that are
 a batch's two later waits: for CPU time to parse it (the load gate), and for earlier batches to leave the broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 

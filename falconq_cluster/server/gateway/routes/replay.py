@@ -1,7 +1,5 @@
 """Replay: GET /v1/topics/{topic}/messages reads a partition page by page, without moving any consumer."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Lists all routes of a node, in the order of the API reference."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from dataclasses import replace
 

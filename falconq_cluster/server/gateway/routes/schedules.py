@@ -4,8 +4,6 @@ Setting, resuming or running a schedule causes publishes, so it needs the role `
 schedule's message is shown only to a token with the role `consume`, or to the one that has just sent it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, Literal
 

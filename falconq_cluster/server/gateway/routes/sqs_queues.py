@@ -1,7 +1,5 @@
 """The route that shows and declares a topic's SQS queue: /v1/topics/{topic}/sqs-queue."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -6,8 +6,6 @@
 - Unknown settings are refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Annotated

@@ -4,8 +4,6 @@ Rules:
 - Times are readings of `Clock.monotonic_ns` on the node that accepted the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 

@@ -4,8 +4,6 @@ Rules:
 - A request that is neither slow nor traced costs only a few comparisons besides being counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Protocol

@@ -5,8 +5,6 @@ Rules:
 - At most `LINES_MAX` lines are written per second. The next line says how many were left out.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from falconq_cluster.server.clock import Clock

@@ -8,8 +8,6 @@ Rules:
 - Attributes follow the semantic conventions for messaging and HTTP. All others begin with `falconq.`.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import threading

@@ -1,7 +1,5 @@
 """Operations on access tokens."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """Operations that append messages, and their results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import ClassVar

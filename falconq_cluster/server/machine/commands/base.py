@@ -7,8 +7,6 @@ Rules:
 - An operation that clients ask for declares its size in bytes and how many keys it may write to the store (P12).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, NamedTuple
 

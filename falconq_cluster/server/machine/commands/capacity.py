@@ -6,8 +6,6 @@ Rules:
 - Fields are never reordered or removed; a new one goes to the end and has a default.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import ClassVar
 

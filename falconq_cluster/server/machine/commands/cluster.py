@@ -5,8 +5,6 @@ Rules:
   (docs/internals/design.md).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from falconq_cluster.server.machine.commands.base import Operation

@@ -9,8 +9,6 @@ Rules:
 - Bytes that older nodes would write differently need a `RaiseVersion` first (P18).
 """
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

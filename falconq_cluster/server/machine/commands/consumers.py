@@ -1,7 +1,5 @@
 """A consumer's settings, and the operations on consumers with their results."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar
 

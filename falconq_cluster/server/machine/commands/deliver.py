@@ -1,7 +1,5 @@
 """Operations that deliver messages and settle leases, and their results."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, ClassVar
 

@@ -6,8 +6,6 @@ order of their positions. An entry is replaced but never deleted, so two copies 
 each key.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Operations that change or cancel one stored message."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """Operations that begin, cancel and advance flows (machine/delivery/flows.py)."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -1,7 +1,5 @@
 """The operations with which a shard imports families of topics from their home (machine/operations/imports/)."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

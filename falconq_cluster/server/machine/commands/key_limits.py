@@ -1,7 +1,5 @@
 """The operation that gives a partition key its own limits (machine/delivery/key_limits.py)."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from falconq_cluster.server.machine.commands.base import TopicRequest

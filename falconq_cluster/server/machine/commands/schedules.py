@@ -4,8 +4,6 @@ The machine knows no calendar, because nodes may have different time zone data. 
 the next time and builds the message, and the machine makes sure that each run happens once.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar
 

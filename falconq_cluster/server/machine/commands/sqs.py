@@ -5,8 +5,6 @@ delivery. It keeps attributes and tags as text, and replaces them only if the pr
 concurrent changes through several nodes lose no update.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

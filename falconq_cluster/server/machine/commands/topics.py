@@ -1,7 +1,5 @@
 """Operations on topics and on what they retain, and their results."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

@@ -6,8 +6,6 @@ Rules:
 - A pull creates only the first consumer of a work queue. With a mistyped name, a second one would repeat every job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

@@ -16,8 +16,6 @@ Rules (P32):
   process through no fault of the job.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.format.rows import Crashes, InFlightRow

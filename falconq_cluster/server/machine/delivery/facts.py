@@ -5,8 +5,6 @@ consumers that hold it, and a seek forgets all that a consumer had in flight. Th
 (machine/operations/forgetting.py). Nothing here is written before cluster version 11.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace

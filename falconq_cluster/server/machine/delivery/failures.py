@@ -3,8 +3,6 @@
 The count is in the consumer's row. The errors have a row of their own, which only views read, so they take no memory.
 """
 
-from __future__ import annotations
-
 import re
 
 from falconq_cluster.server.machine.format import keys

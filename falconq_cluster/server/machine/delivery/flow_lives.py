@@ -12,8 +12,6 @@ Nothing counts ends, because an expiry, a purge or a seek changes a step without
 through the steps instead (broker/upkeep/flows.py). Before a job is forgotten, its timer asks `still_kept`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

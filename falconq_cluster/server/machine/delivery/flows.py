@@ -14,8 +14,6 @@ Rules:
   message or dead letter. A pull cancels such a job instead of delivering it, whatever has brought it back.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.flows import JobRef

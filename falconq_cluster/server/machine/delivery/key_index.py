@@ -11,8 +11,6 @@ Rules:
   That happens when its settings change, and when most of the messages that it names are gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
 from itertools import compress

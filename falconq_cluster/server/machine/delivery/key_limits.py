@@ -3,8 +3,6 @@
 They belong to the topic, so they outlast a seek and apply to each consumer by itself. They are only in the store.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.key_limit_rows import NO_KEY_LIMIT, KeyLimitRow
 from falconq_cluster.server.machine.format.rows import decode_row

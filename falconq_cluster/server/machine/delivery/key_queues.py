@@ -16,8 +16,6 @@ Rules (P16):
 - Queues are only an index. They may name messages that were trimmed, cancelled or consumed since; a turn skips those.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections.abc import Iterator
 from hashlib import blake2b

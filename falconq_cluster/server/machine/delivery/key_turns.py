@@ -12,8 +12,6 @@ Rules (P16):
 - A pull ends at a level that has only unindexed messages, so that less urgent ones do not overtake them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

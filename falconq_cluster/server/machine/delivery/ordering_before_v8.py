@@ -8,8 +8,6 @@ Rules (P12, P16):
 - An entry blocks a bounded number of messages, and a pull reads a bounded number of bytes for keys.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.delivery.consumers import add_in_flight
 from falconq_cluster.server.machine.delivery.key_queues import key_hash, partition_hash

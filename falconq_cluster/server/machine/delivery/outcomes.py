@@ -17,8 +17,6 @@ Rules (P12, P25):
 - Nothing here can refuse a settlement: a result that does not fit is left out, unless a final job awaits it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 

@@ -3,8 +3,6 @@
 It belongs to the consumer's position, so a job that a seek or a redrive brings back begins without one.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows

@@ -8,8 +8,6 @@ Rules:
 - No decision depends on caches that a restart would lose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import starmap

@@ -9,8 +9,6 @@ is *throttled*: it leaves the rings of turns until another timer, so it delays n
 A *pause* allows nothing until its end. That of a key is in the key's row, and throttles it in the same way.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.key_limits import delays_keys, key_rate
 from falconq_cluster.server.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.server.machine.format import keys

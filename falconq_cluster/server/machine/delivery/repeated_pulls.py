@@ -8,8 +8,6 @@ Rules (P12, P13):
 - Each pull deletes a bounded number of expired attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.server.machine.commands.base import Refused

@@ -4,8 +4,6 @@ Unless the outcome is kept, an acknowledgement shows only in the cursor, which t
 a lookup would then report the job as dead. Only messages from before a consumer's start or last seek are checked.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.delivery.queue import Taken

@@ -19,8 +19,6 @@ Rules (P12, P16):
 - A message that an event stream may still acknowledge by its number stays in memory.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The most urgent priority is sorted first, each in the order of its due keys. Pul
 Expire sorts the rest.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.delivery.key_index import BYTES_PER_READ, is_keyed, open_index

@@ -1,7 +1,5 @@
 """The rows of stored retries, as far as settling a message needs them (machine/delivery/retries.py)."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import InFlightRow, RetryTallyRow, decode_row

@@ -11,8 +11,6 @@ Rules:
 - Bytes are counted as the batch's average, so `bytes_max` may be exceeded by less than one batch.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass
 from heapq import heappop, heappush

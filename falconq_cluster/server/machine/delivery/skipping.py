@@ -3,8 +3,6 @@
 So undeliverable messages are usually gone before a pull meets them (machine/delivery/undeliverable.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from falconq_cluster.server.machine.delivery.key_index import current_index, is_keyed

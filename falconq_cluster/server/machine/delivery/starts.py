@@ -5,8 +5,6 @@ consumer has skipped all that was gone before it. A seek decides only about the 
 changes no outcome of one that was purged or dropped.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import LevelStart, StartRow
 from falconq_cluster.server.machine.format.rows import decode_row, encode_row

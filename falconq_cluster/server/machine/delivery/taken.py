@@ -10,8 +10,6 @@ Rules:
 - An entry moves cursors by a bounded number of steps, and later entries continue (P12).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from falconq_cluster.server.machine.format import keys

@@ -10,8 +10,6 @@ Rules (P12):
 - Before cluster version 10, a dropped retry counts as a delivery, and a pull ends when its steps run out.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.consumers import drop_if_expired, drop_if_trimmed
 from falconq_cluster.server.machine.delivery.retries import StoredKey, recall
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES

@@ -1,7 +1,5 @@
 """The stored values that tie jobs together into flows (machine/delivery/flows.py). The rules of `rows.py` apply."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar
 

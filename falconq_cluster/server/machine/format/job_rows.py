@@ -3,8 +3,6 @@
 The rules of `rows.py` apply. The Structs within a row are changed in place while an entry is applied.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar
 

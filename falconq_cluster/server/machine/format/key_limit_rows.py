@@ -1,7 +1,5 @@
 """The stored limits of one partition key (machine/delivery/key_limits.py). The rules of `rows.py` apply."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.format.rows import Row
 from falconq_cluster.server.machine.stored_settings import NO_RATE, Rate
 

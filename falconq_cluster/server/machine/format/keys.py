@@ -7,8 +7,6 @@ Rules:
 - A batch's count, size and log time are in its key, so pulls and retention read no values.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Reads any stored pair by the declaration of its table, for the check of a whole store."""
 
-from __future__ import annotations
-
 import struct
 
 from falconq_cluster.common.errors import CorruptionError

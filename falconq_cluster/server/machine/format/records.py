@@ -12,8 +12,6 @@ Rules:
 - Version 1 stays readable.
 """
 
-from __future__ import annotations
-
 import struct
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Sequence

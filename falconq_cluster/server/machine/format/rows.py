@@ -9,8 +9,6 @@ Rules:
 - A time has one of the types of machine/times.py, by which a move to another shard shifts it.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from functools import cache

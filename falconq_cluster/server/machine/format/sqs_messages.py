@@ -5,8 +5,6 @@ is present only if its value can't be derived from the record, so a plain messag
 from a publish outside SQS. Release 0.2.0 still stored them, so every reader must tolerate any text in them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 

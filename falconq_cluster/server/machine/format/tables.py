@@ -4,8 +4,6 @@
 follow from those declarations.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from enum import Enum

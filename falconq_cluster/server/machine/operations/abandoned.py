@@ -6,8 +6,6 @@ Rules (P15):
 - In a work queue, no consumer expires while it has unfinished jobs.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.consumers import config_of
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 

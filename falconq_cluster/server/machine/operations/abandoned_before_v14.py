@@ -13,8 +13,6 @@ Rules (P15):
   new one. From then on, only unfinished jobs in a work queue keep an unused consumer from expiring.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import product
 

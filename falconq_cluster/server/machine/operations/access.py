@@ -7,8 +7,6 @@ Rules:
   a withdrawn token does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import asdict

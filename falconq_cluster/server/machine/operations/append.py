@@ -8,8 +8,6 @@ Rules:
 - A repeated append returns the result of the first.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate, pairwise
 
 from msgspec.structs import replace

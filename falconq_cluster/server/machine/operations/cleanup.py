@@ -7,8 +7,6 @@ Rules (P12, P15):
 - An event names those with work left, so that they are proposed again.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.consumers import Expire
 from falconq_cluster.server.machine.delivery.key_index import current_index, has_index_work, is_keyed, update_index
 from falconq_cluster.server.machine.delivery.rates import KeyRates, has_due_timer

@@ -9,8 +9,6 @@ while log time was too high: it is corrected, or the delay would last longer by 
 steps, so it shows which due times need this.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import Done, Refused

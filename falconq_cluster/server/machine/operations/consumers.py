@@ -7,8 +7,6 @@ Rules (P12, P15):
 - A change keeps every setting that it does not name, and never changes the consumer's position.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import assert_never

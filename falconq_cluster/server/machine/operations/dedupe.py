@@ -10,8 +10,6 @@ Rules:
   (docs/internals/design.md).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 The package `shards/` decides what to write. The machine only refuses changes that were based on an outdated directory.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ Rules:
   its position. Otherwise the proposing node names the position, and the machine checks the id in the batch there.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.append import BatchPosition, Part

@@ -8,8 +8,6 @@ Rules (P12):
 - Changes of the current entry are not in the store yet and are left to a later command.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Cancels flows, and applies the steps that the leader proposes for them (machine/delivery/flows.py)."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Done, Refused

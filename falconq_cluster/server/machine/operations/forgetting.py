@@ -10,8 +10,6 @@ at the time of the request, unless their flow is still open. The leader also beg
 topic's histories and keys may have become needless, if a limit counts them or the topic is a work queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace

@@ -10,8 +10,6 @@ be dead or wait for hours, and a topic may keep its messages long after their jo
 Nothing here is done before cluster version 12.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

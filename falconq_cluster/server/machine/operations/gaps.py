@@ -17,8 +17,6 @@ Rules (P12, P15):
   many it has ever had.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import dataclass, field
 from operator import attrgetter

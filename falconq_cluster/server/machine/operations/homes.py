@@ -7,8 +7,6 @@ Rules:
 - Each shard checks each operation against its own copy of the directory, whatever the gateway believed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

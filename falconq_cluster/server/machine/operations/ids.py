@@ -1,7 +1,5 @@
 """Makes this shard's future message ids higher than those that another shard has issued for the same topics (P14)."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import Done, Refused

@@ -9,8 +9,6 @@ Rules (P15):
   after their topic has refused a write. Only a log whose retention is forever keeps them even then.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.stored_settings import REJECT, Retention
 from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION

@@ -1,7 +1,5 @@
 """Sets and removes the limits of one partition key (machine/delivery/key_limits.py)."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Done, Refused
 from falconq_cluster.server.machine.commands.key_limits import KEY_LIMITS_MAX, WOKEN_CONSUMERS_MAX, LimitKey
 from falconq_cluster.server.machine.delivery.consumers import wake_key

@@ -4,8 +4,6 @@ An edit can move the message to another level or delay it, so it is looked up by
 A topic may have thousands of consumers, so one entry asks a bounded number of them (P12).
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.flows import JobRef
 from falconq_cluster.server.machine.commands.schedules import RunOutcome
 from falconq_cluster.server.machine.delivery.flow_lives import life_of

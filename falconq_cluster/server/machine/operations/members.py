@@ -8,8 +8,6 @@ Rules:
   would bring one back changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -8,8 +8,6 @@ Rules (P15, P18):
   is dropped while a topic waits for its turn, and topics that arrive from an older shard are converted too.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.events import TopicChanged

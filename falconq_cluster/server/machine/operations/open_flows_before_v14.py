@@ -4,8 +4,6 @@ A final job is due at a deadline, and its steps are kept for twice as long. `Del
 whose final job may still run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ scan began, and without the levels that were left unfinished. All that is still 
 only the part of that above the limit is dropped (P15).
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.topics import DropOverflow
 from falconq_cluster.server.machine.events import Erased
 from falconq_cluster.server.machine.operations.gaps import Budget, Removed, remove_level

@@ -6,8 +6,6 @@ Rules:
   because that would change the order of the consumer's messages.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.append import AppendedKeyed
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.server.machine.commands.codec import AnyOperation

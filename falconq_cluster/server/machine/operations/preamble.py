@@ -1,7 +1,5 @@
 """The first steps that operations on a topic share: the early refusal, and the end of a consumer's expired leases."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.events import InFlightChanged
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState

@@ -6,8 +6,6 @@ Rules:
 - The pull is refused if the consumer has messages in flight, because this kind of pull would never deliver them again.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.commands.deliver import Pull, Pulled, PullExisting

@@ -1,7 +1,5 @@
 """Purging: an operator removes all messages of a topic, finished or not. Retention erases them later (P12)."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.topics import Purge, Purged, PurgeWithDelayed
 from falconq_cluster.server.machine.events import TopicPurged

@@ -4,8 +4,6 @@ A flow has one row for each question, which takes its step and its answer. They 
 ever replaced, so the log decides every race. The rows are forgotten with the flow's first job.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import Done, Refused

@@ -15,8 +15,6 @@ Rules:
 - Batches written by the current entry are not in the store yet; a later command erases them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ If the topic has no room for its message, a run stays due. Once there is room, t
 it does after an outage.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Splitting of a stored record batch, so that single messages can leave it. Offsets and ids stay."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ Rules:
   even if they were redelivered meanwhile.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import Refused

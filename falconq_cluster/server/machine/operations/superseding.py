@@ -11,8 +11,6 @@ A seek makes the consumer forget what it has received, so that it can replay the
 ended as superseded stays so.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from operator import attrgetter

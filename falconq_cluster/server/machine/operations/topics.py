@@ -8,8 +8,6 @@ Rules (P12, P16):
 - A dead-letter topic never held ordinary messages: its name is reserved, and a topic with messages never becomes one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -14,8 +14,6 @@ Rules (P28):
 - The idempotency key is checked first, so a retried request never overwrites newer content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

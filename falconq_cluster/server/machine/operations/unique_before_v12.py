@@ -4,8 +4,6 @@ An older job of the key is left to run only if the scheduler is sure to deliver 
 content is replaced. If a later publish or edit lets the newer job overtake it, it is cancelled.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.append import AppendedUnique, AppendUnique, Part, Uniqueness

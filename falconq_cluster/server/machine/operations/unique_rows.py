@@ -7,8 +7,6 @@ A job can be removed in many ways, so a timer checks at growing intervals whethe
 are only in the store, not in memory.
 """
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

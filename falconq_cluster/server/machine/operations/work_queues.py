@@ -6,8 +6,6 @@ Rules (P15):
 - A pull creates only its first consumer (delivery/consumers.py), and no consumer expires while it has unfinished jobs.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.state.state import State, TopicState

@@ -7,8 +7,6 @@
   consumers of the dead-letter topic have handled them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 The leader removes such messages only a moment later, so until then the counters of their topic still include them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from falconq_cluster.server.machine.commands.base import Refused

@@ -5,8 +5,6 @@ they would keep the workers from the flow's remaining jobs behind them. So their
 topic then records the *later stage* that is full, and takes no new work until that stage has room again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from falconq_cluster.server.machine.commands.append import Append, Part

@@ -11,8 +11,6 @@ No worker frees the room of that backlog until the pause ends. So there are thre
   that the worker does not take all its jobs only to wait with them. Any other key may be shared by several tenants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 

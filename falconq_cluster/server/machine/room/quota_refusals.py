@@ -1,7 +1,5 @@
 """Checks the quotas on what topics hold, and builds the error messages of all quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from falconq_cluster.server.machine.commands.append import Append, Part, has_delay

@@ -1,7 +1,5 @@
 """Chooses the one remedy that a full topic's refusal names, by what takes most of the limit."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.consumers import USED_GRAIN_MS
 from falconq_cluster.server.machine.operations.keeping import keeps_unfinished, makes_room
 from falconq_cluster.server.machine.operations.retention import left_for

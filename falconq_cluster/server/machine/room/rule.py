@@ -15,8 +15,6 @@
 Disks report their `Depth`, and ask `Claim.depth_allowed`.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

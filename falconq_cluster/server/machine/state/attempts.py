@@ -5,8 +5,6 @@ Rules (P13):
 - Attempts are ordered by expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

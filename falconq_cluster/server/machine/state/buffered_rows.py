@@ -1,7 +1,5 @@
 """Stored rows as one log entry sees them: the store, with the entry's own changes on top."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 

@@ -9,8 +9,6 @@ Rules:
 - A topic has at most `GENERATIONS_MAX` generations, because a lookup reads a row of each (P12).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A Raft group's copy of the shards' directory, in memory. It is empty while there is only one shard."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Nothing here is stored or equal on all nodes. A new leader looks once at each le
 messages.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A priority queue whose entries can be moved and removed."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 from heapq import heappop, heappush
 

@@ -5,8 +5,6 @@ Rules:
 - What one entry changed is checked on every node (machine/transaction.py).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator

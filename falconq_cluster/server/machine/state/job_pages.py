@@ -3,8 +3,6 @@
 Each page is decoded once, and encoded at the entry's end if it has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from falconq_cluster.server.machine.events import JobsChanged

@@ -1,7 +1,5 @@
 """Checks that the stored rows of one topic's outcomes agree with each other and with the topic's totals (P25)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise

@@ -5,8 +5,6 @@ first delivery, and only the message with the lowest one may be redelivered. Uno
 count toward their key's limit.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 

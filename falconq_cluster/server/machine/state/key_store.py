@@ -9,8 +9,6 @@ Rules:
 - Each row is written at most once, at the end of the entry, and only if it differs from the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from falconq_cluster.common.errors import CorruptionError

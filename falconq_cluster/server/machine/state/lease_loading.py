@@ -1,7 +1,5 @@
 """Reads messages in flight from the store: all at once, or for a moving topic over several entries."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from itertools import islice

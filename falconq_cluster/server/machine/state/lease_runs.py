@@ -5,8 +5,6 @@ Rules:
 - Runs of a partition do not overlap, since a consumer receives each message for the first time only once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Rules:
 - Only the first member of a lease run is in the heaps; the others are counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from heapq import heapify, heappop, heappush, merge

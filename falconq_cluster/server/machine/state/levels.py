@@ -11,8 +11,6 @@ Rules:
 - A level has gaps only while it retains a message.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Builds the state in memory from the store: all of it at a start, or the topics of a family that has moved here."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 

@@ -5,8 +5,6 @@ Rules:
 - Reading one page of a table does not scan the rest.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator

@@ -9,8 +9,6 @@ Rules (P16):
 - The next message follows from the messages in flight alone.
 """
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 
 from falconq_cluster.server.machine.format.rows import InFlightRow

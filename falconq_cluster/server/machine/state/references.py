@@ -5,8 +5,6 @@ Rules:
 - What is trimmed, deleted or expired may have left the store already.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -6,8 +6,6 @@ all schedules of an owner that is over its rate, or of a topic that is being mov
 Only the counts may decide what a log entry writes, because the order of ties in the heaps differs between nodes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from falconq_cluster.server.machine.commands.schedules import ScheduleOwner

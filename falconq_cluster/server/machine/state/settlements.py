@@ -3,8 +3,6 @@
 Nothing here is stored or equal on all nodes. A leader that has no complete record looks at the whole level once.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ in the order of the store, so a loop over a plain dict could make the two write 
 the state over which an operation loops is therefore a `SortedTable`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import ItemsView, Iterator, KeysView, MutableMapping, ValuesView
 from typing import Any

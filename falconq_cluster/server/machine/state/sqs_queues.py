@@ -1,7 +1,5 @@
 """The names of all SQS queues, and an index from each dead-letter queue to its sources."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from falconq_cluster.server.machine.format.rows import QueueRow

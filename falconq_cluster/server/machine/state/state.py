@@ -6,8 +6,6 @@ Rules:
   and sorted tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from operator import attrgetter

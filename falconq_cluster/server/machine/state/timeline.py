@@ -1,7 +1,5 @@
 """Timelines: how many events are past, and when the next one comes."""
 
-from __future__ import annotations
-
 from heapq import heapify, heappop, heappush
 
 _SLACK = 64

@@ -6,8 +6,6 @@ Rules:
 - The number of lookups for one page of consumers is bounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

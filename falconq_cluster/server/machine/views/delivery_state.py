@@ -5,8 +5,6 @@ Rules:
 - An answer counts over a bounded number of levels and messages in flight; beyond that the count is None, not a guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 

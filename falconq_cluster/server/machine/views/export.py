@@ -6,8 +6,6 @@ which nothing is left to read is a consistent copy. All of this is in one node's
 begins again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from itertools import islice

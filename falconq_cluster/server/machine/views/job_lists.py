@@ -9,8 +9,6 @@ Rules:
 - A job that keeps its status while the steps go on is listed exactly once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import merge
 from operator import itemgetter

@@ -6,8 +6,6 @@ Rules (P25):
 - What the state no longer shows is `unknown`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import islice

@@ -3,8 +3,6 @@
 A view reads a bounded number of rows, however many keys wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import chain, islice

@@ -5,8 +5,6 @@ Rules:
 - Whoever knows a lease's nonce can settle its messages, so only a digest of the nonce is shown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import islice

@@ -5,8 +5,6 @@ them between its two sides, and a stretch that is short for its ids is read thro
 the same probes, in every level of every partition.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from itertools import islice

@@ -4,8 +4,6 @@ A job goes on in another message after a redrive. The state stays that of the me
 wait and the lease are those of the latest one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal
 

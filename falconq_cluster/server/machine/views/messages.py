@@ -3,8 +3,6 @@
 An answer describes the applied index, and is valid only until the next `apply`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """The pauses of a consumer and of its keys, as people read them."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

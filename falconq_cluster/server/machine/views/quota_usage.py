@@ -4,8 +4,6 @@ Rules:
 - A missing topic or consumer holds nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from falconq_cluster.server.machine.commands.capacity import Capacity

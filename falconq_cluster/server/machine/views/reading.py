@@ -8,8 +8,6 @@ Rules:
 - A peek passes a bounded number of cancelled messages and gaps. It remembers how far it came, for its repetition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
 from itertools import groupby, islice

@@ -8,8 +8,6 @@ Rules (P12, P13, P15):
 - A scan changes nothing that is stored. Only a node that is no longer the leader may abandon one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from falconq_cluster.server.machine.commands import topics as keeping

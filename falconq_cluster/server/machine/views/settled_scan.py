@@ -10,8 +10,6 @@ due (machine/state/expiries.py): at once in a topic that needs room, and otherwi
 The rules of machine/views/retention_scan.py hold here too.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass, field

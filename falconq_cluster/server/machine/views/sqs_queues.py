@@ -1,7 +1,5 @@
 """Views of SQS queues. A result is valid only until the next `apply`."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 

@@ -12,8 +12,6 @@ Rules (P25, P33):
 - Most steps are judged by the rows of their page alone, 64 at a time. All others are followed like any job.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """Lists the kept jobs that one consumer has acknowledged, the last published first, in steps of bounded cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import reduce
 from operator import or_

@@ -4,8 +4,6 @@ Rules:
 - An answer describes the applied index and is valid only until the next `apply`, so callers finish before it (P13).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 

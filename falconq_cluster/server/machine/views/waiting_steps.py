@@ -1,7 +1,5 @@
 """Tells what a delayed step of a flow waits for."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from falconq_cluster.server.machine.commands.flows import JobRef

@@ -7,8 +7,6 @@ Rules:
 - Until there is a majority, the leader accepts no commands.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ Rules:
 - Without a majority nobody stops, so each side checks its own data for damage (P26).
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from falconq_cluster.common.errors import StopProcess

@@ -9,8 +9,6 @@ Rules:
 - Success means that the requested member leads, not that it was asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.raft.core import Core

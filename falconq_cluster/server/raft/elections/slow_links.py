@@ -9,8 +9,6 @@ in time, it elects one of its members. If all links are slow, or only this follo
 nothing changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from falconq_cluster.server.raft.core import Core

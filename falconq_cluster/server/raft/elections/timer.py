@@ -7,8 +7,6 @@ Rules:
   node whose event loop is always late still campaigns.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ Rules:
 - A node that has voted starts no election that needs a slow voter, until that voter has had the time to vote too (P7).
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.disk_worker import HUNG_STALLS
 from falconq_cluster.server.raft.frames import PreVote, PreVoteReply, RequestVote, StaleTerm, TimeoutNow, Vote

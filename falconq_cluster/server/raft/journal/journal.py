@@ -8,8 +8,6 @@ Rules:
 - Only `SyncJob.steps`, `SyncJob.cleanup` and the steps of `checks` run off the loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import overload

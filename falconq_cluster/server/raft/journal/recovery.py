@@ -7,8 +7,6 @@ Rules:
 - A length that was read is compared with the file's size before it is used.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Everything up to the last damage is given up. What follows it is a suffix of the
 store's last entry, and if it also says what the term and the vote are, since a damaged group may have changed them.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from falconq_cluster.common.errors import CorruptionError

@@ -14,8 +14,6 @@ Rules:
     record:   kind u8, body length u32, checksum u32, number u64, term u64, body
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ Rules:
 - The commands of released and cut entries leave memory in small steps: a flush cuts tens of thousands at once.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Sequence

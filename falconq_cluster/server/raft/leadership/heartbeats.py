@@ -5,8 +5,6 @@ Rules:
 - A disk that has stalled, or is slower than the others, is tested again even when nothing has to be written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.clock import Timer, until_tick_ms

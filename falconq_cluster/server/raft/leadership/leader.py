@@ -6,8 +6,6 @@ Rules:
 - A disk goes on record only when its node holds all entries that were committed a moment ago (P4).
 """
 
-from __future__ import annotations
-
 from statistics import median_low
 
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE

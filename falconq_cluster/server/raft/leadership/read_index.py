@@ -7,8 +7,6 @@ Rules:
 - Simultaneous requests share a round.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

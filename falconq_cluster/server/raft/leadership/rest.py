@@ -6,8 +6,6 @@ Rules:
 - Resting delays no request, because commands and read index rounds don't wait for a heartbeat.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.leadership.leader import LeaderDuties
 from falconq_cluster.server.raft.replication import Replication

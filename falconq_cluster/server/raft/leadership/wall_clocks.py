@@ -5,8 +5,6 @@ and a majority's have not passed its end. When all members answer, both are the 
 and the other two disagree, the range reaches from one to the other, so a wrong clock moves nothing then either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from falconq_cluster.server.clock import Clock

@@ -9,8 +9,6 @@ Rules:
 - Of two processes with one name, the one whose disk is on record stays connected; otherwise the first one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

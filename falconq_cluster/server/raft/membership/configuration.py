@@ -7,8 +7,6 @@ Rules:
 - While the cluster forms, the settings name the members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.raft.membership.logged_disks import LoggedDisks

@@ -5,8 +5,6 @@ Rules:
 - A damaged file prevents the start.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 

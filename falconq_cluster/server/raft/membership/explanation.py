@@ -1,7 +1,5 @@
 """Builds the human-readable reasons why the state of the membership keeps a node from serving."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.membership.membership import Membership
 from falconq_cluster.server.raft.membership.record import MembersRecord
 

@@ -6,8 +6,6 @@ Rules:
 - So entries are known as soon as they are in the log, from its recovery on, and forgotten when the log drops them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ Rules:
   unapplied entries still reports that it is forming.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ Rules:
 - A reason lasts until the member connects, or the obstacle is known to be gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.raft.ports import REFUSED_BY_PEER

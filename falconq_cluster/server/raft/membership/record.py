@@ -6,8 +6,6 @@ Rules:
   is newer than any with fewer (P5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

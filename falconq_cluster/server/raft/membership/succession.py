@@ -9,8 +9,6 @@ Rules:
 - A leader never drops itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from falconq_cluster.server.machine.commands.cluster import CountMember, DropMember

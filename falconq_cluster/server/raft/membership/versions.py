@@ -7,8 +7,6 @@ Rules:
 - A node that can't read the cluster's version stops, and says which release it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from falconq_cluster import __version__

@@ -4,8 +4,6 @@ The file has the last two. A snapshot's checkpoint is written before the journal
 journal may hold only the entry of the earlier one.
 """
 
-from __future__ import annotations
-
 import threading
 import zlib
 from collections.abc import Callable

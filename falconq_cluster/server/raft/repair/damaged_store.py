@@ -1,7 +1,5 @@
 """Manages the files of a damaged store, which may hold the only copy of some data until the repair is done (P27)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass

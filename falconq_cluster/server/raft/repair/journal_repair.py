@@ -1,7 +1,5 @@
 """Replaces a running node's damaged journal, which loses nothing if the store has the damaged entries (P27)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.common.errors import CorruptionError

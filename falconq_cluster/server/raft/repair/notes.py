@@ -8,8 +8,6 @@ The file `outdated` asks only the next start to replace an intact store in the s
 just before it is deleted or replaced, so until then any later start uses it again.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

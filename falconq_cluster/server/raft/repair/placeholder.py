@@ -5,8 +5,6 @@ To the layers above Raft, the node therefore looks like one with a new disk, whi
 
 # ruff: noqa: ARG002 (the arguments are those of `Store`)
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NoReturn
 

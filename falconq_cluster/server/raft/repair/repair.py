@@ -6,8 +6,6 @@ need it for a majority.
 A follower whose disk has no room for a snapshot beside its intact store restarts, and then takes the same path.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.ports import DiskWorker
 from falconq_cluster.server.raft.snapshots.transfer import SnapshotPull, SnapshotPuller

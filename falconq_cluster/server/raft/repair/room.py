@@ -1,7 +1,5 @@
 """Decides whether a snapshot fits on the disk, beside the damaged store or in its place (P27)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple

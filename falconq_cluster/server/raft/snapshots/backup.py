@@ -12,8 +12,6 @@ Rules:
     frame:   length u32, CRC-32 u32, both little-endian, MessagePack array that begins with its kind
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Generator, Iterator

@@ -6,8 +6,6 @@ Rules:
 - The first request that may change something ends this for good, because leases and deadlines need time to pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.raft.ports import EventLog

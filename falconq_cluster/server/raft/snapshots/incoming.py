@@ -7,8 +7,6 @@ Rules:
 - The machine is also loaded in the worker: store and machine are used elsewhere only after `finish` has reported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.common.errors import StopProcess

@@ -8,8 +8,6 @@ Rules:
 - Work that grows with the state runs in the background worker, one job at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from falconq_cluster.common.errors import StopProcess

@@ -11,8 +11,6 @@ others are then behind a journal that has no older entry, so they replace their 
 Every step is atomic or can be repeated, and `UNFINISHED_FILE` makes the next start finish an interrupted conversion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 

@@ -7,8 +7,6 @@ Rules:
   index up to which no entries are sent, which makes new members pull a snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

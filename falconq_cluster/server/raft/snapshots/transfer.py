@@ -9,8 +9,6 @@ Rules:
 - One pull runs at a time, and a served transfer without requests is closed.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ Rules:
 - So a single diverged member blocks nothing, and a diverged source is outvoted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

@@ -7,8 +7,6 @@ Rules:
 - A frame of length 0 is the transport's keepalive, so silence means that the peer is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -15,8 +15,6 @@ Rules:
        | -- Ready() ------------------------->   |  the dialler still wants it: from now on both use it
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

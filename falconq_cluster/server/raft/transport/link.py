@@ -7,8 +7,6 @@ Rules:
 - A name is resolved again for each dial (L9), with at most one lookup in progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

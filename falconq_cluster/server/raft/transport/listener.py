@@ -6,8 +6,6 @@ Rules:
   any left, accepting resumes after a moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

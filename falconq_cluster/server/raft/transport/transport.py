@@ -9,8 +9,6 @@ Rules:
 - An exception raised by `events` is a bug: it closes the connection and goes to the loop's exception handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

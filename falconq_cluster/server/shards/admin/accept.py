@@ -4,8 +4,6 @@ Restored data has a new cluster id and serves nothing, because it may be out of 
 other shards first (comparison.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Changes the set of shards. Each change runs on any member of shard 0, and can be retried after any failure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ change whose number (position) is higher than any in those copies. That makes th
 earlier shard 0 that hears of it (replacement.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ the present home keeps it, and deleting the other copy needs the operator's cons
 kept until the other side has responded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import NamedTuple

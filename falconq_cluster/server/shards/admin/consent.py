@@ -1,7 +1,5 @@
 """Describes the losses that a command would cause, and refuses it unless the operator has agreed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from falconq_cluster.common.errors import FalconQError

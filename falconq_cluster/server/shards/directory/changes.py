@@ -8,8 +8,6 @@ the new home, or lifts the fence. A fence stops writes to the family, and is sto
 copy that contains the fence has all of the family's data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace

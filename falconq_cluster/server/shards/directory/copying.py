@@ -4,8 +4,6 @@ The copying shard requests the entries after the last one that it has, and gets 
 page into an operation, which the state machine refuses if the shard's copy has changed meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 from operator import attrgetter

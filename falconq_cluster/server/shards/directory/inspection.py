@@ -1,7 +1,5 @@
 """Describes what a Raft group holds, for the decisions of shard 0 and for operators."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 
 import msgspec

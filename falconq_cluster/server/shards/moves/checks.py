@@ -1,7 +1,5 @@
 """Checks a planned move of families: dead-letter links, versions, free space, limits and the number of replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import asdict

@@ -4,8 +4,6 @@ When the target asks, shard 0 stops the families' requests (sets a fence), and l
 fence.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

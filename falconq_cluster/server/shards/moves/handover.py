@@ -4,8 +4,6 @@ The home is examined again after the family's requests have been stopped (fenced
 arrive before the switch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.server.machine.commands.directory import Home, Shard, ShardState

@@ -1,7 +1,5 @@
 """The source's side of a move: one member reads the families' rows for the target (machine/views/export.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import accumulate

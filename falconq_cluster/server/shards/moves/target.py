@@ -7,8 +7,6 @@ After a failure, the fence is lifted and the copy is discarded. The move then be
 permanent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable

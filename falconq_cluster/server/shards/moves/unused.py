@@ -4,8 +4,6 @@ A family without topics only gets a new home in the directory. Any other one tak
 waits for its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from weakref import WeakValueDictionary

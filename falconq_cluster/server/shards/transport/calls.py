@@ -4,8 +4,6 @@ For rolling upgrades, new fields need defaults. A node closes the link on a call
 of a new one must be able to do without it.
 """
 
-from __future__ import annotations
-
 from typing import Literal, Self
 
 import msgspec

@@ -1,7 +1,5 @@
 """Reads what other groups hold: their copies of the directory, and their copies of families that live elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple

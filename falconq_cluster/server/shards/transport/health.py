@@ -1,7 +1,5 @@
 """Remembers which shards are failing, so that work which can do without them does not wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.common.errors import FalconQError, detached

@@ -1,7 +1,5 @@
 """What the home of a topic knows about a request that another node has relayed to it."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

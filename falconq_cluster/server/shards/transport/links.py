@@ -5,8 +5,6 @@ But a response that may carry leased messages waits for room instead. Reading th
 memory of the sending node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import secrets

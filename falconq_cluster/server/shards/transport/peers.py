@@ -1,7 +1,5 @@
 """The other shards, as this node reaches them: one pool of connections for each shard in the directory."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -15,8 +15,6 @@ Rules:
   deadline and ends exactly once, whatever happens to the link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Sequence

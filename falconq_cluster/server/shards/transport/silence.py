@@ -13,8 +13,6 @@ Rules:
 - A member owes its answer even if the request's client has left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 

@@ -11,8 +11,6 @@ The relay's metadata (`Hop`) is sent separately from the HTTP request. So the ho
 client can forge the metadata.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import struct

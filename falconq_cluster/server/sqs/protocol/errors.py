@@ -1,7 +1,5 @@
 """The errors that all AWS services have, and their counterparts among the broker's errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from falconq_cluster.common.errors import FalconQError

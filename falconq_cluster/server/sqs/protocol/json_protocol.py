@@ -1,7 +1,5 @@
 """The protocol awsJson1_0: a header names the action, and parameters and results are JSON objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from typing import Any

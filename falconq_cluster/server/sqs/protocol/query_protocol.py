@@ -4,8 +4,6 @@ A service describes its parameters once, as the structs that the JSON protocol d
 dictionaries. A `Vocabulary` says how this protocol spells their lists and maps.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from binascii import a2b_qp

@@ -5,8 +5,6 @@ could be replayed as another action. Verification has two steps, so that a reque
 before its body is read.
 """
 
-from __future__ import annotations
-
 import hmac
 import posixpath
 import re

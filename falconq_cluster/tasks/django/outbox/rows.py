@@ -1,7 +1,5 @@
 """Writes a task into the outbox on Django's own connection, and finds it there until the relay has published it."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """A node that started with this on its path does not recognise a repeat."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from falconq_cluster.server.machine.operations import dedupe

@@ -3,8 +3,6 @@
 So a leader that is cut off acknowledges what is thrown away when it returns.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft.driver import RaftDriver
 
 apply = RaftDriver._apply

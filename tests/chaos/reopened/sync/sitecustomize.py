@@ -1,7 +1,5 @@
 """A node that started with this on its path answers before its journal is synced: it never syncs what it appends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from falconq_cluster.server.node import node

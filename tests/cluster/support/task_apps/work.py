@@ -3,8 +3,6 @@
 A worker finds the cluster in `$NODES` and shares files with the test in the folder `$WORK`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

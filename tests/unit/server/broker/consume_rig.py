@@ -1,7 +1,5 @@
 """Brokers with a topic, and clients that consume from it."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.deliveries import Deliveries
 from falconq_cluster.server.broker.api.pulls import PullRequest

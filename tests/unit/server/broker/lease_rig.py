@@ -1,7 +1,5 @@
 """Three brokers with a topic, and workers that pull from it under leases."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.deliveries import Deliveries
 from falconq_cluster.server.broker.api.pulls import PullRequest

@@ -4,8 +4,6 @@ The committed log is one list; a leader's tail is what it appended and nobody co
 any prefix of the tail, as elections do. Frames travel in order for each pair of nodes until the pair is cut.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The awaited face of the broker over a loopback cluster, for tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any

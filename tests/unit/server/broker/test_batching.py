@@ -1,7 +1,5 @@
 """Group commit: what waits becomes commands, in order and within every bound (P10, P12)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

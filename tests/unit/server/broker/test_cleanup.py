@@ -1,7 +1,5 @@
 """The leader sees to it that the dead are buried, redrives go on, and what nobody uses goes."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

@@ -1,7 +1,5 @@
 """Publishes of one loop iteration share an operation, and each keeps the outcome that it would have had alone."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

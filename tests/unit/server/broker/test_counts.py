@@ -1,7 +1,5 @@
 """What a node counts of its messages has few labels, whatever users call their priorities."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.limits import BrokerMetrics
 from falconq_cluster.server.broker.topic_counts import OTHER_PRIORITIES, PRIORITIES_MAX
 from falconq_cluster.server.machine.commands.append import BatchPosition

@@ -1,7 +1,5 @@
 """The list of a topic's dead letters: all of them, once, in pages of any size."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

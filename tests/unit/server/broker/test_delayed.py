@@ -1,7 +1,5 @@
 """The leader releases delayed messages when they are due, however many there are, and whoever leads."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.upkeep.delayed import OUTSTANDING_MAX
 from falconq_cluster.server.machine.commands.append import AppendMany, Part, ReleaseDelayed
 from falconq_cluster.server.machine.commands.codec import decode_command, decode_entry

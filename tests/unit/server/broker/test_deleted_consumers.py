@@ -1,7 +1,5 @@
 """A poll that has waited never brings back its deleted consumer."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import (

@@ -1,7 +1,5 @@
 """What a dry run counts in states that are hard to bring about on a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

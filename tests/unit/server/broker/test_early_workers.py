@@ -1,7 +1,5 @@
 """Workers that come before their topic: they wait for its first message, as for any other."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.topics import SetTopic

@@ -1,7 +1,5 @@
 """Openings, jumps by snapshots, and what the leader accepts (P9)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

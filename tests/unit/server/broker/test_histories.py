@@ -1,7 +1,5 @@
 """Any history of losses, repeats, jumps and changes of leader: applied at most once, in order, with exact results."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

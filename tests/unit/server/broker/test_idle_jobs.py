@@ -1,7 +1,5 @@
 """A pull that waits on an idle queue shares the log entry of the publish that serves it."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, PauseConsumer, SetConsumer

@@ -1,7 +1,5 @@
 """A node that may be behind does not deny that a topic exists: clients would give up."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Large pulls: how much is proposed and read at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Lease pulls: through any node, woken by what comes back, and settled one by one (P13, P14, P19)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

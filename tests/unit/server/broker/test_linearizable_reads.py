@@ -1,7 +1,5 @@
 """A linearizable read waits for the leader's confirmed index and until it is applied here, or is refused (P17)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """One message through any node: where it stands, its change and its cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Keys stay where they are when partitions are added, but for the share that must move."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.broker.publish.partitioner import RoundRobin, partition_of_key

@@ -1,7 +1,5 @@
 """The small parts: deadlines, waits for an index, and the choice of a partition."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

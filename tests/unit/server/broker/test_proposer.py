@@ -1,7 +1,5 @@
 """The origin's side: sending again, deadlines, clients that go (P9, P10)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """A batch is stored as if each message had been published alone, within the bounds of the node and the token."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

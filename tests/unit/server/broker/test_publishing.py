@@ -1,7 +1,5 @@
 """Publishing beyond one plain message: traces, expectations, atomic batches."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Consume: fresh views, long polls without herds, attempts, clients that go (P13, P19)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.broker.limits import BrokerLimits

@@ -1,7 +1,5 @@
 """Rate limits: over time, no more is published than a quota allows."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

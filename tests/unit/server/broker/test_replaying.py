@@ -1,7 +1,5 @@
 """Pages of a replay over real machines: nothing that is kept is skipped, and what is gone is said to be gone."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Pulls reserve room for their responses before they take messages."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

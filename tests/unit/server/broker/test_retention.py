@@ -1,7 +1,5 @@
 """The leader sees to it that topics keep no more than they may, and that what is trimmed leaves the store."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.broker.limits import BrokerLimits

@@ -1,7 +1,5 @@
 """Messages with keys while their topic gets partitions: each goes where its key belongs, once and in order (P16)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from random import Random

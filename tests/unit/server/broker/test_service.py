@@ -1,7 +1,5 @@
 """The awaited face of the broker, as the gateway calls it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

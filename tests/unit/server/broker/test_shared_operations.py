@@ -1,7 +1,5 @@
 """Pulls and acknowledgements that arrive together share operations, and each still gets its own exact result."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.broker.api.settlements import ActionKind, LeaseAction, SettleRequest

@@ -1,7 +1,5 @@
 """A request that is cancelled changes nothing for the others that share a read."""
 
-from __future__ import annotations
-
 import asyncio
 
 from falconq_cluster.server.broker.reads.shared_reads import SharedReads

@@ -1,7 +1,5 @@
 """A node that stops leaves no consume waiting."""
 
-from __future__ import annotations
-
 from tests.unit.server.broker.consume_rig import Rig
 
 

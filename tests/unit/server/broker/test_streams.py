@@ -1,7 +1,5 @@
 """Event streams over a cluster that moves by hand: they go on elsewhere, hold their leases, and end with a reason."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import Any

@@ -1,7 +1,5 @@
 """A quiet leader stores elapsed time while something waits for it, and otherwise writes nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.broker.upkeep.ticks import CHECK_MS, INTERVAL_MS_MAX, INTERVAL_MS_MIN, LOOKED_AT_MAX, Ticks

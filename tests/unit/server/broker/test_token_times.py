@@ -1,7 +1,5 @@
 """When a new token expires."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """One pull over several topics: its order, its one bound, its long poll, and what it leaves to others (P13, P19)."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.limits import BrokerLimits
 from falconq_cluster.server.machine.commands.consumers import DeleteConsumer, PauseConsumer

@@ -1,7 +1,5 @@
 """Topics are changed through any node, and the leader sees to it that deleted ones are trimmed."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Operations of a later version: the leader appends none, their client is told, and nothing behind them waits."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Polls that wait while their topic or consumer changes."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from falconq_cluster.common.errors import FalconQError

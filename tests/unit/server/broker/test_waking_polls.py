@@ -1,7 +1,5 @@
 """Thousands who wait for one topic: they are woken in several turns, and none is forgotten."""
 
-from __future__ import annotations
-
 import itertools
 
 from tests.unit.server.broker.consume_rig import Rig

@@ -1,7 +1,5 @@
 """What nodes remember of the workers that name themselves."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.broker.api.workers import WorkerInfo
 from falconq_cluster.server.broker.jobs.workers import CONNECTED_MS, REPEAT_MS, WorkerRegistry
 from tests.unit.server.broker.manual_clock import ManualClock

@@ -1,7 +1,5 @@
 """Brokers with several topics, and pulls over all of them."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Settings come from flags, environment and file, in this order, and what can't work is refused with a sentence."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 from pathlib import Path

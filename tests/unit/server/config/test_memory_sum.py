@@ -1,7 +1,5 @@
 """The default memory budgets fit the Kubernetes manifest's limit, and docs/reference/operations.md adds them up."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

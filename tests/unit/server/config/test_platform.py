@@ -1,7 +1,5 @@
 """A hint that the system lacks, refuses or shortens is never an error."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Invalid requests, each with the refusal that it must get."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 MIB = 1 << 20

@@ -1,7 +1,5 @@
 """The gateway that most tests use."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

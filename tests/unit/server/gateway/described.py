@@ -4,8 +4,6 @@ Rules: schemas are closed here, unlike in the document: a field that it does not
 must bear new ones.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

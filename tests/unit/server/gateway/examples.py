@@ -1,7 +1,5 @@
 """A gateway on which each request finds what the examples of the OpenAPI document name."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any

@@ -3,8 +3,6 @@
 Rules: as in rig.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A real broker over a cluster of one node in memory. Tests see its requests, and can hold or fail them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

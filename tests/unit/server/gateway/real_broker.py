@@ -1,7 +1,5 @@
 """Sends requests to the routes of gateways over real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 Every response must be described in the OpenAPI document, or the test fails when the gateway stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import gzip

@@ -1,7 +1,5 @@
 """Access tokens that a test sets by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """Who may do what: tokens, their roles and topics, on both ways that requests take."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

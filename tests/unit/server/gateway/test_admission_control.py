@@ -1,7 +1,5 @@
 """`publishes_max`: what is beyond it is refused, slowly and fairly, and no place is ever lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

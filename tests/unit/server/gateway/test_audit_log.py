@@ -1,7 +1,5 @@
 """What the log says of administrative requests and of refused access."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

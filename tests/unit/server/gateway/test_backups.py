@@ -1,7 +1,5 @@
 """The backup route: a file in parts, one at a time, and one that breaks off when the node stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Whatever is wrong with a request is refused with its status, a code and a sentence, and the broker hears nothing."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

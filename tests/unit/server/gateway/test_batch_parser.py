@@ -1,7 +1,5 @@
 """A batch that is read at once holds what its messages hold when each is read by itself."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 

@@ -1,7 +1,5 @@
 """Many messages in one request: how it is split, what each one is answered, what is refused as a whole."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

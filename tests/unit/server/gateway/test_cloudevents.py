@@ -1,7 +1,5 @@
 """CloudEvents as messages: made by the official SDK, in every mode, and what is refused."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The route that moves leadership; the move itself is tested where it is made."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.storage.store import StoreClosedError

@@ -1,7 +1,5 @@
 """The compact form, spoken with the code of docs/reference/formats.md; and JSON that is joined from stored bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64decode

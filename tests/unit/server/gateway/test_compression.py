@@ -1,7 +1,5 @@
 """Large answers are compressed for those who say that they can read it, and for nobody else."""
 
-from __future__ import annotations
-
 import gzip
 
 import aiohttp

@@ -1,7 +1,5 @@
 """Connections: keep-alive, limits, clients that go away, and the drain."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

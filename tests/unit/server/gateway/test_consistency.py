@@ -1,7 +1,5 @@
 """`consistency` is judged and confirmed before anything is read, on each route that only reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.server.gateway.rig import running_gateway

@@ -1,7 +1,5 @@
 """Consumers and dead letters over HTTP: what is asked of the broker, what comes back, what is refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.broker.api.consumers import ConsumerRequest, SeekRequest

@@ -1,7 +1,5 @@
 """The dashboard's files come from the node, may be kept by browsers, and may load nothing from elsewhere."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Dead letters over HTTP: a list in pages that says why, and the redrive."""
 
-from __future__ import annotations
-
 from unittest.mock import ANY
 
 import pytest

@@ -1,7 +1,5 @@
 """What the document says of a body is what the reader of the body takes."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Event streams over HTTP: how deliveries become events, and what a client goes on with."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The forms of delivered messages: JSON lines, CloudEvents, and the raw bytes of one message."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Forwarding over HTTP: results are published exactly once, whatever is repeated or refused."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Heavy requests: how many work in one turn, who waits, who is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Keys of an issuer over https: who is asked, what is shown to them, and what is not followed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

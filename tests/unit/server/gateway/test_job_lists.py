@@ -1,7 +1,5 @@
 """Lists of jobs and workers, and actions on a selection, through the routes of a real broker."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from unittest.mock import patch

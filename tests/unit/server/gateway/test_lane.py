@@ -1,7 +1,5 @@
 """The lane answers byte for byte as aiohttp's way does, whatever is sent, and loses no request beside others."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

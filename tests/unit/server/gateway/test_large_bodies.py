@@ -1,7 +1,5 @@
 """What is judged quickly, or turn by turn, is judged as if it were read plainly."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

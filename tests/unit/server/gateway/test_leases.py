@@ -1,7 +1,5 @@
 """Pull and ack over HTTP: what is asked of the broker, what is answered, and what is refused with its name."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import ANY
 

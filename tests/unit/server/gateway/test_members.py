@@ -1,7 +1,5 @@
 """Members are added, replaced and removed through any node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.server.gateway.rig import running_gateway

@@ -1,7 +1,5 @@
 """One message over HTTP: what is asked of the broker, what comes back, what is refused."""
 
-from __future__ import annotations
-
 from unittest.mock import ANY
 
 import pytest

@@ -1,7 +1,5 @@
 """A publish under /v1, as JSON or as a raw body."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 

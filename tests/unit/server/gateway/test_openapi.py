@@ -1,7 +1,5 @@
 """Every route, parameter, field and status is described, and an answer that is not described is found."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An address of their own for operators: the other one then serves publishers and consumers alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

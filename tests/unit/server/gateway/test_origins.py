@@ -1,7 +1,5 @@
 """No page of another site may act, under no name; programs are never in the way of this."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

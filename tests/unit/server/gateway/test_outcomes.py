@@ -1,7 +1,5 @@
 """A job from its publish to its result: kept outcomes, results, lookups, waits and retries, over a real broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any

@@ -1,7 +1,5 @@
 """A message's own `idempotencyKey` and trace context, which mean the same as the headers of a single publish."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

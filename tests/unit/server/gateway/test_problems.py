@@ -1,7 +1,5 @@
 """Whoever is refused for now is told for how long."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """Publish bodies as people save and write them, and the forms of response that they ask for."""
 
-from __future__ import annotations
-
 import codecs
 import json
 from pathlib import Path

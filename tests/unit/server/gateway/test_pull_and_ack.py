@@ -1,7 +1,5 @@
 """A pull that acknowledges the messages of the previous one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Quotas of tokens: who has used them up is told so, in the lane as beside it, and others are served."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

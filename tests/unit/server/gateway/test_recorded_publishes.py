@@ -4,8 +4,6 @@
 messages, and the deduplication keys with their digests. Never record it again with later code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

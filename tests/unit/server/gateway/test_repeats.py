@@ -1,7 +1,5 @@
 """A request that writes changes nothing when it is repeated, and is answered as its `on_retry` says."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

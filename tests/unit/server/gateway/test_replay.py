@@ -1,7 +1,5 @@
 """Replay over HTTP: what is asked of the broker, in which form pages come, what is refused."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

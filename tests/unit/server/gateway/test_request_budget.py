@@ -1,7 +1,5 @@
 """The requests of all connections share `request_buffer_bytes_max`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

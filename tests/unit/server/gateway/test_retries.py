@@ -1,7 +1,5 @@
 """A request that is sent again with its key or attempt changes nothing and is answered the same."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The first thing that somebody types leads further."""
 
-from __future__ import annotations
-
 from tests.unit.server.gateway.rig import Rig
 
 

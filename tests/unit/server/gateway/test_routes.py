@@ -1,7 +1,5 @@
 """What well-formed requests ask of the broker, and what clients get back."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which route a path takes, and what its variables are."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

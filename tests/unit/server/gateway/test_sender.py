@@ -1,7 +1,5 @@
 """A response over TLS is written record by record, as fast as the connection takes them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 

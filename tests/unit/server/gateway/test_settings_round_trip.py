@@ -1,7 +1,5 @@
 """What a GET shows can be PUT back: nothing changes, whatever the settings are."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

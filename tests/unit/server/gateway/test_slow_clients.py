@@ -1,7 +1,5 @@
 """Clients that do not read: what waits for them is bounded, and they are cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Iterator

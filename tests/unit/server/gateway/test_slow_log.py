@@ -1,7 +1,5 @@
 """Slow requests are logged with where their time went, and never too many of them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which requests are traced, and what their spans say; a collector gets them over OTLP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Requests other than publishes accept ordinary spellings that have only one meaning."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

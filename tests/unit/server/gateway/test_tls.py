@@ -1,7 +1,5 @@
 """HTTP over TLS: the same answers, and certificates that change while the node serves."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

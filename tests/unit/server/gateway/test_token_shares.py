@@ -1,7 +1,5 @@
 """A token with many topics can't use up the keys, messages in flight and polls of all: gateways over real brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """One pull over several topics over HTTP: which topics it asks, for whom, and what is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

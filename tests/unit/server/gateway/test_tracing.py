@@ -1,7 +1,5 @@
 """Which trace a publish names, and what is none."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.publishing import SentMessage

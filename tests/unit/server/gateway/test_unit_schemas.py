@@ -1,7 +1,5 @@
 """The OpenAPI document allows the units that a node accepts in settings, and its responses have none."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Streams that watch the cluster show what the token may see, are bounded, and end."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from functools import partial

@@ -1,7 +1,5 @@
 """JSON web tokens beside the cluster's own: whose are accepted, what they allow, and what attackers may try."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Requests that become ready together share the loop's iterations, whatever they have waited for."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Requests with and without a token."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

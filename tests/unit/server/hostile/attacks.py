@@ -5,8 +5,6 @@ Rules:
   attack ended; else the connection must be closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

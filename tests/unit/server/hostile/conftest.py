@@ -1,7 +1,5 @@
 """One gateway for all attacks of a module, once with the lane and once without."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

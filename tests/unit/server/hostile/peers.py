@@ -1,7 +1,5 @@
 """A node's end of a connection between members, without a socket: bytes in, bytes and an end out."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

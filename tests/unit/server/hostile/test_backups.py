@@ -3,8 +3,6 @@
 Damage that nobody intended is in test_backup.py, test_journal_damage.py and test_snapshots.py, for every byte.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 import zlib

@@ -3,8 +3,6 @@
 Behind each stands a publish: if the node took it for a request of its own, it would reach the broker.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.server.gateway.rig import Rig, exchange

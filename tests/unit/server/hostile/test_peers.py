@@ -1,7 +1,5 @@
 """Who connects as a member and is none, or was one and sends what no member sends: no frame of it is delivered."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 
 import msgspec

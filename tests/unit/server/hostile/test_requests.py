@@ -1,7 +1,5 @@
 """Valid HTTP with hostile paths, hosts, methods and bodies. What is merely wrong is in test_bad_input.py."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

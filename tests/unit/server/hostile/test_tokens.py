@@ -1,7 +1,5 @@
 """Tokens that are guessed, forged, changed or meant for others: none of them publishes anything."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Every entry that a test of the machine applies leaves a sound state."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.machine import Applied, Machine

@@ -1,7 +1,5 @@
 """A topic whose messages die, and a look at its dead letters."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Builds appends with idempotency keys and producer numbers for the tests of the machine."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.append import Append, DedupeId
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.codec import Result

@@ -1,7 +1,5 @@
 """Builds appends of delayed messages for the tests of the machine."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.append import AppendMany, DedupeId, Part
 from falconq_cluster.server.machine.format.records import pack_record
 from falconq_cluster.server.machine.operations.dedupe import DIGEST_BYTES

@@ -1,7 +1,5 @@
 """A model of edited messages, and the state machine that compares it with the real one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

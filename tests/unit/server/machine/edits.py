@@ -1,7 +1,5 @@
 """Changes and cancels of messages by their ids, as a broker would propose them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import NamedTuple
 

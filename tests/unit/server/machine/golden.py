@@ -1,7 +1,5 @@
 """A command with many operations, and each kind of row with its frozen bytes."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands import directory as d
 from falconq_cluster.server.machine.commands.append import Append, AppendDeduped, DedupeId
 from falconq_cluster.server.machine.commands.cluster import Form, OpenOrigin, SetDisk, Tick

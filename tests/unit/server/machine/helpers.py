@@ -1,7 +1,5 @@
 """A machine with its store, driven entry by entry."""
 
-from __future__ import annotations
-
 from itertools import pairwise, takewhile
 from typing import Any
 

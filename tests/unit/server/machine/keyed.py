@@ -1,7 +1,5 @@
 """Operations and checks for the tests of key queues."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.append import Append
 from falconq_cluster.server.machine.commands.consumers import (
     ConfigureConsumer,

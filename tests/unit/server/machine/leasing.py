@@ -1,7 +1,5 @@
 """Builds lease pulls and settlements for the tests of the machine."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.codec import Result
 from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, LeaseSettled, Settle, SettleItem
 from falconq_cluster.server.machine.commands.deliver import SettleKind as Kind

@@ -1,7 +1,5 @@
 """A model of topics as plain lists, and the state machine that compares it with the real one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import strategies as st

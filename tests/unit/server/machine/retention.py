@@ -1,7 +1,5 @@
 """Builds topics with a retention, and reads what it has kept."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.codec import Result
 from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull

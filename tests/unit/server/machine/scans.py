@@ -1,7 +1,5 @@
 """Complete retention scans in one call. A node scans in steps, but a test may block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from falconq_cluster.server.machine.commands.topics import ApplyRetention, DropOverflow, RemoveSettled

@@ -1,7 +1,5 @@
 """The activity of a real machine, as the routes show it: rates, history, the state of workers, and who may see what."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch

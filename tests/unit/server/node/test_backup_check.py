@@ -1,7 +1,5 @@
 """`falconq backup check` fails on every backup that `falconq node restore` would refuse, and for the same reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import ConfigurationError, CorruptionError

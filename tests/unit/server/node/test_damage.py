@@ -1,7 +1,5 @@
 """A node with damaged data ends once and says why. Its next start repairs the store or is refused."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace

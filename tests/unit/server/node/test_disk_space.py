@@ -1,7 +1,5 @@
 """When a disk counts as nearly full, and what the cluster then refuses."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """No collection of garbage scans the whole state."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

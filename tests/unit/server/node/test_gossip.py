@@ -1,7 +1,5 @@
 """Members end up with the same events, whatever became of their bulletins."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Operators can read what happened to the cluster: who leads and why, who is gone, and what became of topics."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

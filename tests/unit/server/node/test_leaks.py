@@ -1,7 +1,5 @@
 """A node runs a full collection only on evidence, rarely, and when its pause stops no write."""
 
-from __future__ import annotations
-
 import gc
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Data directories and backups that real nodes of a build before 0.1.0 wrote are converted without a loss."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from functools import partial

@@ -1,7 +1,5 @@
 """A data directory that lacks files is refused, and what is left of it stays."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The limit of open files: raised at the start, and kept apart from what clients may take."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

@@ -1,7 +1,5 @@
 """A node may stop only while a majority of the members can acknowledge writes without it."""
 
-from __future__ import annotations
-
 import pytest
 from prometheus_client import CollectorRegistry
 

@@ -1,7 +1,5 @@
 """The log says why a node isn't ready, once for each change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from falconq_cluster.server.node.readiness import PERIOD_MS, ReadinessLog

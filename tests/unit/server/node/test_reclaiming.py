@@ -1,7 +1,5 @@
 """Space comes back: what is trimmed of a topic leaves LevelDB's files, while the topic goes on."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing

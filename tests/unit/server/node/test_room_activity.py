@@ -1,7 +1,5 @@
 """The activity shows waits for room, full topics and losses, and tells how near dead letters are to being dropped."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

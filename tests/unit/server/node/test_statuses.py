@@ -1,7 +1,5 @@
 """A queue's status in typical histories, which modelled workers play second by second on a real machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import groupby

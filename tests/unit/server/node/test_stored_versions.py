@@ -1,7 +1,5 @@
 """Files of earlier releases stay readable for ever: each was written once, by `tests/stored/make.py`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

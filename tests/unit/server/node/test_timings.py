@@ -1,7 +1,5 @@
 """How long the jobs of a real machine wait and run, as the route and the metrics show it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """`falconq node verify` finds what is damaged, and changes nothing."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A state machine whose activity is sampled."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

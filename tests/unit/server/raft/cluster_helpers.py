@@ -3,8 +3,6 @@
 Rules: frames are encoded and decoded; nothing moves by itself. PySyncObj reads the rig's clock while a test runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """Benches on one clock, which PySyncObj reads too."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

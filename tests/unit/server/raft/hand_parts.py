@@ -3,8 +3,6 @@
 Rules: nothing happens before the test says so; frames are encoded and decoded.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Helpers of the journal's tests: opening, syncing, and a list that does the same."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Rules: nothing is connected but what the test connects; time moves by hand.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from falconq_cluster.common.errors import StopProcess

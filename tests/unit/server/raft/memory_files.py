@@ -4,8 +4,6 @@ Rules: reads see every write at once. A power loss keeps what was synced, and of
 unsynced writes, and changes of names since the last sync of their directory. Files opened before it are dead after it.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Rules: every invariant of the simulation is checked after every event. The same run each time: one seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace

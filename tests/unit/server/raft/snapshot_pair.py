@@ -3,8 +3,6 @@
 Rules: nothing is served, taken or written before the test says so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from falconq_cluster.common.errors import StopProcess

@@ -4,8 +4,6 @@ The leader is n2 in term 3, and its store is far ahead.
 Rules: everything it knows comes from the frames that the node sent.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft import frames as f
 from falconq_cluster.server.raft.frames import SnapshotOffer
 from falconq_cluster.server.raft.snapshots.transfer import Frozen, SnapshotServer

@@ -1,7 +1,5 @@
 """Who may connect, and which node has no place in the cluster (P4, P5)."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

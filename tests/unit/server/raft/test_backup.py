@@ -1,7 +1,5 @@
 """A backup holds a whole store or is refused, and a restored one is the start of a cluster or of nothing."""
 
-from __future__ import annotations
-
 import io
 from random import Random
 

@@ -1,7 +1,5 @@
 """Entries of an earlier sync are committed and applied while a slow sync runs, and no others (P2)."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.raft import frames as f
 from falconq_cluster.server.raft.driver import SLOW_SYNC_MS
 from tests.unit.server.raft.cluster_helpers import BASE, Bench, entries

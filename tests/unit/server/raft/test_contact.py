@@ -1,7 +1,5 @@
 """A node that is cut off says so at once. An election, a slow link and a stalled loop cause no error (P6, P10)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 

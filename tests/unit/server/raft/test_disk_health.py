@@ -1,7 +1,5 @@
 """When a node suspects its disk (P7)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft.disk_worker import DiskHealth

@@ -1,7 +1,5 @@
 """Finding out who wrote something else (P18), as a rule and on a leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

@@ -1,7 +1,5 @@
 """The loop: steps, syncs, promises, applying, and what stops a node (S3, S14, S15, S18, L12, P6, P7, P11)."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """When a node may campaign (P6)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Flushing the store and cutting the journal behind it: P1 and P8."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.access import CreateToken, RevokeToken

@@ -1,7 +1,5 @@
 """The frames' bytes are a protocol: they are held here, and anything else is refused."""
 
-from __future__ import annotations
-
 import typing
 
 import msgspec

@@ -1,7 +1,5 @@
 """The guards on log frames as pure functions (S1, S2, S11, S12, L1)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Leadership moves to whoever can take it, and to the member that somebody asks for."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Both sides of the handshake, message by message, without sockets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Which disk this is (P4)."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

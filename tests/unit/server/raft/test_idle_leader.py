@@ -1,7 +1,5 @@
 """An idle leader rests, and nothing waits for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise

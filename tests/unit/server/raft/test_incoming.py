@@ -1,7 +1,5 @@
 """The store of a snapshot on its way in, and the one queue of all that is done to it (P8)."""
 
-from __future__ import annotations
-
 from tests.unit.server.raft.snapshot_pair import SOME, Pair, contents
 
 

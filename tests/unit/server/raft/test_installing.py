@@ -1,7 +1,5 @@
 """Getting a snapshot in: S4 to S7, S22 and P8."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.node.history import History

@@ -1,7 +1,5 @@
 """The journal keeps what it was given, in PySyncObj's shape and over reopening."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

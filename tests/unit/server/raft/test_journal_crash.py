@@ -1,7 +1,5 @@
 """A crash, a power loss or a failing disk, at any operation, takes nothing that a sync had promised."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

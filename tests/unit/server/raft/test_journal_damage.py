@@ -1,7 +1,5 @@
 """Damage never changes the journal silently: it is cut where a crash explains it, else refused with its place."""
 
-from __future__ import annotations
-
 import random
 import re
 from pathlib import Path

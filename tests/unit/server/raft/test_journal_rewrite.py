@@ -1,7 +1,5 @@
 """A journal that gives up its damaged part keeps every later entry, its term and its vote, whenever the power fails."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing, suppress
 from itertools import count

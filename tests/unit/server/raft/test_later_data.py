@@ -1,7 +1,5 @@
 """Data of a later release is refused before it is read, wherever an older one meets them (P18)."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """What a new leader knows of the time, and from whom (P11)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.codec import decode_entry

@@ -1,7 +1,5 @@
 """A leader's duties beyond replicating: commands, members, time, followers' needs (P4, P5, P7, P8, P11)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.cluster import Form, RaiseVersion, SetDisk

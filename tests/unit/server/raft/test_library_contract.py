@@ -1,7 +1,5 @@
 """PySyncObj is the release that the shell was made for: its private names, their meaning, and what is taken away."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Who counts is what the log says: disks that the log names and no node has applied yet (P4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.cluster import Form, SetDisk, Tick

@@ -1,7 +1,5 @@
 """The leader's clock as all nodes see it (P11)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Members come and go while the cluster serves: who makes up majorities, and what a leader may append."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

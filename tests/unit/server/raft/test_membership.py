@@ -1,7 +1,5 @@
 """Whose votes and answers count: disks (P4) and forming (P5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import FalconQError

@@ -1,7 +1,5 @@
 """Changing members on stopped nodes (P5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import ConfigurationError

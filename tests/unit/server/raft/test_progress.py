@@ -1,7 +1,5 @@
 """An entry's own sync is found among the latest ones, or none is shown."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from falconq_cluster.server.raft.progress import SYNCS_KEPT, EntryProgress, Progress

@@ -1,7 +1,5 @@
 """A leader tells a read index only when a quorum has answered a round that began after the question (P17)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

@@ -1,7 +1,5 @@
 """One node while the members change: what it tells its network, what it waits for, and whether it starts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import pytest

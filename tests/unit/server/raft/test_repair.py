@@ -1,7 +1,5 @@
 """A repair gives up data only when something else has all of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import CorruptionError

@@ -1,7 +1,5 @@
 """What a node has applied, and starts on what the disk holds: S5, S7, S8 and P1, P8."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import ConfigurationError, CorruptionError

@@ -1,7 +1,5 @@
 """Entries from a leader to its followers: S1, S2, S3, S11, L1, L3 to L6 and P2, on both sides."""
 
-from __future__ import annotations
-
 import pysyncobj.syncobj
 import pytest
 

@@ -1,7 +1,5 @@
 """Flow control of the log (L13): what a leader sends to a follower that does not answer, and when it goes on."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

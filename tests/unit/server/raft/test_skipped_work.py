@@ -1,7 +1,5 @@
 """Work that the shell leaves out, and where it must not."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

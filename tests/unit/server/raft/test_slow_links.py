@@ -1,7 +1,5 @@
 """A frame that takes longer than a timeout: its bytes are signs of life (P6, P8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

@@ -1,7 +1,5 @@
 """Who is asked what it wrote before a snapshot is installed (P8, P18)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

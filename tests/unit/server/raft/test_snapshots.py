@@ -1,7 +1,5 @@
 """A whole store in chunks, from a frozen state into a fresh one (P8)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Two nodes that ask for pre-votes at once do not split the vote, and giving way starves nobody (P6)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

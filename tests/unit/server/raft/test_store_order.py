@@ -1,7 +1,5 @@
 """All that is done to a store is done in one order, and nothing of it on the loop: P8."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.machine import Machine

@@ -1,7 +1,5 @@
 """Two or three members over real sockets: what is promised of the network between them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import resource

@@ -1,7 +1,5 @@
 """Two members dial each other at the same time: every order in which the messages can arrive is tried."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

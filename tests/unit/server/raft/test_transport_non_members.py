@@ -1,7 +1,5 @@
 """Whoever is not a member of the cluster, or does not speak as one, gets nothing and costs little."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

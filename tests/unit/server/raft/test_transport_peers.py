@@ -1,7 +1,5 @@
 """Peers of a transport that come and go while it runs."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Mutual TLS between members: who has no certificate of the cluster's authority, or one of another node, stays out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial

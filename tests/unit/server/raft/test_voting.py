@@ -1,7 +1,5 @@
 """Asking for votes, granting them, handing over: S3, S9, S12, S20, L2 and P4, P6."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft import frames as f

@@ -1,7 +1,5 @@
 """The time that a majority of wall clocks agrees on (P11)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.raft.leadership.wall_clocks import WallClocks

@@ -1,7 +1,5 @@
 """Members with real sockets on the loopback, and strangers and half-members that speak bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

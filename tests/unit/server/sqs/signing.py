@@ -1,7 +1,5 @@
 """Signs requests as AWS clients do, and reads their signatures."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from hashlib import sha256
 from urllib.parse import urlsplit

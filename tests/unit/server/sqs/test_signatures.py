@@ -1,7 +1,5 @@
 """Signature Version 4, against requests that botocore has signed."""
 
-from __future__ import annotations
-
 import pytest
 from botocore.auth import SigV4QueryAuth
 

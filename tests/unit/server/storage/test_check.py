@@ -1,7 +1,5 @@
 """The check of an open store finds every flipped bit, and nothing in intact files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

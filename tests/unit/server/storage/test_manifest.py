@@ -1,7 +1,5 @@
 """Damage of the manifest is found before LevelDB deletes a table for it, and an unfinished write is no damage."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Both stores keep the contract of `Store`, and LevelDB keeps what P1 builds on."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

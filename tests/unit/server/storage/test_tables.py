@@ -1,7 +1,5 @@
 """Settings of the store's tables."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

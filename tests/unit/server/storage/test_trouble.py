@@ -1,7 +1,5 @@
 """What ends a process whose disk does not do its work: exit code and sentence."""
 
-from __future__ import annotations
-
 import errno
 
 import plyvel_next as plyvel

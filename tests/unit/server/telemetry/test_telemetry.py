@@ -1,7 +1,5 @@
 """Scrapes go in parts, and the collector of cycles is spared."""
 
-from __future__ import annotations
-
 import gc
 import io
 import logging

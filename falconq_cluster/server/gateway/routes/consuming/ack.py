@@ -3,8 +3,6 @@
 Each lease succeeds or fails alone. Those that fail are listed and stay unchanged. If all fail, so does the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Literal
 

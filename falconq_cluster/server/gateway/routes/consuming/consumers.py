@@ -3,8 +3,6 @@
 PUT and PATCH keep the settings that they do not name. PUT creates a missing consumer, and PATCH refuses it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, Literal, assert_never
 

@@ -6,8 +6,6 @@ that the node can turn the client away if it reconnects. No blank line follows a
 libraries would report an empty event.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

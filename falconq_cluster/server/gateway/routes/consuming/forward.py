@@ -3,8 +3,6 @@
 The leases are the idempotency key of the request, so a retry publishes nothing again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The route that lists a consumer's leases by worker. Its response contains no lease ids."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

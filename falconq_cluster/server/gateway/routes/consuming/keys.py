@@ -1,7 +1,5 @@
 """The route that lists a consumer's keys with the largest backlog."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

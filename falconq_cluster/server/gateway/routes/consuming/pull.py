@@ -3,8 +3,6 @@
 Each route validates what it can without the topic, makes a `PullRequest`, and renders the `Deliveries` that it gets.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The routes that look up, change and cancel one job, by its id or its unique key."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import Annotated, get_args

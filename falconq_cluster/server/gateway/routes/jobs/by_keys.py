@@ -1,7 +1,5 @@
 """The route that reads the messages of several unique keys, and waits for a new one."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

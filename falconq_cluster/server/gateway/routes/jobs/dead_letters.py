@@ -1,7 +1,5 @@
 """The routes that list, redrive and delete dead letters: /v1/topics/{topic}/dead-letters and below."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Annotated, Literal

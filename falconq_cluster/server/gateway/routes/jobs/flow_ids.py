@@ -1,7 +1,5 @@
 """How a route of steps names its flow: by the first job's id, or by that job's unique key."""
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import bad_field
 from falconq_cluster.server.broker.api.message import LookupRequest
 from falconq_cluster.server.broker.broker import Broker

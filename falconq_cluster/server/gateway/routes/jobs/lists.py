@@ -1,7 +1,5 @@
 """The routes that list a consumer's jobs and workers, and that retry, give up or cancel a selection of its jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Annotated, Literal, cast, get_args

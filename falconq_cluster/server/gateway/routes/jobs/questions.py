@@ -1,7 +1,5 @@
 """The route that answers a question of a flow: /v1/topics/{topic}/messages/{id}/steps/answer."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

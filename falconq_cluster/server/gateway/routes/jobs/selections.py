@@ -1,7 +1,5 @@
 """Shared parts of the routes that list jobs or dead letters, or act on a selection of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The routes that list, count, retry and cancel a job's steps: /v1/topics/{topic}/messages/{id}/steps."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

@@ -5,8 +5,6 @@ the numbers of consumers only with the role `consume`. Long lists are read in st
 response is built once for each sample and caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from bisect import bisect_left

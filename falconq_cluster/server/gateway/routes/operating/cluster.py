@@ -4,8 +4,6 @@ Status and probes respond at once from what the node knows, even if it is overlo
 leader responds when it has happened or timed out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Generator
 from contextlib import closing

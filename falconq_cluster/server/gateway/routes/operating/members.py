@@ -4,8 +4,6 @@
   (docs/internals/design.md).
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

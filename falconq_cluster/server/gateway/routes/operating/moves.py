@@ -1,7 +1,5 @@
 """The routes that move families of topics between running shards."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ Its parts have the same form as the responses of other routes, and need the same
 iteration of its own, and the result is shared by all clients that stream the overview.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Annotated

@@ -1,7 +1,5 @@
 """The routes that show and change shards, and the homes of families of topics."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Annotated, Literal

@@ -5,8 +5,6 @@ Creating the first token requires the node's `admin_token`. Otherwise that token
 lock everybody out.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable

@@ -5,8 +5,6 @@ than the limit still leaves free, so one token can take at most half of them. A 
 stream with a token also ends after a minute, so that the token is checked again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -9,8 +9,6 @@ Rules (P12, P15):
 - Dead-letter topics ignore the limit on topics and have no dead letters of their own.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The default settings of dead-letter topics before cluster version 14, which only a work queue's did not drop."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.events import TopicChanged

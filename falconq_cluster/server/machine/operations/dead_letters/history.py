@@ -9,8 +9,6 @@ Rules (P25):
 - A publisher can write any header. A redrive therefore continues a history only if the row names this very dead letter.
 """
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

@@ -13,8 +13,6 @@ Rules (P12, P15):
   them. A redrive removes those without moving them a second time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

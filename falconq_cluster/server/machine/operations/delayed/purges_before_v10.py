@@ -5,8 +5,6 @@ shard that made it, but such a topic kept it. Messages that were delayed later c
 keys that make them due. Their records are still stored, so the repair writes those keys again.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.events import DelayedAdded
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import DelayedRow, TopicRow, decode_row

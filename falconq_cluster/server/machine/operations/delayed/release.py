@@ -8,8 +8,6 @@ Rules (P12, P14):
 - Messages enter even if the topic is full by then.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.machine.commands.append import Part
 from falconq_cluster.server.machine.events import DelayedReleased

@@ -8,8 +8,6 @@ Rules (P14):
   The same holds for purged messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Ends the wait of a delayed step, which is a final job or a question."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from falconq_cluster.server.machine.commands.append import Part

@@ -10,8 +10,6 @@ extended again only if the fence lasts longer than the grace. A lease that has j
 may have ended during the fence. That is safe, since nobody else holds its job.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.directory import NOWHERE, Home

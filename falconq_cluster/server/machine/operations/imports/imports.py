@@ -14,8 +14,6 @@ Rules:
 - New ids and numbers are above all imported ones, and log time is not behind the source's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 

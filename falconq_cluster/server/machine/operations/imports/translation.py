@@ -4,8 +4,6 @@ Those are valid only in the shard that wrote them. All other numbers need only b
 stay. The fields that hold elapsed times are recognised by their types (machine/times.py).
 """
 
-from __future__ import annotations
-
 import struct
 
 from msgspec.structs import replace

@@ -10,8 +10,6 @@ Rules:
 - A forward is accepted work, so it may use the reserve and the room of the messages that it settles (machine/room/).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from falconq_cluster.server.machine.commands.append import Appended, AppendedMany, AppendMany, Duplicate

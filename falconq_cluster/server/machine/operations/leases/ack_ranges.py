@@ -4,8 +4,6 @@ Rules:
 - Result and state are those of a `Settle` that acknowledges each message.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.deliver import (
     AckRanges,

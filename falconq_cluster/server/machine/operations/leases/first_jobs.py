@@ -1,7 +1,5 @@
 """Keeps the outcome of a job that was published without one, once it begins a flow that needs it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from falconq_cluster.server.machine.commands.flows import EARLIER_ENDS_MAX

@@ -7,8 +7,6 @@ Rules:
   not start at the same time. If its worker then acknowledges it, it counts as succeeded.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import Refused

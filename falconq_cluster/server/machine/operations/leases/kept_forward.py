@@ -1,7 +1,5 @@
 """The part of a forward that concerns kept jobs: their flows, their final job, and the links to their steps."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """A pull cancels the jobs that must no longer start: superseded unique jobs, and the jobs of cancelled flows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

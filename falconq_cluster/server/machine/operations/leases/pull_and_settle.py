@@ -9,8 +9,6 @@ Rules:
   run*). An operation writes at most these two keys for the message (P12).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import repeat
 

@@ -1,7 +1,5 @@
 """The two ways in which a delivery ends without a success: its message waits again, or leaves as a dead letter."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.consumers import add_in_flight, leave_run
 from falconq_cluster.server.machine.delivery.facts import note_reported
 from falconq_cluster.server.machine.delivery.progress import progress_of

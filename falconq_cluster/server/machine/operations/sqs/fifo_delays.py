@@ -4,8 +4,6 @@ The node that proposes a send may lag behind, and can't know which earlier messa
 decides: a message waits for the queue's present delay, and in any case behind all that were sent before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from falconq_cluster.server.machine.state.state import TopicState

@@ -7,8 +7,6 @@ A single message can also be returned by its id, wherever it is in the queue. Th
 deleted.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A queue's settings change only its own consumer. Retention and fairness are sett
 them only if it has created its topic. An existing topic that becomes a queue keeps them, and outlives the queue.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from msgspec.structs import replace

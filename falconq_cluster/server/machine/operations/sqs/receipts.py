@@ -4,8 +4,6 @@ A FIFO queue accepts only the receipt of a running lease, as native settlements 
 of any earlier receive, because Amazon does and slow workers depend on it (P14).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

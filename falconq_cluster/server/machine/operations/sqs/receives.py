@@ -4,8 +4,6 @@ As on Amazon, a message that was received too often moves to the dead-letter que
 again. Until then its receipt still deletes it, and a changed redrive policy applies to it.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.base import Refused

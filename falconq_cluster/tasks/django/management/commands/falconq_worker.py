@@ -4,8 +4,6 @@ Each child starts the command again, as the child of `runserver` does, and runs 
 `manage.py`, the command line and the system checks set up applies to tasks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Aged priority: what waited longer than its level's limit goes first, the longest overdue before the others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

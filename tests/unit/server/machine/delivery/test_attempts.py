@@ -1,7 +1,5 @@
 """Attempts: a pull that comes again within its time gets what it got, whatever other workers do (P13)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

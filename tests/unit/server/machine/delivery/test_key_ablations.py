@@ -1,7 +1,5 @@
 """Scenarios on one state machine notice the disabled guards of key queues that have no seed of the simulation."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.ablations import keys

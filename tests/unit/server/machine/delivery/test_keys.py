@@ -1,7 +1,5 @@
 """Fair turns, limits for each key, and ordered keys, from cluster version 8 on."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -4,8 +4,6 @@ The model keeps the waiting messages in one list. A second replica forgets its m
 restart or a snapshot, and must write the same bytes.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Lease runs are another way to hold the same leases: a machine without them gives the same answers."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Leases: who has a message, until when, and in which order it is given again."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Consumers with an order: one message of a key, or partition, at a time, in order, and no key waits for another."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

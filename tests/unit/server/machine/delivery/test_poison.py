@@ -1,7 +1,5 @@
 """Messages that always fail: they wait longer each time, leave room for others, and end as dead letters."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import Expire

@@ -1,7 +1,5 @@
 """The choice of fresh messages, as every kind of pull uses it."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.delivery.consumers import create_consumer
 from falconq_cluster.server.machine.delivery.scheduler import ALL_PARTITIONS, Demand, take_next
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS

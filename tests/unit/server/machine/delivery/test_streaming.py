@@ -1,7 +1,5 @@
 """Event streams: numbers of deliveries, and what a stream that goes on acks and gives back (P20)."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

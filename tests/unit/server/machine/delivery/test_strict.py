@@ -1,7 +1,5 @@
 """Strict priority over any number of levels and partitions, also while both are added."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

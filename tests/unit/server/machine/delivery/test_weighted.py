@@ -1,7 +1,5 @@
 """Weighted priority: every level has its share, whatever the sizes of pulls, and what it leaves goes to the others."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import gcd
 

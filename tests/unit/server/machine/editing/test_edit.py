@@ -1,7 +1,5 @@
 """Changes and cancels of messages in their levels: what becomes of the one, and of the batch that it was in."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import AppendMany, Part, ReleaseDelayed

@@ -1,7 +1,5 @@
 """Changes of messages that wait for their time: what becomes of the one, and of those that wait with it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Histories that the random ones of test_edit_model.py once failed on."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.deliver import SettleKind

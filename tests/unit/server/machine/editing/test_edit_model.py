@@ -4,8 +4,6 @@ The model knows of each message what it is like by now, and of each consumer wha
 went on, somewhere.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.server.machine.edit_model import AmendingAndModel

@@ -1,7 +1,5 @@
 """What knew a record batch before it was split knows its parts afterwards, in memory as after a restart."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, SetConsumer
 from falconq_cluster.server.machine.commands.topics import SetTopic
 from falconq_cluster.server.machine.state.levels import Cursor

@@ -1,7 +1,5 @@
 """The evidence that a job ends its worker's process (P32)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.deliver import LeasePull, SettleCrashes, SettleItem, WorkerPull

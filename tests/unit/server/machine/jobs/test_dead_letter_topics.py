@@ -1,7 +1,5 @@
 """Dead-letter topics: nobody takes their names, they keep their messages for two weeks, and their topics show them."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import Appended

@@ -1,7 +1,5 @@
 """Dead letters: what goes there, once, and with what it had."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import Expire, Redrive, Redriven

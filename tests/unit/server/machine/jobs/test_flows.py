@@ -1,7 +1,5 @@
 """The machine releases a final job only for a walk that has seen the flow as it is now, and forgets flows (P33)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import AppendManyKept, DedupeId, Part, ReleaseDelayed

@@ -1,7 +1,5 @@
 """Redrives, and what else is due: what goes back, once; nothing is lost between a topic and its dead letters."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """One dead letter can be redriven by its id: it moves once, and the count of dead letters stays exact."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.base import Refused

@@ -4,8 +4,6 @@ A failing seed prints its last operations. The exit code is 1 if a seed failed, 
 operation never took effect.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 import traceback

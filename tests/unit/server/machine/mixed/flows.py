@@ -16,8 +16,6 @@ A seek or a new consumer runs ended jobs again, unless a cancellation has reache
 that from the outcome of its published job, so a seek can bring it back once that outcome is gone.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import zip_longest
 from types import SimpleNamespace

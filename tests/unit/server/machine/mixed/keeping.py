@@ -7,8 +7,6 @@
 - A topic with `retention.acked` and `reject` is a work queue, and a pull creates only its first consumer.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from falconq_cluster.server.machine.commands.deliver import LeaseEach, LeasePull, OpenStream, Pull

@@ -6,8 +6,6 @@
 - With `batchSize`, a pull has one key, takes one place, and counts once toward each rate.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.delivery.rates import RECHECK_MS
 from falconq_cluster.server.machine.format.rows import DeliveryLimits

@@ -6,8 +6,6 @@
 - At the end, every message was acknowledged once, unless it has expired or was purged.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Runs whose keys have limits of their own, and whose workers take batches, fail often, and wait in long polls."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.append import Append, AppendMany, ReleaseDelayed
 from falconq_cluster.server.machine.commands.cluster import Form, RaiseVersion, Tick
 from falconq_cluster.server.machine.commands.consumers import ConfigureConsumer, Expire, Seek

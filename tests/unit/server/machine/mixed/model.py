@@ -23,8 +23,6 @@ fails as soon as one of these promises is broken:
 - A redrive, or a move task without a destination, takes only dead letters, whatever headers a publisher has set.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import partial

@@ -3,8 +3,6 @@
 A result shows only the rows that some operation happens to read, so each finished copy is also compared row by row.
 """
 
-from __future__ import annotations
-
 from typing import get_args
 from unittest.mock import patch
 

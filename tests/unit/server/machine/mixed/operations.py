@@ -6,8 +6,6 @@ now, or None. The operation need not succeed: refusals must be the same on every
 new way, the model fails until `Model._follow_result` knows of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, get_args
 

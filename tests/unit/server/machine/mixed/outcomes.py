@@ -9,8 +9,6 @@
 - An id leads through dead letters and redrives, and a redrive to the failed consumer is for that consumer alone.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ letters fill a limit. In the end all room must have returned.
 In some seeds one key is paused until the pipeline stands still. The other keys pass it, which must block nothing later.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

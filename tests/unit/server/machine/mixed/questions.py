@@ -8,8 +8,6 @@ It requires this:
 - The reason for which an answer is refused is true.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Two replicas that apply the same entries: one keeps running, and its twin restarts whenever it is told to."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from unittest.mock import patch

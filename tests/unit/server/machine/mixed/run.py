@@ -8,8 +8,6 @@ At the end, every consumer must receive all that it is still owed, and deleting 
 Then `pipeline.py` fills work queues to their limits, and judges that all accepted jobs end.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import ExitStack
 from functools import partial

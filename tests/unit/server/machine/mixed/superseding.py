@@ -5,8 +5,6 @@ the consumer has received a newer job. The deliveries then show if any job was m
 A pull ends the jobs of cancelled flows in the same way.
 """
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.deliver import LeaseEach, LeasePull, Pull
 from falconq_cluster.server.machine.delivery.retries import unsettled
 from falconq_cluster.server.machine.format import keys

@@ -1,7 +1,5 @@
 """A few seeds of the mixed model test, and proof that it can fail. `.ci/run whole-model` runs many more."""
 
-from __future__ import annotations
-
 import sys
 from unittest import mock
 

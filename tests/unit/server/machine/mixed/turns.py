@@ -1,7 +1,5 @@
 """Checks fairness: no key gets a second turn while another key of its level has been waiting since the first."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.delivery.key_limits import delays_keys
 from falconq_cluster.server.machine.limits import MachineLimits

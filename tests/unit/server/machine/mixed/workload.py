@@ -5,8 +5,6 @@ is swarm testing (Groce and others, ISSTA 2012). It reaches states that an even 
 backlog that no purge interrupts.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 

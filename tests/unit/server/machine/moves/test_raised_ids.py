@@ -1,7 +1,5 @@
 """Ids can be raised, and never fall or outgrow their formats."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Messages that are acknowledged together with what came of them: both, or neither."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import Appended, AppendMany, DedupeId, Duplicate, Part

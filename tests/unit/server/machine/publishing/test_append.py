@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import Append, Appended

@@ -1,7 +1,5 @@
 """Appends of several record batches: all or none, what they expect, and how they are remembered."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Appends that happen once: keys, producers, the window, and a table that is full."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import Append, Appended, DedupeId, Duplicate

@@ -1,7 +1,5 @@
 """Room for remembered keys: what is full, what each topic gets, and what is forgotten and erased together."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import Appended, Duplicate

@@ -1,7 +1,5 @@
 """Messages of a batch with a key, appended together, are remembered as if each had been appended alone."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Topics of different dedupe windows, which are changed, against a model of what was promised."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 

@@ -1,7 +1,5 @@
 """Each invariant of the state can fail, and says what is wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

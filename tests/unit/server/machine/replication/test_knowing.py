@@ -1,7 +1,5 @@
 """Operations that a node does not know: refused as values, on each node alike."""
 
-from __future__ import annotations
-
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st

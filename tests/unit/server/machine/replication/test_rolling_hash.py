@@ -1,7 +1,5 @@
 """The hash does not depend on the order in memory. Hashes that diverged under 0.2.0 agree again after the upgrade."""
 
-from __future__ import annotations
-
 import copy
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """What a node says of its limits is what its requests are judged by, on every node and exactly."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 import msgspec

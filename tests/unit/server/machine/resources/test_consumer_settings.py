@@ -1,7 +1,5 @@
 """Consumers as their topics and owners want them: who may create one, where it starts, what a change keeps."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.base import Refused

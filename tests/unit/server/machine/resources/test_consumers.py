@@ -1,7 +1,5 @@
 """Consumers as resources: where they begin, how they are moved, paused and deleted, and what is left of them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """One topic can't reach into another, or use up what all share; before versions 6 and 7 it can, as on older members."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The record of members that come and go while the cluster serves."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.base import Done, Refused
 from falconq_cluster.server.machine.commands.cluster import (
     AddMember,

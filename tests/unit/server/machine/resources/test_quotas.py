@@ -1,7 +1,5 @@
 """Quotas of topics: what they hold is bounded on every node alike, and bytes stay those of version 1 without them."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.access import CreateLimitedToken, CreateToken
 from falconq_cluster.server.machine.commands.append import Appended, DedupeId, Duplicate
 from falconq_cluster.server.machine.commands.base import Done, Refused

@@ -1,7 +1,5 @@
 """SQS queues in the machine: random operations against the naive model, and the bounds that it can't reach."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Topics are made, changed and deleted by commands, and what a deleted one leaves behind goes within bounds."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.base import Done, Refused

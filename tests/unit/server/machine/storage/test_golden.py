@@ -1,7 +1,5 @@
 """The bytes of every stored format. A change here needs a version command (P18)."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.errors import CorruptionError

@@ -1,7 +1,5 @@
 """The indexed heap agrees with a dictionary after any puts and drops."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """A jump of log time removes no message, and after a step back every promise about stored messages still holds."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

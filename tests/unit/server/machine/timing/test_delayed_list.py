@@ -1,7 +1,5 @@
 """A topic's delayed messages are listed from any id on, without those of other topics and without purged ones."""
 
-from __future__ import annotations
-
 from falconq_cluster.server.machine.commands.append import AppendMany, Part
 from falconq_cluster.server.machine.commands.topics import PurgeWithDelayed
 from falconq_cluster.server.machine.format.records import pack_record

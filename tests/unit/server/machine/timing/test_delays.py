@@ -1,7 +1,5 @@
 """Delayed messages: when and in which order they enter their level, and what bounds them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

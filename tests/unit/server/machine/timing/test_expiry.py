@@ -1,7 +1,5 @@
 """Messages with a time to live: nobody is given them once it is over, whatever the scheduler and the kind of pull."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A purge removes delayed messages at once when it is asked to, and their keys leave the store in bounded steps."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Log time steps forward: what was promised to last lasts, what people read from a clock follows (P11)."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace

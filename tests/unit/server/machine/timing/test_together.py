@@ -1,7 +1,5 @@
 """What becomes due at one moment: as many messages as there may be cost one entry no more than a few do."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

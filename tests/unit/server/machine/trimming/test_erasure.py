@@ -1,7 +1,5 @@
 """Erasure keeps only the batches that attempts need, and no command makes more than its budget of seeks."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import AppendMany, Part

@@ -1,7 +1,5 @@
 """A message stays until every consumer has finished it, and finished messages give way when room is needed."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.common.units import DAY_MS

@@ -1,7 +1,5 @@
 """What gives way in a topic that is full."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.append import Appended, AppendedMany, AppendMany, DedupeId, Duplicate, Part

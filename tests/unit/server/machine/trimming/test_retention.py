@@ -1,7 +1,5 @@
 """What a topic need not keep is trimmed for everybody at once, and leaves the store within bounds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

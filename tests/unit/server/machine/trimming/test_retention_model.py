@@ -1,7 +1,5 @@
 """Retention against a model that drops one message after the other, in any mix with everything else."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Consumers of topics that do not keep everything: where they begin, what they lose, and what dies in their hands."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import (

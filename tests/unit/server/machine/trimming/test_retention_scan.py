@@ -1,7 +1,5 @@
 """What a look at all consumers finds stays true until the command comes, whatever happens between."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

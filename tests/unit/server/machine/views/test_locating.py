@@ -1,7 +1,5 @@
 """The search by ids finds what a reader of the whole topic finds."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Where a message stands with all consumers together, and what is counted for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, SetConsumer

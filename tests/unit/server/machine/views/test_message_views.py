@@ -1,7 +1,5 @@
 """What can be seen of one message: where it stands for each consumer."""
 
-from __future__ import annotations
-
 import pytest
 
 from falconq_cluster.server.machine.commands.consumers import Expire

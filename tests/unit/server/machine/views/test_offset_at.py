@@ -1,7 +1,5 @@
 """From which offset on messages are not older than a time: looked up by keys, as reading all of them tells."""
 
-from __future__ import annotations
-
 import random
 
 import pytest
