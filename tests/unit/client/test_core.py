@@ -4,6 +4,7 @@ import inspect
 import json
 import subprocess
 import sys
+from annotationlib import Format
 from decimal import Decimal
 
 import msgspec
@@ -40,8 +41,9 @@ def test_applying_a_topic_file_needs_no_library_of_the_server() -> None:
 
 
 def methods_of(client: type) -> dict[str, inspect.Signature]:
-    """Public methods with their parameters; what they return differs."""
-    found = {name: inspect.signature(getattr(client, name)) for name in vars(client) if name[0] != "_"}
+    """Public methods with their parameters; what they return differs. As text, two methods' `T` are equal."""
+    names = (name for name in vars(client) if name[0] != "_")
+    found = {name: inspect.signature(getattr(client, name), annotation_format=Format.STRING) for name in names}
     return {name: signature.replace(return_annotation=None) for name, signature in found.items()}
 
 

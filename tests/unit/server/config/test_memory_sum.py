@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from pathlib import Path
 
 import yaml
@@ -17,7 +18,8 @@ PROGRAM_BYTES, HELD_BYTES, CONNECTION_BYTES = 80 * MIB, 500, 10 * 1024
 
 def budgets_mib():
     settings = Settings.model_construct()
-    write_buffer_bytes = inspect.signature(LevelStore.open).parameters["write_buffer_bytes"].default
+    signature = inspect.signature(LevelStore.open, annotation_format=Format.STRING)
+    write_buffer_bytes = signature.parameters["write_buffer_bytes"].default
     budgets = (
         PROGRAM_BYTES,
         2 * write_buffer_bytes,  # LevelDB fills one while it writes the other.
