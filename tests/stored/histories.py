@@ -1,12 +1,13 @@
-"""Records random histories with the hashes that release 0.8.0 computes for them, for cluster versions up to 13.
+"""Records random histories with the hashes that a release computes for them, up to that release's cluster version.
 
-    python -m tests.stored.histories
+    python -m tests.stored.histories 14
 
-The command wrote `histories-13.xz` once. It runs this file within that release's tree, so the operations come from that
-release's mixed model. Never record them again with later code.
+The command writes the file of one version in `RECORDED`, once. It runs this module within that release's tree, so the
+operations come from that release's mixed model. Never record them again with later code.
 """
 
 import lzma
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,8 +23,9 @@ from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.operations import topics
 from tests.memory_store import MemoryStore
 
-ARCHIVE = Path(__file__).with_name("histories-13.xz")
-SEEDS = range(1, 31)
+RECORDED = {13: "0.8.0", 14: "0.9.0"}
+"""By cluster version, the release that has recorded its histories."""
+SEEDS = range(1, 37)
 HASH_BYTES = 4
 """A hash depends on all earlier ones, so its first bytes are enough to show the first entry that differs."""
 
@@ -46,17 +48,23 @@ class History(msgspec.Struct):
             yield machine
 
 
-def read() -> list[History]:
-    return msgspec.msgpack.decode(lzma.decompress(ARCHIVE.read_bytes()), type=list[History])
+def archive_of(version: int) -> Path:
+    return Path(__file__).with_name(f"histories-{version}.xz")
+
+
+def read(version: int) -> list[History]:
+    return msgspec.msgpack.decode(lzma.decompress(archive_of(version).read_bytes()), type=list[History])
 
 
 def record() -> Iterator[History]:
-    from tests.unit.server.machine.mixed import run  # noqa: PLC0415
+    from tests.unit.server.machine.mixed import limited, run  # noqa: PLC0415
 
     run.SMALL_CONSTANTS = ()  # A node has the real sizes of pages.
     special = run.ExpiringRun, run.FlowRun, run.UniqueRun, run.StragglerRun, run.ScheduleRun, run.OutcomeRun
+    upgraded = run.KeepingRun, run.UpgradedFlowRun, limited.UpgradedKeyLimitRun
+    kinds = *special, *upgraded, limited.KeyLimitRun, run.Run, run.Run
     for seed in SEEDS:
-        each = (*special, *[run.Run] * 4)[seed % 10](seed)
+        each = kinds[seed % len(kinds)](seed)
         each.run()
         changed = asdict(each.node.limits).items() - asdict(MachineLimits()).items()
         history = History(seed, dict(sorted(changed)), each.node.entries, [])
@@ -70,13 +78,14 @@ def main() -> None:
         with lzma.open(sys.argv[2], "xb") as file:
             file.write(msgspec.msgpack.encode(list(record())))
         return
-    from tests.history import RELEASE_0_8_0, export  # noqa: PLC0415 (that release has no such name)
+    from tests.history import export  # noqa: PLC0415 (only this tree needs them)
+    from tools.release import RELEASES  # noqa: PLC0415
 
+    version = int(sys.argv[1])
     with TemporaryDirectory() as directory:
-        tree = export(RELEASE_0_8_0, Path(directory), "falconq_cluster", "tests")
-        copy = tree / "record.py"  # That release has no folder `server/`.
-        copy.write_text(Path(__file__).read_text().replace(".server.", "."))
-        subprocess.run([sys.executable, copy, "--into", ARCHIVE], env={}, check=True)
+        tree = export(RELEASES[RECORDED[version]], Path(directory), "falconq_cluster", "tests")
+        copy = shutil.copy(__file__, tree / "record.py")
+        subprocess.run([sys.executable, copy, "--into", archive_of(version)], env={}, check=True)
 
 
 if __name__ == "__main__":

@@ -99,14 +99,15 @@ def test_a_journal_writes_the_same_bytes_as_then(data: Path) -> None:
         assert machine.digest == replica.machine.digest
 
 
-def test_recorded_histories_give_the_hashes_that_release_0_8_0_gave() -> None:
+@pytest.mark.parametrize("version", histories.RECORDED)
+def test_recorded_histories_give_the_hashes_that_their_release_gave(version: int) -> None:
     versions = Counter[int]()
-    for history in histories.read():
+    for history in histories.read(version):
         for machine, recorded in zip(history.replay(), history.hashes, strict=True):
             assert machine.digest.startswith(recorded), f"seed {history.seed} differs at entry {machine.applied_index}"
             versions[machine.cluster.version] += 1
-    assert max(versions) == 13
-    assert versions[13] > 5000
+    assert max(versions) == version
+    assert versions[version] > 5000
 
 
 def test_a_backup_is_restored_pair_for_pair(data: Path, tmp_path: Path) -> None:
