@@ -252,7 +252,7 @@ OF_TOPICS = (
     *(
         Call("listJobs", f"{status}{wanted}", f"status={status}&max=500{wanted}")
         for status in ("running", "retrying", "waiting", "delayed", "dead", "acked")
-        for wanted in ("", "&key=none")
+        for wanted in ("", "&partitionKey=none")
     ),
     Call("listKeys", query="max=50"),
     Call("listSchedules", query="max=1000"),

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from falconq_cluster.client.answers import Consumer, Topic
-from falconq_cluster.client.calls import cluster, consumers, messages, topics
+from falconq_cluster.client.calls import consumers, messages, topics
 from falconq_cluster.client.calls.building import Ask
 from falconq_cluster.client.errors import Forbidden
 from falconq_cluster.common.units import SECOND_MS
@@ -19,7 +19,6 @@ from falconq_cluster.declarations.changes import Change
 from falconq_cluster.declarations.rehearsal import Rehearsal
 from falconq_cluster.server.gateway.parsing.topic_settings import WORK_QUEUE
 from falconq_cluster.server.machine.stored_settings import REJECT, Retention, TopicConfig
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from falconq_cluster.server.sqs.queue_settings import RETENTION
 
 _LIMITS = frozenset({"retention", "overflow", WORK_QUEUE, RETENTION})
@@ -61,9 +60,7 @@ def _tightened(ask: Ask, change: Change) -> Retention:
         return Retention(ms=_if_tighter(seconds_before, seconds) * SECOND_MS)
     if (configs := Rehearsal(ask).configs_around(change.wanted, change.settings)) is None:
         return Retention()
-    # A Helm upgrade applies its topics beside the rollout, when the cluster still has the previous version.
-    drops_by_age = (ask(cluster.cluster()).cluster_version or 0) < KEPT_MESSAGES_VERSION
-    old, new = (_dropping(each, drops_by_age=drops_by_age) for each in configs)
+    old, new = map(_dropping, configs)
     return Retention(
         ms=_if_tighter(old.ms, new.ms),
         bytes=_if_tighter(old.bytes, new.bytes),
@@ -71,11 +68,9 @@ def _tightened(ask: Ask, change: Change) -> Retention:
     )
 
 
-def _dropping(config: TopicConfig, *, drops_by_age: bool) -> Retention:
+def _dropping(config: TopicConfig) -> Retention:
     """Returns those of the topic's limits that drop unfinished messages."""
-    if config.overflow != REJECT:
-        return config.retention
-    return Retention(ms=config.retention.ms if drops_by_age else 0)
+    return Retention() if config.overflow == REJECT else config.retention
 
 
 def _if_tighter(old: int, new: int) -> int:

@@ -20,7 +20,6 @@ from typing import Any
 
 import structlog
 import uvloop
-from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster import __version__
@@ -466,7 +465,7 @@ class _Process:
                 bind_address=str(settings.raft_bind),
                 peers=others,
                 secrets=[secret.encode() for secret in settings.secrets] or [b""],
-                hello=lambda: replace(hello(), takes_bulletins=True),
+                hello=hello,
                 check_hello=check_hello,
                 events=events,
                 tls=tls,

@@ -51,8 +51,6 @@ class Parameter:
     is_required: bool = False
     example: str | int | None = None
     """A working value; examples omit parameters without one."""
-    alias: str = ""
-    """A deprecated second name of a query parameter."""
 
     def schema(self) -> dict[str, object]:
         return {"type": "string"}

@@ -3,7 +3,7 @@
 Rules:
 - A frame is a MessagePack array whose first element is its tag.
 - Tags and the order of fields are never reused or changed; new fields go to the end, with a default. A new frame is
-  sent only from the cluster version on in which every member knows it (P18), or to members whose Hello asks for it.
+  sent only from the cluster version on in which every member knows it (P18).
 - `changes` is left out while members have never changed.
 - A frame that cannot be decoded raises `FrameError`, which closes the connection.
 """
@@ -60,8 +60,8 @@ class Hello(Frame, frozen=True, tag=1):
     """Wall clock of the sender when its process started; differs between processes on copies of one disk."""
     changes: MemberChanges | None = None
     """The online membership changes of the same record as `members`. It is None if there were none."""
-    takes_bulletins: bool = False
-    """A node sets it, because release 0.8.0 sends the frame `Bulletin` only to peers that do. Nothing reads it here."""
+    unused: bool = False
+    """It keeps `shard` in its place."""
     shard: str = FIRST_SHARD
     """The Raft group to which all frames of this connection belong; left out for the first."""
 
@@ -376,8 +376,6 @@ def encode_frame(frame: Frame) -> bytes:
         count = frame.__struct_fields__.index("changes") + (frame.changes is not None)
         if isinstance(frame, Status) and frame.is_repairing:
             count = frame.__struct_fields__.index("reserve_used")
-        if isinstance(frame, Hello) and frame.takes_bulletins:
-            count = frame.__struct_fields__.index("shard")
         return _encoder.encode((frame.__struct_config__.tag, *msgspec.structs.astuple(frame)[:count]))
     return _encoder.encode(frame)
 

@@ -7,11 +7,8 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
-from tests.cluster.support.processes import Node, free_ports
-from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import wait_for
-from tests.history import RELEASE_0_8_0
 
 ADMIN = "the-admin-token-of-this-test"
 DROPS = {"overflow": "drop-oldest"}
@@ -112,15 +109,3 @@ def test_the_client_leaves_out_a_shorter_retention_of_an_sqs_queue(node, client,
         assert declare("1d") == []
         program.apply(shorter, allow_drop=True)
     assert declare("1m") == []
-
-
-@pytest.mark.usefixtures("client_for_any_release")
-def test_an_age_limit_counts_as_dropping_until_the_cluster_is_upgraded(tmp_path):
-    old = Node("n1", tmp_path, *free_ports(2))
-    old.start(**earlier_release(RELEASE_0_8_0, tmp_path).environment)
-    try:
-        with Client(old.url) as client:
-            fill(client, {"overflow": "reject"})
-            assert client.apply({"topics": {"t": {"retention": "1s"}}})[0]["leftOut"]
-    finally:
-        old.kill()

@@ -81,7 +81,7 @@ async def test_a_failing_job_says_why_and_can_be_retried_now_or_given_up(topic: 
     batch = [{"message": number, "partitionKey": key} for number, key in enumerate(("zed", "acme", "zed"))]
     first, _, third = (each["id"] for each in (await topic.send("POST", "/messages:batch", batch))["results"])
     await topic.settle("c", "nack", await topic.pull("c"), delayMs=HOUR_MS, error="KeyError: 'zed'")
-    jobs = (await topic.read("/consumers/c/jobs?status=retrying&key=zed"))["jobs"]
+    jobs = (await topic.read("/consumers/c/jobs?status=retrying&partitionKey=zed"))["jobs"]
     assert [(each["id"], each["tries"], each["error"]) for each in jobs] == [
         (job, 1, "KeyError: 'zed'") for job in (first, third)
     ]
@@ -89,7 +89,7 @@ async def test_a_failing_job_says_why_and_can_be_retried_now_or_given_up(topic: 
     assert await topic.send("POST", "/consumers/c/jobs/retry", {"ids": [first]}) == {"count": 1, "failed": []}
     assert [each["id"] for each in await topic.pull("c")] == [first]
     assert await topic.send("POST", "/consumers/c/jobs/give-up", {"ids": [third]}) == {"count": 1, "failed": []}
-    [letter] = (await topic.read("/dead-letters?key=zed"))["deadLetters"]
+    [letter] = (await topic.read("/dead-letters?partitionKey=zed"))["deadLetters"]
     assert (letter["reason"], letter["error"]) == ("givenUp", "KeyError: 'zed'")
     token = (await topic.shards.until_ok("POST", "/v1/tokens", {"name": "worker", "roles": ["consume"]})).body["token"]
     as_worker = {"Authorization": f"Bearer {token}"}

@@ -10,8 +10,7 @@ from falconq_cluster.server.broker.delivery.lease_ids import key_of, leases_of
 from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.machine.commands.append import AppendMany, AppendManyKept
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
-from falconq_cluster.server.machine.commands.flows import ForwardFlow, ForwardSteps
-from falconq_cluster.server.machine.versions import require_version
+from falconq_cluster.server.machine.commands.flows import ForwardFlow
 
 
 class Forwarding:
@@ -22,8 +21,6 @@ class Forwarding:
         self._engine, self._request, self.leases = engine, request, leases_of(request)
         if request.sources and len(self.leases) != len(request.lease_ids):
             raise bad_field("sources", "with 'sources', each id in 'ack' must be that of one lease, and no range")
-        if request.questions:
-            require_version(ForwardFlow.since, engine.views().version, engine.raft.awaited_upgrades)
         final = None if request.final is None else self._accepted(request.final)
         self._is_only_final = not request.results.records
         batch = final if final is not None and self._is_only_final else self._accepted(request.results)
@@ -36,7 +33,7 @@ class Forwarding:
         source = self._request.topic, self._request.consumer
         return replace(batch, uses_reserve=True, source=source, leases=self.leases)
 
-    def operation(self, append: AppendMany, indexes: Sequence[int]) -> ForwardSteps:
+    def operation(self, append: AppendMany, indexes: Sequence[int]) -> ForwardFlow:
         engine, request = self._engine, self._request
         fields = NO_DEADLINE, request.topic, request.consumer, self.leases
         workers = engine.workers.names(request.topic, request.consumer, (each[2] for each in self.leases))
@@ -44,8 +41,6 @@ class Forwarding:
         final = None if self.final is None else _kept(self.final)
         sources, steps_max = tuple(request.sources), engine.limits.flow_steps_max
         own = *fields, _kept(append), workers, order, sources, final, self._is_only_final, steps_max
-        if engine.views().version < ForwardFlow.since:
-            return ForwardSteps(*own)
         return ForwardFlow(*own, request.despite_failures, tuple(request.questions))
 
 

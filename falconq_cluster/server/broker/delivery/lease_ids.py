@@ -29,9 +29,7 @@ from falconq_cluster.server.machine.commands.deliver import (
 )
 from falconq_cluster.server.machine.format.rows import TopicRow
 from falconq_cluster.server.machine.limits import MachineLimits
-from falconq_cluster.server.machine.operations.delayed.waiting import return_ms_max
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
-from falconq_cluster.server.machine.versions import LATEST_VERSION
 
 _OFFSET = "(0|[1-9][0-9]{0,18})"
 _LEASE_ID = re.compile(rf"(0|[1-9][0-9]{{0,9}})\.{_OFFSET}(?:-{_OFFSET})?\.([0-9a-f]{{{2 * NONCE_BYTES}}})", re.ASCII)
@@ -113,17 +111,15 @@ def key_of(leases: Sequence[Lease]) -> str:
 class Settlement:
     """Translates a client's request into the items of a `Settle` operation, and its result back."""
 
-    def __init__(
-        self, request: SettleRequest, topic: TopicRow, version: int = LATEST_VERSION, progress_bytes_max: int = 0
-    ) -> None:
-        """`version` is the cluster's. Raises: bad_request, if the request names too many leases."""
+    def __init__(self, request: SettleRequest, topic: TopicRow, progress_bytes_max: int = 0) -> None:
+        """Raises: bad_request, if the request names too many leases."""
         self._request = request
         self._failed: list[tuple[int, FailedAction]] = []
         self._action_indexes: list[int] = []
         """For each item of the operation, the index of its action in the request."""
         self.items: list[SettleItem] = []
         named: set[str] = set()
-        named_count, delay_ms_max = 0, return_ms_max(version)
+        named_count = 0
         for position, action in enumerate(request.actions):
             try:
                 priority = (
@@ -134,9 +130,6 @@ class Settlement:
                 partition, first, count, nonce = astuple(_read_range(action.lease_id))
                 if count > 1 and (action.result or action.result_error):
                     raise FalconQError("bad_request", "a result belongs to one message; send it with its lease.id")
-                if action.ms > delay_ms_max:
-                    text = f"until all nodes are upgraded, a delay lasts at most {delay_ms_max} ms, not {action.ms}"
-                    raise FalconQError("bad_request", text)
                 if action.progress:
                     _check_progress(action, count, progress_bytes_max)
             except FalconQError as error:

@@ -80,7 +80,7 @@ class Settler:
             if ranges is not None and not (has_kept and views.keeps_any(request.topic, ranges.ranges)):
                 acknowledged = partial(self._acknowledged, request, topic, done)
                 self._share(ranges, ranges.ranges, ranges.count, request.deadline_ms, acknowledged)
-            elif (settlement := Settlement(request, topic, views.version, engine.limits.progress_bytes_max)).items:
+            elif (settlement := Settlement(request, topic, engine.limits.progress_bytes_max)).items:
                 operation = self._operation(request, settlement, has_kept=has_kept)
                 settled = partial(_settled, settlement, done)
                 self._share(operation, operation.items, len(operation.items), request.deadline_ms, settled)

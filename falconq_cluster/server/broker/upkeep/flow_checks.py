@@ -19,7 +19,7 @@ from enum import Enum, auto
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.deliver import CancelJobs
 from falconq_cluster.server.machine.commands.edit import CancelMessage
-from falconq_cluster.server.machine.commands.flows import ADVANCES_MAX, AdvanceFlowLives, AdvanceFlows, JobRef
+from falconq_cluster.server.machine.commands.flows import ADVANCES_MAX, AdvanceFlowLives, JobRef
 from falconq_cluster.server.machine.delivery.flows import NO_STATE, task_key, topic_of
 from falconq_cluster.server.machine.format.flow_rows import FlowLife, FlowTaskRow, Phase, Steps
 from falconq_cluster.server.machine.operations.homes import misplaced
@@ -86,13 +86,8 @@ class FlowChecks:
         advance = self._advance
         return advance.cancellations, advance.finished, advance.marks, advance.revived, advance.inherited
 
-    def operations(self) -> list[AdvanceFlows]:
-        advance = self._advance
-        if not self._needs_time and not any(self._lists()):
-            return []
-        if self.views.version < advance.since:
-            return [AdvanceFlows(advance.cancellations, advance.finished, advance.marks)]
-        return [advance]
+    def operations(self) -> list[AdvanceFlowLives]:
+        return [self._advance] if self._needs_time or any(self._lists()) else []
 
     def check(self, key: bytes, position: Position | None) -> tuple[Position | None, bool]:
         """Continues the task's walk. Returns its new position, and whether it needs another check without an event."""
@@ -121,7 +116,7 @@ class FlowChecks:
         return position, (verdict is _Verdict.UNKNOWN or tried is not None) and position.tried[1] <= TRIES_MAX
 
     def _release(self, row: FlowTaskRow, position: Position, life: FlowLife | None) -> _Verdict:
-        if row.needs_success is None and self.views.version >= AdvanceFlowLives.since:
+        if row.needs_success is None:  # The final job is from before cluster version 14, and still has its deadline.
             self._advance.inherited.append(row.job)
             self._tried = row.job
             return _Verdict.WAITING
@@ -164,7 +159,7 @@ class FlowChecks:
         """
         for seen in self.steps.read(position.walk):
             self.topics.add(seen.branch.steps.topic)
-            if seen.is_elsewhere and self.views.version >= AdvanceFlowLives.since:
+            if seen.is_elsewhere:
                 return _Verdict.FAILED
             if not seen.has_ended:
                 self._note_wait(seen)

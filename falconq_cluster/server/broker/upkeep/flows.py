@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from falconq_cluster.server.broker.upkeep.duty import Duty
 from falconq_cluster.server.broker.upkeep.flow_checks import TASK_WORK, FlowChecks, Position
 from falconq_cluster.server.clock import Clock
-from falconq_cluster.server.machine.commands.flows import AdvanceFlows, JobRef
+from falconq_cluster.server.machine.commands.flows import AdvanceFlowLives, JobRef
 from falconq_cluster.server.machine.delivery.flows import task_key, topic_of
 from falconq_cluster.server.machine.events import ConsumerUnlinked, FlowTaskAdded, JobsChanged
 from falconq_cluster.server.machine.format import keys
@@ -41,7 +41,7 @@ _Keys = dict[bytes, None]
 
 
 class FlowRunner(Duty):
-    """Proposes `AdvanceFlows`."""
+    """Proposes `AdvanceFlowLives`."""
 
     is_due = False
 
@@ -61,14 +61,10 @@ class FlowRunner(Duty):
         self._round_key, self._round_ms = keys.FLOW_TASK, 0
         """The store key at which the scan of all tasks resumes, and the monotonic time at which it does."""
         self._fast_scans_left = 0
-        self._version = 0
         self._alarm = self._new_alarm(self._wake)
 
-    def _next_operations(self) -> list[AdvanceFlows]:
+    def _next_operations(self) -> list[AdvanceFlowLives]:
         self.is_due, views, now_ms = False, self._views(), self._clock.monotonic_ms()
-        if views.version != self._version:  # The final jobs of the earlier version still have their deadlines.
-            self._version = views.version
-            self._scan_fast()
         has_tasks = self._go_round(views, now_ms)
         if self._later and now_ms >= self._later_ms:
             self._slow |= self._later
@@ -83,7 +79,7 @@ class FlowRunner(Duty):
             self._check_in(self._round_ms - now_ms)
         return []
 
-    def _check(self, views: Views) -> list[AdvanceFlows]:
+    def _check(self, views: Views) -> list[AdvanceFlowLives]:
         steps = StepViews(views.jobs(self._raft.elapsed_ms()))
         checks = FlowChecks(views, steps, self._raft.log_time_ms(), self._topics)
         for page in list(islice(self._pages, CATCH_UP_COUNT)):
@@ -200,7 +196,7 @@ class FlowRunner(Duty):
                 self._fast_scans_left = max(self._fast_scans_left - 1, 0)
         self._round_ms = now_ms + (GATHER_MS if self._fast_scans_left else ROUND_EVERY_MS)
         if found == [] and start == keys.FLOW_TASK:
-            self._positions = {}  # A deleted topic's tasks vanish without an `AdvanceFlows`.
+            self._positions = {}  # A deleted topic's tasks vanish without an `AdvanceFlowLives`.
             return False
         return True
 

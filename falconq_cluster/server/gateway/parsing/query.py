@@ -30,8 +30,6 @@ class Query:
     def __init__(self, text: str, known: Sequence[Parameter]) -> None:
         self._known = known
         self._values: dict[str, str] = {}
-        self.given: Sequence[tuple[str, str]] = ()
-        """The names as the request has spelled them, with their values."""
         if not text:
             return
         try:
@@ -39,9 +37,12 @@ class Query:
         except ValueError as error:
             message = f"the query string has more than {QUERY_PARAMETERS_MAX} parameters or isn't UTF-8"
             raise FalconQError("bad_request", message) from error
-        names, self.given = [parameter.name for parameter in known], pairs
-        for given, value in pairs:
-            name = given if given in names else _name_of_alias(given, known)
+        names = [parameter.name for parameter in known]
+        for name, value in pairs:
+            if name not in names:
+                allowed = f"the parameters are {', '.join(names)}" if names else "this route has no parameters"
+                message = f"parameter {quoted(name)} is not known; {allowed}"
+                raise bad_field(name[:QUOTED_CHARS_MAX], message, code="unknown_field")
             if name in self._values:
                 raise bad_field(name, f"parameter '{name}' appears more than once; give it one value")
             self._values[name] = value
@@ -53,6 +54,11 @@ class Query:
     def has(self, parameter: Parameter) -> bool:
         """Whether the parameter is present, which it can be only on routes that declare it."""
         return parameter.name in self._values
+
+    def given(self, parameters: Sequence[Parameter]) -> dict[str, str]:
+        """Returns the raw values of those of these parameters that are present, in the order of the request."""
+        names = {parameter.name for parameter in parameters}
+        return {name: value for name, value in self._values.items() if name in names}
 
     def text(self, parameter: Parameter) -> str | None:
         """Returns the raw value, or None if it is absent."""
@@ -102,17 +108,6 @@ class Query:
         if value is None:
             return None
         return read_query_time_ms(value, name)
-
-
-def _name_of_alias(alias: str, known: Sequence[Parameter]) -> str:
-    """Returns the name of the parameter that has this alias. Raises: unknown_field."""
-    for parameter in known:
-        if alias and parameter.alias == alias:
-            return parameter.name
-    names = ", ".join(parameter.name for parameter in known)
-    allowed = f"the parameters are {names}" if known else "this route has no parameters"
-    text = f"parameter {quoted(alias)} is not known; {allowed}"
-    raise bad_field(alias[:QUOTED_CHARS_MAX], text, code="unknown_field")
 
 
 def read_query_time_ms(value: str, name: str) -> int:

@@ -95,7 +95,7 @@ def with_units(body: Schema, named: Mapping[str, Schema]) -> Schema:
 
 
 def _widened(name: str, field: Schema, named: Mapping[str, Schema]) -> Schema:
-    notes = {key: field[key] for key in ("description", "default", "deprecated") if key in field}
+    notes = {key: field[key] for key in ("description", "default") if key in field}
     choices = field.get("anyOf") or [{key: each for key, each in field.items() if key not in notes}]
     choices = [_widened_inside(name, each, named) for each in choices] + [_TEXT] * (_parser_of(name) is not None)
     return notes | ({"anyOf": choices} if len(choices) > 1 else choices[0])

@@ -169,8 +169,7 @@ def prefers(request: Request, preference: str) -> bool:
 
 def next_page(request: Request, limit: int, after: str | None, *filters: Parameter) -> dict[str, str]:
     """Returns the `Link` header for the next page with the same filters, or no header if `after` is None."""
-    names = {name for each in filters for name in (each.name, each.alias)}
-    kept = {name: text for name, text in request.parameters.given if name in names}
+    kept = request.parameters.given(filters)
     return {} if after is None else link_to(request, {**kept, "max": limit, "after": after})
 
 

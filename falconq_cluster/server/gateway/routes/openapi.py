@@ -152,7 +152,6 @@ def _operation(route: Route, method: str, operation: HttpOperation) -> dict[str,
     parameters = [
         *(_parameter(own_variables[name], "path") for name in variables),
         *(_parameter(parameter, "query") for parameter in operation.parameters),
-        *(_alias(parameter) for parameter in operation.parameters if parameter.alias),
         *(_parameter(header, "header") for header in operation.headers),
     ]
     if operation.role == Role.EVERYBODY:
@@ -183,15 +182,6 @@ def _parameter(parameter: Parameter, location: str) -> dict[str, object]:
         "schema": parameter.schema(),
     }
     return described if parameter.example is None else described | {"example": parameter.example}
-
-
-def _alias(parameter: Parameter) -> dict[str, object]:
-    # The alias has no default. A generated client would send it along with the main name, and both together are
-    # refused.
-    schema = {key: value for key, value in parameter.schema().items() if key != "default"}
-    text = f"Another name for `{parameter.name}`; give only one of them."
-    own = {"name": parameter.alias, "description": text, "schema": schema, "deprecated": True}
-    return _parameter(parameter, "query") | own
 
 
 def _body(body: Body) -> dict[str, object]:

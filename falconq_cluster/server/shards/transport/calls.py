@@ -221,7 +221,7 @@ class Queues(msgspec.Struct, frozen=True):
     moved_position: int
 
 
-class AwaitMessages(_Call, frozen=True, kw_only=True, tag="Watch"):  # Release 0.8.0 knows it by this tag.
+class AwaitMessages(_Call, frozen=True, kw_only=True, tag="Watch"):  # A tag is on the wire, so it stays.
     """The receiver waits until a consumer may have messages, and takes none. The result is a list of `Seen`."""
 
     consumers: tuple[tuple[str, str], ...]

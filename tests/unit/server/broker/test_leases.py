@@ -179,13 +179,6 @@ def test_pulls_and_acks_of_one_moment_are_cut_into_commands_within_the_bound_of_
     assert max(sizes) <= 1_000
 
 
-@pytest.mark.parametrize(("version", "codes"), [(13, ["bad_request"]), (14, [])])
-def test_a_postponement_that_the_cluster_version_would_shorten_is_refused(version, codes):
-    actions = [LeaseAction(kind=ActionKind.RELEASE, lease_id=lease_id(0, 3, bytes(16)), ms=30 * 86_400_000)]
-    settlement = Settlement(SettleRequest(topic="t", consumer="c", actions=actions, deadline_ms=0), TOPIC_ROW, version)
-    assert [action.code for action in settlement.settled(None, 7).failed] == codes
-
-
 def test_each_wish_is_judged_alone_and_fails_by_its_own_name():
     good, other = lease_id(0, 3, bytes(16)), lease_id(1, 0, b"n" * 16)
     actions = [

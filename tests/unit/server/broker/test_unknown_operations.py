@@ -10,6 +10,7 @@ from falconq_cluster.server.machine.commands.base import Refused, Unsupported
 from falconq_cluster.server.machine.commands.cluster import Tick
 from falconq_cluster.server.machine.commands.codec import Command, Header, appendable, encode_command
 from falconq_cluster.server.machine.commands.topics import Purge, Purged
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION as OLD
 from falconq_cluster.server.raft.frames import Forward
 from tests.unit.server.broker.loopback import Ask, Loopback, append, commands_of, settled, stored
 
@@ -60,17 +61,17 @@ def test_an_operation_that_the_leader_does_not_know_is_refused_and_those_beside_
 def test_an_operation_of_a_later_version_waits_until_the_cluster_has_that_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cluster = settled("n1", "n2", leader="n1", version=13)
-    monkeypatch.setattr(Purge, "since", 14)
+    cluster = settled("n1", "n2", leader="n1", version=OLD)
+    monkeypatch.setattr(Purge, "since", OLD + 1)
     with pytest.raises(
-        FalconQError, match="at version 13, but this request needs version 14; it is waiting for n1"
+        FalconQError, match=f"at version {OLD}, but this request needs version {OLD + 1}; it is waiting for n1"
     ) as caught:
         cluster["n2"].submit(Purge(0, "t"))
     assert caught.value.code.code == "operation_unknown"
-    cluster.raise_version(15)  # It rises by one at a time.
+    cluster.raise_version(OLD + 2)  # It rises by one at a time.
     with pytest.raises(FalconQError):
         cluster["n2"].submit(Purge(0, "t"))
-    cluster.raise_version(14)
+    cluster.raise_version(OLD + 1)
     cluster["n2"].submit(append('"0"'))
     purge = cluster["n2"].submit(Purge(0, "t"))
     cluster.settle()

@@ -96,8 +96,8 @@ async def test_each_job_is_listed_once_with_its_status_however_the_pages_fall(sh
         assert await shop.ids(status) == await shop.ids(status, "&max=7") == expected
         with patch.object(job_lists, "STEP_COST", 1):
             assert await shop.ids(status) == expected
-            assert await shop.ids(status, f"&key={key}") == of_key
-        assert await shop.ids(status, "&key=k1") == [job for job in expected if keys[job] == "k1"]
+            assert await shop.ids(status, f"&partitionKey={key}") == of_key
+        assert await shop.ids(status, "&partitionKey=k1") == [job for job in expected if keys[job] == "k1"]
         assert await shop.ids(status, f"&error=error:+{key}!") == (of_key if status in ("retrying", "dead") else [])
 
 
@@ -106,7 +106,7 @@ async def test_a_page_ends_after_a_bounded_number_of_bytes_even_if_nothing_match
     for _ in range(60):
         await shop.publish({"message": "x" * 900_000, "partitionKey": "other"})
     wanted = await shop.publish({"message": 1, "partitionKey": "acme"})
-    first, *_, last = await shop.pages(f"{C}/jobs?status=waiting&key=acme")
+    first, *_, last = await shop.pages(f"{C}/jobs?status=waiting&partitionKey=acme")
     assert (first["jobs"], [job["id"] for job in last["jobs"]]) == ([], wanted)
     assert 0 < first["scanned"] < 60
 
@@ -114,8 +114,8 @@ async def test_a_page_ends_after_a_bounded_number_of_bytes_even_if_nothing_match
 async def test_the_link_to_the_next_page_keeps_the_filters(shop: Shop) -> None:
     await shop.open()
     await shop.publish(*[{"message": 1, "partitionKey": "a b"}] * 2)
-    response = await shop.whole_answer(Sent("GET", f"{C}/jobs?status=waiting&key=a+b&max=1"))
-    assert response.headers["Link"].startswith(f"<{C}/jobs?status=waiting&key=a+b&max=1&after=")
+    response = await shop.whole_answer(Sent("GET", f"{C}/jobs?status=waiting&partitionKey=a+b&max=1"))
+    assert response.headers["Link"].startswith(f"<{C}/jobs?status=waiting&partitionKey=a+b&max=1&after=")
 
 
 @pytest.mark.parametrize(
@@ -258,7 +258,7 @@ async def test_dead_letters_are_filtered_and_a_selection_is_redriven_or_deleted(
     await shop.publish(*[{"message": n, "partitionKey": "ab"[n % 2]} for n in range(4)])
     await shop.settle("reject", (await shop.pull(4)).values(), reason="No Address")
     await shop.settle("reject", (await shop.pull(4, other)).values(), other, reason="timeout")
-    found = await shop.letters("&consumer=c&key=a&error=address")
+    found = await shop.letters("&consumer=c&partitionKey=a&error=address")
     assert ([each["message"] for each in found], await shop.letters("&consumer=other&error=address")) == ([0, 2], [])
     first, second = (each["id"] for each in found)
     result = await shop.send("POST", f"{T}/dead-letters:redrive", {"ids": [first, "1.0"], "to": "failed"})

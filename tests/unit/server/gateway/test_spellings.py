@@ -36,8 +36,7 @@ def test_a_time_without_a_zone_is_refused():
         read_query_time_ms("2026-01-31 12:00:00", "at")
 
 
-@pytest.mark.parametrize("text", ["key=a&partitionKey=a", "partitionKey=a&key=b", "=a"])
-def test_the_alias_of_a_parameter_hides_no_mistake(text):
-    assert Query("key=a", [KEY]).text(KEY) == "a"
+@pytest.mark.parametrize("text", ["key=a", "partitionKey=a&partitionKey=b", "=a"])
+def test_the_refusal_of_an_unknown_or_repeated_parameter_names_the_right_one(text):
     with pytest.raises(FalconQError, match="partitionKey"):
         Query(text, [Number(name="other", text=""), KEY])

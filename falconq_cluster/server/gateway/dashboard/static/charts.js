@@ -46,7 +46,7 @@ export function activityCharts({ totals, history, historyComplete }, topic) {
   return columns(chart("Message rates", rates, (value) => `${rate(value)}/s`, withoutSpikes), seesJobs && chart("Backlog", BACKLOG, number, (peak) => peak));
 }
 
-// Shows how long a consumer's jobs wait and run, from the same response. Nodes before 0.8.0 don't report that.
+// Shows how long a consumer's jobs wait and run, from the same response.
 export function timingCharts({ readAt, timings }) {
   if (!timings) return null;
   const chart = ({ field, title, meaning }) => {

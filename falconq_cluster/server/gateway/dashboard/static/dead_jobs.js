@@ -33,7 +33,7 @@ export const deadTab = {
   role: "consume",
   listsJobs: true,
   load({ owner, hasSeveral }, query, known) {
-    const parameters = { consumer: (!owner.sole && owner.consumer) || query.consumer, key: query.key, error: query.error };
+    const parameters = { consumer: (!owner.sole && owner.consumer) || query.consumer, partitionKey: query.key, error: query.error };
     const source = { path: topicPath(owner.topic, "dead-letters"), parameters, field: "deadLetters" };
     const consumers = hasSeveral && !owner.consumer ? (known?.[1] ?? get(topicPath(owner.topic, "consumers"))) : {};
     return Promise.all([known?.[0].renew() ?? Listing.read(source, cursorOf(query)), consumers]);

@@ -61,7 +61,7 @@ export const succeededTab = {
   listsJobs: true,
   load({ owner }, query, known) {
     const isWanted = query.flow && ((job) => matches(job, query.flow));
-    return known?.renew() ?? Listing.read({ path: jobsPath(owner), parameters: { ...PARAMETERS, key: query.key }, field: "jobs", isWanted }, cursorOf(query));
+    return known?.renew() ?? Listing.read({ path: jobsPath(owner), parameters: { ...PARAMETERS, partitionKey: query.key }, field: "jobs", isWanted }, cursorOf(query));
   },
   view(listing, subject, query) {
     const { owner } = subject;

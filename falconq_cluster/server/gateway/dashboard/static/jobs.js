@@ -57,7 +57,7 @@ function actionsOn(status, actions, { topic, sole }) {
 }
 
 function jobsTab(status, title, actions, columns) {
-  const filterOf = ({ key, error }) => ({ key, error: columns.includes(ERROR) ? error : undefined });
+  const filterOf = ({ key, error }) => ({ partitionKey: key, error: columns.includes(ERROR) ? error : undefined });
   return {
     title,
     role: "consume",
@@ -69,7 +69,7 @@ function jobsTab(status, title, actions, columns) {
     view(listing, { info, owner }, query) {
       const filter = filterOf(query);
       const controls = [filters(searchBox("Key", "key"), columns.includes(ERROR) && searchBox("Error contains", "error")), refreshButton()];
-      const none = filter.key || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : `No job is ${status}.`;
+      const none = filter.partitionKey || filter.error ? `No ${title.toLowerCase()} job matches. A key must match exactly, and the other tabs keep the filter.` : `No job is ${status}.`;
       const rows = jobRows(columns, (job) => jobHref(owner, job.jobId, job.id));
       return card(`${title} jobs`, controls, listingView(listing, { actions: possibleIn(info, actionsOn(status, actions, owner)), target: { ...owner, status }, none, rows }));
     },

@@ -28,7 +28,7 @@ LETTER_POSITION = "(?:([0-9]{1,18})-([0-9]{1,9})(q)?|q)"
 The suffix `q` marks a position in the SQS dead-letter queue, and `q` alone means the start of that queue.
 """
 
-KEY = Text(name="partitionKey", alias="key", text="Show only messages with exactly this partition key.")
+KEY = Text(name="partitionKey", text="Show only messages with exactly this partition key.")
 ERROR = Text(
     name="error",
     text="Show only those whose last error or reason contains this, in upper or lower case.",
