@@ -19,9 +19,8 @@ from falconq_cluster.server.machine.format.keys import KeptKind
 from falconq_cluster.server.machine.format.rows import Sweep
 from falconq_cluster.server.machine.machine import NO_OP, Machine
 from falconq_cluster.server.machine.operations.retention import removes_settled
-from falconq_cluster.server.machine.state.state import State, TopicState
+from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import REJECT, RETENTION_DEFAULT_MS, Retention
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from tests.sim.clients.ordered import has_expiring_consumers, short_expiry
 from tests.sim.clients.publishers import DONE, REFUSED, UNKNOWN, Clients, Request
 from tests.sim.clients.reads import SHOWN, Read
@@ -485,15 +484,14 @@ def _is_trimmed(machine: Machine, is_leader: bool) -> bool:
     return not any(
         _is_due(machine, topic.name, is_leader)
         or topic.redrive_left
-        or (topic.config.retention not in unlimited and _drops_for_age(state, topic) and topic.retained_count)
+        or (topic.config.retention not in unlimited and _drops_for_age(topic) and topic.retained_count)
         or (topic.config.retention not in unlimited and topic.delayed_count)
         for topic in state.topics.values()
     )
 
 
-def _drops_for_age(state: State, topic: TopicState) -> bool:
-    may_drop = topic.config.overflow != REJECT or state.cluster.version < KEPT_MESSAGES_VERSION
-    return may_drop and topic.config.retention.ms > 0
+def _drops_for_age(topic: TopicState) -> bool:
+    return topic.config.overflow != REJECT and topic.config.retention.ms > 0
 
 
 def _is_ready(host: Host) -> bool:

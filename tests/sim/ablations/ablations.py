@@ -322,9 +322,6 @@ ABLATIONS: dict[str, Ablation] = {
         5,
         kinds=("logs",),
     ),
-    "P15-upgrade": Ablation(
-        "topics keep the old default", retention.keeps_the_old_default, 5, kinds=("rolling_upgrade", "logs")
-    ),
     "P15-consumers": Ablation(
         "a pull adds a consumer to a work queue", retention.pulls_add_consumers, 20, kinds=("retention", "edits")
     ),

@@ -17,7 +17,7 @@ from falconq_cluster.server.machine.format.records import read_batch
 from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
 from falconq_cluster.server.machine.operations import append as appending
 from falconq_cluster.server.machine.operations import edit as editing
-from falconq_cluster.server.machine.operations import keeping, old_defaults, retention
+from falconq_cluster.server.machine.operations import keeping, retention
 from falconq_cluster.server.machine.operations.leases import pull_and_settle as leasing
 from falconq_cluster.server.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
@@ -90,10 +90,6 @@ def keeps_finished_behind_a_straggler() -> Patches:
         return see(self, is_too_large=is_too_large, is_blocked=False)
 
     return [(RetentionScanner, "_see_settled", unguarded)]
-
-
-def keeps_the_old_default() -> Patches:
-    return [(old_defaults, "safe_config", lambda state, topic: topic.config)]
 
 
 def pulls_add_consumers() -> Patches:

@@ -25,7 +25,7 @@ from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.server.machine.format.records import ANSWER, read_headers
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.stored_settings import REJECT, Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION, OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.brokers import BrokerClients
 from tests.sim.clients.workload import ignore
@@ -122,7 +122,7 @@ class Flows(BrokerClients):
                 self._soon(partial(self._publish, number + 1), 500)
 
         batch = PublishBatch(DOCUMENTS, may_create=False)
-        keep_ms = self._random.choice(KEEPS_MS) if self._version >= FLOW_LIVES_VERSION else KEEP_MS
+        keep_ms = self._random.choice(KEEPS_MS)
         batch.add(b'"%d"' % number, options=Options(keep_outcome_ms=keep_ms))
         self._request(self._any_host(), lambda node, ms: node.broker.publish(batch, deadline_ms=ms), published)
 
@@ -153,7 +153,7 @@ class Flows(BrokerClients):
                 self._forward(topic, job)
             elif is_page and chance < 0.25:
                 self._forward(topic, job)
-            elif is_page and chance < 0.55 and self._version >= FLOW_LIVES_VERSION:
+            elif is_page and chance < 0.55:
                 self._ask(job)
             elif chance > 0.85 and not self._is_draining:
                 self._dead.append(job.id)

@@ -21,7 +21,7 @@ from falconq_cluster.server.machine.commands.consumers import ConsumerSettings
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.stored_settings import Quotas, Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerClients
@@ -58,7 +58,7 @@ class Logs(BrokerClients):
         self._is_ready = self._is_working = False
 
     def start(self) -> None:
-        if self._version() < KEPT_MESSAGES_VERSION:
+        if self._version() < OLDEST_SERVED_VERSION:
             self._world.at(200 * US_PER_MS, self.start)
             return
         random = self._random

@@ -9,7 +9,7 @@ some runs the topic has no room for a while.
 - It still runs after the faults, and no schedule stays far ahead.
 - No leader gives the tenant more runs than its rate allows.
 - No schedule publishes twice for one time, and each run keeps its outcome for as long as its schedule says.
-- From cluster version 14 on, a schedule with `skipIfUnsettled` waits for the steps of its previous run.
+- A schedule with `skipIfUnsettled` waits for the steps of its previous run.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
 
@@ -45,7 +45,7 @@ from falconq_cluster.server.machine.events import SchedulesRan
 from falconq_cluster.server.machine.format.records import iter_records, pack_record
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.server.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION, OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.server.machine.views.jobs import ENDED
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
@@ -223,7 +223,7 @@ class Schedules(Workload):
         ran = {name for event in applied.events if isinstance(event, SchedulesRan) for _, name, _, _ in event.runs}
         for _ in ran.intersection(OF_TENANT):
             self._ran_for_tenant(applied)
-        if SPLIT in ran and views.state.cluster.version >= FLOW_LIVES_VERSION:
+        if SPLIT in ran:
             self._check_overlap(applied, views)
         for name in ran.intersection(CHANGED):
             self._check_keeping(applied, views, name)

@@ -16,7 +16,6 @@ from falconq_cluster.server.machine.commands.access import (
 )
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.stored_settings import Quotas
-from falconq_cluster.server.machine.versions import TOKEN_SETS_VERSION
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
@@ -43,7 +42,7 @@ class TokenAdmin(Workload):
             operation = CreateLimitedToken.of(operation, Quotas(in_flight=10))
         if draw < 0.2:
             operation = SetToken(**asdict(operation), may_replace=True, may_reinstate=False)
-        if draw < 0.1 and self._cluster.version >= TOKEN_SETS_VERSION:
+        if draw < 0.1:
             operation = DeclareToken(**asdict(operation), token_set="release")
 
         def then(request: Request) -> None:

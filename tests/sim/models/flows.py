@@ -4,7 +4,7 @@ A body names its place: `7` is a document, `7.2` its third page, `7.2.0` a part 
 question, and `7!` the final job. The model learns of successes only from the log's acknowledgements. It requires this:
 
 - No final job is released beside an unfinished step, nor after a failed one unless its forward allows that.
-- Only the leader's walk releases it. The exception is a deadline of cluster version 13 that has not been removed.
+- Only the leader's walk releases it.
 - Whenever a job starts before its final job has succeeded, all steps of its flow can be looked up, with their results.
 - Nothing of a cancelled flow forwards, dies or starts.
 """
@@ -24,7 +24,6 @@ from falconq_cluster.server.machine.commands.topics import Purge
 from falconq_cluster.server.machine.delivery.flows import task_key
 from falconq_cluster.server.machine.format.records import iter_records
 from falconq_cluster.server.machine.machine import Applied
-from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION
 from falconq_cluster.server.machine.views.jobs import ENDED, JobView
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.time import Violation
@@ -48,8 +47,6 @@ class Document:
     """The names of its pages, their parts and their questions, by id."""
     final_id: str = ""
     needs_success: bool = False
-    deadline_ms: int | None = None
-    """The due time of a final job of cluster version 13, for as long as it has one."""
     is_waiting: bool = False
     is_released: bool = False
     is_finished: bool = False
@@ -139,17 +136,10 @@ class FlowsModel:
         document.final_id, document.is_released = ids[len(steps)], operation.is_only_final
         document.is_waiting = not operation.is_only_final
         document.needs_success = isinstance(operation, ForwardFlow) and not operation.despite_failures
-        if views.version < FLOW_LIVES_VERSION:
-            document.deadline_ms = _look_up(views, FINALS, document.final_id).together.due_ms
 
     def _follow_final(self, document: Document, operations: Sequence[AnyOperation], views: Views) -> None:
         final, name = MessageId.of(document.final_id), document.name
-        if views.messages.is_delayed(topic := views.state.topics[FINALS], final.log_index, final.number):
-            if document.deadline_ms is not None:
-                job = JobRef(FINALS, topic.receipt_number, final.log_index, final.number)
-                task = views.flow_task(task_key(topic, job))
-                due_ms = _look_up(views, FINALS, document.final_id).together.due_ms
-                document.deadline_ms = due_ms if task is None or task.needs_success is None else None
+        if views.messages.is_delayed(views.state.topics[FINALS], final.log_index, final.number):
             return
         job = _look_up(views, FINALS, document.final_id)
         document.is_waiting, document.is_released = False, job is not None and job.together.status != "cancelled"
@@ -159,9 +149,7 @@ class FlowsModel:
             self.check_blocked(name)
             return
         if not any(isinstance(each, AdvanceFlows) for each in operations):
-            if document.deadline_ms is None or document.deadline_ms > views.jobs(0).machine.log_time_ms:
-                raise Violation(f"the final job of document {name} is released by {operations}")
-            return
+            raise Violation(f"the final job of document {name} is released by {operations}")
         if document.needs_success and not self.has_succeeded(name):
             raise Violation(f"the final job of document {name} is released after a step that has not succeeded")
         for step in () if document.is_sought else document.steps:

@@ -53,7 +53,6 @@ from falconq_cluster.server.machine.machine import DEFAULT_LIMITS, Applied
 from falconq_cluster.server.machine.operations.stream import LINEAGE_BYTES
 from falconq_cluster.server.machine.state.state import State
 from falconq_cluster.server.machine.stored_settings import CONSUMER_STARTS
-from falconq_cluster.server.machine.versions import NAMED_EXPIRY_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import USED_GRAIN_MS
 from tests.sim.models.dead_letters import buried_of
@@ -320,8 +319,7 @@ class OrderModel:
         is_reordered = given.get("ordering", consumer.config.ordering) is not consumer.config.ordering
         if is_reordered and consumer.held:
             raise Violation(f"the ordering changed with messages in flight: {consumer.held}")
-        has_new_expiry = given.get("expire_after_ms") not in (None, consumer.config.expire_after_ms)
-        if has_new_expiry and self._now.version >= NAMED_EXPIRY_VERSION:
+        if given.get("expire_after_ms") not in (None, consumer.config.expire_after_ms):
             consumer.used_ms = self._now.elapsed  # Its idle time counts from now.
         consumer.config = changed(consumer.config, **given)
         if is_reordered:

@@ -1,8 +1,4 @@
-"""Checks that from cluster version 14 on, a topic has an overflow that drops only if somebody has chosen it.
-
-An older topic with exactly the old default must have been converted by the end of the run, and any other one keeps its
-overflow. An SQS queue drops, as at Amazon.
-"""
+"""Checks that a topic has an overflow that drops only if somebody has chosen it. An SQS queue drops, as at Amazon."""
 
 from collections.abc import Sequence
 
@@ -10,9 +6,7 @@ from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.server.machine.commands.topics import SetTopic, TopicSet
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.stored_settings import REJECT
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from tests.sim.world.time import Violation
-from tests.unit.server.machine.mixed.keeping import has_old_default
 
 
 class OverflowModel:
@@ -22,9 +16,6 @@ class OverflowModel:
 
     def applied(self, state: State, outcomes: Sequence[tuple[AnyOperation, Result]]) -> None:
         """Follows one entry. Raises: Violation."""
-        if state.cluster.version < KEPT_MESSAGES_VERSION:
-            self._may_drop = {topic.number: _has_chosen(topic) for topic in state.topics.values()}
-            return
         for operation, result in outcomes:
             is_set = isinstance(operation, SetTopic) and isinstance(result, TopicSet)
             if is_set and operation.given.overflow is not None and operation.topic in state.topics:
@@ -32,23 +23,10 @@ class OverflowModel:
         for topic in state.topics.values():
             if topic.number not in self._may_drop:
                 has_arrived = topic.receipt_number != topic.number
-                self._may_drop[topic.number] = _has_chosen(topic) if has_arrived else _is_queue(topic)
-            if not has_old_default(topic.config):
-                self._check(topic)
-
-    def check_end(self, state: State) -> None:
-        for topic in state.topics.values() if state.cluster.version >= KEPT_MESSAGES_VERSION else ():
-            self._check(topic)
-
-    def _check(self, topic: TopicState) -> None:
-        if (topic.config.overflow != REJECT) != self._may_drop[topic.number]:
-            raise Violation(f"nobody gave {topic.name} the overflow {topic.config.overflow}")
+                self._may_drop[topic.number] = topic.config.overflow != REJECT if has_arrived else _is_queue(topic)
+            if (topic.config.overflow != REJECT) != self._may_drop[topic.number]:
+                raise Violation(f"nobody gave {topic.name} the overflow {topic.config.overflow}")
 
 
 def _is_queue(topic: TopicState) -> bool:
     return topic.sqs is not None and topic.sqs.owns_topic
-
-
-def _has_chosen(topic: TopicState) -> bool:
-    is_chosen = topic.drops_by_choice or _is_queue(topic) or not has_old_default(topic.config)
-    return topic.config.overflow != REJECT and is_chosen

@@ -1,7 +1,6 @@
 """A naive model of a topic whose keys have limits of their own, which checks the committed log (P16).
 
-- From cluster version 14 on, a job or its retry starts only while its key runs fewer jobs than its limit. In earlier
-  versions, a new job also waits for its key's retries.
+- A job or its retry starts only while its key runs fewer jobs than its limit.
 - A key's own limit and rate replace those for all keys, for every consumer, and also after a seek.
 - With `batchSize`, a pull has one key, takes one place, and counts once toward each rate.
 - While a job could start, the dispatcher is told to pull.
@@ -22,7 +21,6 @@ from falconq_cluster.server.machine.format.records import iter_records
 from falconq_cluster.server.machine.machine import Applied
 from falconq_cluster.server.machine.operations.cleanup import is_due
 from falconq_cluster.server.machine.stored_settings import NO_RATE, Rate
-from falconq_cluster.server.machine.versions import KEY_LIMITS_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.replay import unmerged
 from tests.sim.world.time import Violation
@@ -57,20 +55,20 @@ class PlanModel:
         self._consumers: dict[str, _Consumer] = {}
         self._limit = 0
         self._own: dict[str | None, tuple[int, Rate]] = {}
-        self._now_ms, self._counts_running = 0, False
+        self._now_ms = 0
         self.empty_count = 0
         """The pulls in the log that have delivered nothing."""
 
     def replayed(self, applied: Applied, operations: Sequence[AnyOperation], views: Views) -> None:
         """Checks one entry. Raises: Violation."""
-        self._now_ms, self._counts_running = applied.elapsed_ms, views.state.cluster.version >= KEY_LIMITS_VERSION
+        self._now_ms = applied.elapsed_ms
         for operation, result in unmerged(operations, applied.results):
             if getattr(operation, "topic", "") == self._topic:
                 try:
                     self._follow(applied, operation, result)
                 except (Violation, AssertionError) as error:
                     raise Violation(f"entry {applied.index}: {operation} -> {result}: {error}") from error
-        for name, consumer in self._consumers.items() if self._counts_running and operations else ():
+        for name, consumer in self._consumers.items() if operations else ():
             topic = views.state.topics[self._topic]
             if not views.leasable_count(self._topic, name, 0, self._now_ms):
                 left = self._deliverable(consumer)
@@ -125,19 +123,18 @@ class PlanModel:
             if offset == offsets[0] or not is_batch:
                 consumer.total.note(None, self._now_ms)
                 consumer.per_key.note(key, self._now_ms)
-                if not self._has_place(consumer, key) and (self._counts_running or offset in consumer.waiting):
+                if not self._has_place(consumer, key):
                     raise Violation(f"the job {offset} exceeds the limit of the key {key}: {consumer.held}")
             has_limits = bool(self._limit) or any(each != (0, NO_RATE) for each in self._own.values())
             held = consumer.held.setdefault(offset, _Held(b"", 0, has_limits))
             held.nonce, held.until_ms = result.nonce, self._now_ms + lease_ms
-            held.is_counted |= has_limits and self._counts_running
+            held.is_counted |= has_limits
             consumer.waiting.discard(offset)
 
     def _has_place(self, consumer: _Consumer, key: str | None) -> bool:
         limit = self._own.get(key, (0, NO_RATE))[0] or self._limit
         own = [held for offset, held in consumer.held.items() if held.is_counted and self._keys[offset] == key]
-        if self._counts_running:
-            own = [held for held in own if held.nonce and held.until_ms > self._now_ms]
+        own = [held for held in own if held.nonce and held.until_ms > self._now_ms]
         return not limit or len(own if consumer.batch_size == 1 else {held.nonce for held in own}) < limit
 
     def _deliverable(self, consumer: _Consumer) -> list[int]:

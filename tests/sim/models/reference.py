@@ -226,7 +226,6 @@ class Reference:
                     f"entries {other.index} and {request.index} both changed version {operation.if_version}"
                 )
         state = self.machine.state
-        self._overflows.check_end(state)
         if state.deletions:
             raise Violation(f"{len(state.deletions)} deleted topics are not trimmed")
         for topic in state.topics.values():

@@ -7,8 +7,8 @@ The model is given each applied entry, and checks its results:
 - Only a message that has expired, or that every consumer is done with, is replaced by a gap or left out of a limit.
 - A message is trimmed only if it is too old, if every consumer is done with it, or if the topic is over its limit. In
   the last case, the overflow policy chooses the messages, and no more are trimmed than necessary.
-- From cluster version 14 on, a topic with `reject` loses only messages that every consumer is done with. A log loses
-  those only if they are old or it exceeds a limit, or early, which takes a refusal or low disks.
+- A topic with `reject` loses only messages that every consumer is done with. A log loses those only if they are old or
+  it exceeds a limit, or early, which takes a refusal or low disks.
 - A pull creates only the first consumer of a work queue.
 
 `retention_consumers` checks pulls, `edits` checks edits, and `retention_end` checks the final state.
@@ -41,7 +41,6 @@ from falconq_cluster.server.machine.commands.topics import (
 from falconq_cluster.server.machine.format.records import pack_record
 from falconq_cluster.server.machine.machine import Applied
 from falconq_cluster.server.machine.stored_settings import DROP_LOWEST, DROP_OLDEST, REJECT
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.storage.store import Reader
@@ -298,11 +297,11 @@ class KeepModel:
 
     def is_safe(self, topic: KeptTopic) -> bool:
         """Returns whether the topic's limits may remove only finished messages."""
-        return topic.config.overflow == REJECT and self._now.version >= KEPT_MESSAGES_VERSION
+        return topic.config.overflow == REJECT
 
     def _without_room_made(self, topic: KeptTopic, gone: list[Message], views: Views) -> list[Message]:
         """Returns the removed messages, without the finished ones that a log had to give up for room."""
-        if not is_log(topic.config) or self._now.version < KEPT_MESSAGES_VERSION:
+        if not is_log(topic.config):
             return gone
         unfinished = [message for message in gone if not self._is_finished(topic, message, views)]
         # Three quarters of the limit must still have been exceeded before the last batch went.

@@ -1,7 +1,7 @@
 """A naive model of the fair topic, which checks every delivery of the committed log (docs/guides/tenants.md).
 
 - A message is first delivered after the earlier ones of its key and level, and never after it was cancelled.
-- A key stays within its limit, which from cluster version 14 on counts only the running messages of an unordered key.
+- A key stays within its limit, which counts only the running messages of an unordered key.
 - An ordered key's message goes only together with all earlier unsettled ones.
 - A key gets no second turn while another key of its level waits for its first.
 - A pull is empty only if no key may deliver.
@@ -30,7 +30,6 @@ from falconq_cluster.server.machine.format.records import iter_records
 from falconq_cluster.server.machine.machine import Applied
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.stored_settings import BY_KEY, NO_FAIRNESS, REJECT, Fairness
-from falconq_cluster.server.machine.versions import KEY_LIMITS_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.tenants import FIFO, MESSAGES_PER_KEY, TENANTS
@@ -81,7 +80,7 @@ class TenantModel:
         self._fairness = NO_FAIRNESS
         self._skipped_count = 0
         """The tombstones of edits and the messages in gaps, which a consumer may count as lost."""
-        self._now_ms, self._counts_running = 0, False
+        self._now_ms = 0
         self.delivered_count = 0
 
     def applied(self, applied: Applied, operations: Sequence[AnyOperation], state: State, views: Views) -> None:
@@ -89,7 +88,7 @@ class TenantModel:
         topic = state.topics.get(TENANTS)
         if topic is None:
             return
-        self._now_ms, self._counts_running = applied.elapsed_ms, state.cluster.version >= KEY_LIMITS_VERSION
+        self._now_ms = applied.elapsed_ms
         for name, consumer in self._consumers.items():
             index = topic.consumers[name].key_index
             if index is not None and index.number != consumer.index_number:
@@ -215,14 +214,13 @@ class TenantModel:
             if message is None:
                 raise Violation(f"{position} is delivered, although it was cancelled or trimmed")
             is_ordered, earlier = consumer.is_ordered and message.key is not None, consumer.holders(message.key)
-            counts_running = self._counts_running and not is_ordered
-            if counts_running:
+            if not is_ordered:
                 earlier = [each for each in earlier if consumer.leased_until[each] > self._now_ms]
-            if 0 < limit <= len(earlier) and (counts_running or message not in consumer.unsettled):
+            if 0 < limit <= len(earlier) and (not is_ordered or message not in consumer.unsettled):
                 raise Violation(f"{message} exceeds the limit of {limit} with {earlier}")
             consumer.leased_until[message] = self._now_ms + (lease.lease_ms if lease else 0)
             if message in consumer.unsettled:
-                consumer.unsettled[message] |= counts_running and limit > 0
+                consumer.unsettled[message] |= not is_ordered and limit > 0
                 earlier = earlier[: earlier.index(message)] if is_ordered else []
                 for keys in consumer.owed.values():
                     keys.discard(message.key)  # A redelivery uses its key's turn.

@@ -6,7 +6,7 @@
 - If its node has proposed a forward as accepted work, every step of a kept job has an
   outcome, and the topic's size refuses no forward that adds no more than it frees.
 - Once a topic is stored as a work queue, its dead letters stay until the operator deletes them. A limit of their own
-  topic drops them only if the operator names that, or has set it while an earlier cluster version dropped by default.
+  topic drops them only if the operator names that.
 """
 
 from collections import Counter
@@ -27,8 +27,6 @@ from falconq_cluster.server.machine.commands.deliver import (
 )
 from falconq_cluster.server.machine.commands.topics import Purge
 from falconq_cluster.server.machine.machine import Applied
-from falconq_cluster.server.machine.stored_settings import REJECT
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
 from falconq_cluster.server.machine.views.jobs import JobView
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.topics import Views
@@ -66,12 +64,11 @@ class RoomJudge:
         self._stored: dict[str, list[_Stored]] = {name: [] for name in plan.queues}
         """Each queue has one partition, so these are by offset."""
         self._unkept: set[str] = set()
-        """The steps that an earlier cluster version may have left without outcomes."""
+        """The steps of jobs that were not kept, which have no outcomes."""
         self._letters: dict[str, list[Job]] = {name: [] for name in plan.queues}
         self._unfinished_counts = Counter[str]()
-        self._drops_from_before: dict[str, bool] = {}
         self._dropped_counts = Counter[str]()
-        """By dead-letter topic, the letters that the operator or an earlier cluster version has removed."""
+        """By dead-letter topic, the letters that the operator has removed."""
 
     def applied(self, applied: Applied, outcomes: Sequence[tuple[AnyOperation, Result]], views: Views) -> None:
         """Follows one entry. Raises: Violation."""
@@ -163,11 +160,8 @@ class RoomJudge:
         letters += [self._plan.jobs[each.message] for each in messages_from(views, topic.name, len(letters))]
         dropped_count = len(letters) - topic.retained_count
         has_size = queue.retention.messages or queue.retention.bytes
-        if views.version < KEPT_MESSAGES_VERSION:
-            self._drops_from_before[topic.name] = topic.config.retention.messages and topic.config.overflow != REJECT
-        is_old_choice = views.version >= KEPT_MESSAGES_VERSION and self._drops_from_before.get(topic.name)
         is_limited = self._plan.limits_dead_letters and queue is self._plan.first
-        is_asked_for = is_purged or (is_limited and (not has_size or is_old_choice))
+        is_asked_for = is_purged or (is_limited and not has_size)
         is_safe = views.state.topics[queue.name].later.is_work_queue and not is_asked_for
         if is_safe and dropped_count > self._dropped_counts[topic.name]:
             raise Violation(f"a dead letter of the work queue {queue.name} has vanished")

@@ -6,11 +6,8 @@ length of a lease. A model needs both to check an entry.
 
 from dataclasses import dataclass
 
-from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ClusterRow, decode_row
 from falconq_cluster.server.machine.machine import Applied, Machine
 from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
-from falconq_cluster.server.machine.versions import FIRST_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +18,6 @@ class Moment:
     elapsed: int = 0
     drift: int = 0
     """The sum of all adjustments of log time relative to elapsed time so far, in either direction."""
-    version: int = FIRST_VERSION
-    """The cluster version."""
     jumps: tuple[tuple[int, int], ...] = ()
     """The log time after each large jump, and its size."""
     set_back: int = 0
@@ -40,11 +35,9 @@ class Moment:
     def after(self, applied: Applied) -> Moment:
         """Returns the moment after a later entry. A no-op entry has no timestamp and leaves both times unchanged."""
         log, elapsed = applied.stamp_ms or self.log, max(self.elapsed, applied.elapsed_ms)
-        record = dict(applied.changes).get(keys.CLUSTER)
-        version = self.version if record is None else decode_row(record, ClusterRow).version
         step = log - elapsed - self.ahead if self.log else 0
         jumps = (*self.jumps, (log, step)) if step >= JUMP_MS_MIN else self.jumps
-        return Moment(log, elapsed, self.drift + abs(step), version, jumps, log if log < self.log else self.set_back)
+        return Moment(log, elapsed, self.drift + abs(step), jumps, log if log < self.log else self.set_back)
 
     @classmethod
     def of(cls, machine: Machine) -> Moment:

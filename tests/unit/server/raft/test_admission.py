@@ -121,27 +121,27 @@ def test_a_release_that_cannot_read_the_clusters_version_is_refused_by_the_other
 
 @pytest.mark.rule("P18")
 def test_a_node_with_old_data_stops_only_beside_a_release_that_cannot_reach_a_served_version():
-    hand = Hand(record=MembersRecord("c", FORMED, 5), version=12)
-    assert refusal(hand, msgspec.structs.replace(hand.hello("n2", "d2"), reads_version=13)) == ""
-    old = msgspec.structs.replace(hand.hello("n2", "d2"), release="0.6.0", reads_version=12)
-    assert "n2 runs release 0.6.0, from which there is no rolling upgrade: stop all nodes" in stop(hand, old)
+    hand = Hand(record=MembersRecord("c", FORMED, 5), version=13)
+    assert refusal(hand, msgspec.structs.replace(hand.hello("n2", "d2"), reads_version=14)) == ""
+    old = msgspec.structs.replace(hand.hello("n2", "d2"), release="0.8.0", reads_version=13)
+    assert "n2 runs release 0.8.0, from which there is no rolling upgrade: stop all nodes" in stop(hand, old)
 
 
 def test_the_version_rises_only_while_every_member_is_connected_and_reads_the_next_one():
-    hand = Hand(record=MembersRecord("c", FORMED, 5), version=13, reads_version=14)
+    hand = Hand(record=MembersRecord("c", FORMED, 5), version=14, reads_version=15)
     versions = hand.membership.versions
 
     def heard(peer: str, reads: int) -> tuple[list[int], list[str]]:
         hand.membership.heard_hello(peer, msgspec.structs.replace(hand.hello(peer, f"d{peer[1]}"), reads_version=reads))
         return list(versions.ahead(FORMED)), versions.missing(FORMED)
 
-    assert heard("n2", 14) == ([], ["n3"])
-    assert heard("n3", 13) == ([], ["n3"])
-    assert heard("n3", 15) == ([14], [])
+    assert heard("n2", 15) == ([], ["n3"])
+    assert heard("n3", 14) == ([], ["n3"])
+    assert heard("n3", 16) == ([15], [])
     hand.membership.lost("n2")
     assert (list(versions.ahead(FORMED)), versions.missing(FORMED)) == ([], ["n2"])
-    hand.version = 14
-    # This node knows no version 15, and n3 does.
+    hand.version = 15
+    # This node knows no version 16, and n3 does.
     assert (list(versions.ahead(FORMED)), versions.missing(FORMED)) == ([], ["n1", "n2"])
     hand.membership.lost("n3")
     assert versions.missing(FORMED) == []

@@ -8,7 +8,7 @@ import pytest
 from falconq_cluster.server.machine import machine
 from falconq_cluster.server.machine.delivery import consumers, outcomes
 from falconq_cluster.server.machine.operations import consumers as managing
-from falconq_cluster.server.machine.operations import flows
+from falconq_cluster.server.machine.operations import flows, old_defaults
 from falconq_cluster.server.machine.operations.dead_letters import redrive
 from falconq_cluster.server.machine.operations.leases import job_actions
 from falconq_cluster.server.machine.room.rule import NEW_WORK, Claim
@@ -199,13 +199,20 @@ def test_a_log_keeps_unfinished_messages_and_gives_up_finished_ones_for_age_or_r
         ("P15-young", KeepingRun, "needs no room, and has lost the young"),
         ("P15-low-disks", KeepingRun, "settled batches of .* are left"),
         ("P15-straggler", KeepingRun, "settled batches of .* are left"),
-        ("P15-upgrade", KeepingRun, "still has the old default|has lost the unfinished"),
         ("P15-consumers", Run, "a pull has added a consumer"),
     ],
 )
 def test_the_model_notices_a_missing_part_of_the_rule_of_what_a_topic_keeps(guard, runs, finding):
     with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
         list(map(runs.run, map(runs, KEEPING_SEEDS)))
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P15")
+def test_the_model_notices_a_topic_that_keeps_the_old_default(monkeypatch):
+    monkeypatch.setattr(old_defaults, "safe_config", lambda state, topic: topic.config)
+    with pytest.raises(AssertionError, match=r"still has the old default|has lost the unfinished"):
+        list(map(KeepingRun.run, map(KeepingRun, KEEPING_SEEDS)))
 
 
 @pytest.mark.slow
