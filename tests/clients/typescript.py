@@ -21,18 +21,11 @@ def need_tools() -> None:
     need("npm")
 
 
-def adapt_to_compiler(source: Path) -> None:
-    """Replaces an option in this copy of the client that earlier releases have, and that TypeScript 7 refuses."""
-    for settings in source.glob("tsconfig*.json"):
-        settings.write_text(settings.read_text().replace('"node10"', '"bundler"'))
-
-
 def _packed(original: Path) -> Path:
     """Returns the client's package. Packing type-checks it, which is slow, so all workers share one for each source."""
     with tempfile.TemporaryDirectory() as directory:
         source = Path(directory, "source")
         shutil.copytree(original, source, ignore=shutil.ignore_patterns("node_modules", "dist", "*.tgz"))
-        adapt_to_compiler(source)
         files = {str(path.relative_to(source)): path.read_bytes() for path in source.rglob("*") if path.is_file()}
         inputs = (sorted(files.items()), (MODULES / "@typescript/native/package.json").read_bytes())
         package = PACKAGES / f"{hashlib.sha256(repr(inputs).encode()).hexdigest()}.tgz"

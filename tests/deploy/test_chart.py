@@ -27,7 +27,7 @@ from tests.deploy import crds
 from tests.deploy.chart import CHART, RefusedError, template, text, write_job
 from tests.deploy.podspec import VARIABLE
 from tests.deploy.tools import ROOT, only, run, tool
-from tests.history import LAST_RELEASE, RELEASE_0_8_0, export
+from tests.history import LAST_RELEASE, export
 from tools import kubernetes_files
 
 EVERYTHING = {
@@ -514,7 +514,7 @@ def check_job(values, directory, source=ROOT):
 
 
 def test_the_job_that_checks_refuses_an_image_that_is_older_than_the_chart(tmp_path):
-    code, output = check_job({}, tmp_path, export(RELEASE_0_8_0, tmp_path / "image", "falconq_cluster"))
+    code, output = check_job({}, tmp_path, export(LAST_RELEASE, tmp_path / "image", "falconq_cluster"))
     assert (code, "image.tag" in output) == (1, True), output
 
 

@@ -11,7 +11,7 @@ from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 from tests.deploy.chart import write_job
-from tests.history import RELEASE_0_8_0, ROOT
+from tests.history import LAST_RELEASE, ROOT
 
 ADMIN = "the-admin-token-of-these-tests"
 SECRETS = {"billing": "the-secret-of-billing", "mail": "the-secret-of-the-mail"}
@@ -137,9 +137,9 @@ def test_the_hooks_print_the_changes_that_the_job_beside_the_rollout_makes(tmp_p
         assert "change no topic" in release.run_job(second, "check")
 
 
-def test_the_first_upgrade_waits_for_the_rollout_and_adopts_what_is_still_declared(tmp_path, client_for_any_release):
+def test_an_upgrade_waits_for_the_rollout_and_adopts_what_is_still_declared(tmp_path, client_for_any_release):
     values = declaring(*SECRETS, schedules=["report"])
-    with Release(tmp_path, **earlier_release(RELEASE_0_8_0, tmp_path).environment) as release:
+    with Release(tmp_path, **earlier_release(LAST_RELEASE, tmp_path).environment) as release:
         release.admin.apply({"topics": values["topics"]})
         release.admin.create_token("billing", ["consume"], secret=SECRETS["billing"])
         release.admin.create_token("own", ["publish"])

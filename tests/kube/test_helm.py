@@ -68,7 +68,7 @@ def test_what_a_release_no_longer_declares_ends_and_a_rollback_brings_it_back(re
     topics = {"apps": {"schedules": {"hourly": {"everyMs": "1h", "message": "report"}}}}
     reader.write_values("all.yaml", members=1, topics=topics, tokens={"declared": {"deploy": {"roles": ["manage"]}}})
     reader.write_values("none.yaml", members=1)
-    # The last release has declared them, so that the upgrade must adopt them.
+    # The last release has declared them, and the upgraded one must still know them as its own.
     old = export(LAST_RELEASE, reader.directory / "old", "k8s/chart")
     old_image = "image.repository={0},image.tag={2}".format(*image("OLD_IMAGE").rpartition(":"))
     reader.run(f"helm install falconq {old}/k8s/chart -n falconq --create-namespace -f all.yaml --set {old_image}")

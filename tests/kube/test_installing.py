@@ -1,4 +1,4 @@
-"""`make deploy`: the way back from a wrong first install, and taking over an installation of the last release."""
+"""`make deploy`: the way back from a wrong first install, and upgrading an installation of the last release."""
 
 import json
 import shutil
@@ -38,11 +38,11 @@ def test_with_deploy_a_wrong_first_install_is_explained_and_repaired(reader):
     assert "would split the cluster" in reader.run("make deploy", fails=True)
 
 
-def deploy_last_release(reader, variables=""):
+def deploy_last_release(reader):
     """Runs that release's `make deploy`, and then replaces the checkout with this one."""
     shutil.rmtree(reader.directory / "k8s")
     export(LAST_RELEASE, reader.directory, "k8s", "Makefile")
-    reader.run(f"make deploy IMAGE={image('OLD_IMAGE')} VOLUME_SIZE=2Gi {variables}")
+    reader.run(f"make deploy IMAGE={image('OLD_IMAGE')} VOLUME_SIZE=2Gi")
     copy_checkout(reader.directory)
     reader.connect_client(token=reader.secret("falconq-admin-token", "token"))
 
@@ -55,15 +55,13 @@ def not_upgraded(reader):
     return [node["id"] for node in status(reader)["nodes"] if node["version"] != __version__]
 
 
-def test_the_file_takes_over_the_last_release_under_load_with_all_its_data(reader):
+def test_deploy_upgrades_the_last_release_under_load_with_all_its_data(reader):
     deploy_last_release(reader)
     reader.falconq("publish", "early", "kept")
     volumes = ("get", "pvc,secrets", "-o", "jsonpath={.items[*].metadata.uid} {.items[*].data}")
     before, deploy = reader.k(*volumes), block(UPGRADE, "make deploy")
 
     with reader.under_load("upgrade", is_seamless=True):
-        assert "hand it over" in reader.run(deploy, fails=True)
-        reader.run(block(UPGRADE, "label pods") + block(UPGRADE, "label statefulset"))
         reader.append("k8s/kustomization.yaml", block(UPGRADE, "partition"))
         reader.run(deploy)
         until("only the held pod has the old release", lambda: not_upgraded(reader) == ["falconq-0"])
@@ -76,12 +74,9 @@ def test_the_file_takes_over_the_last_release_under_load_with_all_its_data(reade
     assert reader.k(*volumes) == before
 
 
-def test_helm_takes_over_the_shards_of_the_last_release_under_load(reader):
-    deploy_last_release(reader, "BASE=shards")
-    reader.families = ["f0", "f1", "f2"]
-    for number, family in enumerate(reader.families):
-        reader.falconq("shard", "place", family, f"shard-{number}")
-    reader.write_values("values.yaml", shards={"count": 3}, volume={"size": "2Gi"})
+def test_helm_takes_over_the_last_release_under_load(reader):
+    deploy_last_release(reader)
+    reader.write_values("values.yaml", volume={"size": "2Gi"})
     with reader.under_load("move"):
-        reader.run(block(UPGRADE, "label pods") + block(GUIDE, "--take-ownership"))
-    assert [pod["spec"]["containers"][0]["image"] for pod in reader.pods().values()] == [image()] * 9
+        reader.run(block(GUIDE, "--take-ownership"))
+    assert [pod["spec"]["containers"][0]["image"] for pod in reader.pods().values()] == [image()] * 3

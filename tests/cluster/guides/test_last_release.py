@@ -11,7 +11,6 @@ import sys
 import pytest
 
 from tests.clients.tools import ROOM
-from tests.clients.typescript import adapt_to_compiler
 from tests.history import LAST_RELEASE, ROOT, export
 
 RUN_SECONDS = 1500
@@ -24,11 +23,6 @@ Node.start = partialmethod(Node.start, PYTHONPATH={str(ROOT)!r}, PYTHONSAFEPATH=
 Http.__init__ = partialmethod(Http.__init__, is_checked=False)  # Responses may have gained fields.
 """
 CHANGES = (
-    # Consumers no longer expire after a week, so `falconq apply` has no such change to show.
-    ("tests/cluster/guides/client_and_cli.py", r"    expireAfterMs: 604800000 -> 0\n", ""),
-    # A dead step now holds the final job back. A report needs `despite_failures`, which only new clients have.
-    ("docs/guides/flows.md", "checker, reporter).result)", "checker, reporter).flow_status)"),
-    ("docs/guides/flows.md", "['file 2: it is no photo']", "failed"),
     # Only a command of the new release can check a backup of the new cluster version.
     ("docs/clients/cli.md", "falconq backup check", f"PYTHONPATH={shlex.quote(str(ROOT))} falconq backup check"),
 )
@@ -40,7 +34,6 @@ pytestmark = pytest.mark.needs("curl", "jq")
 def test_the_manual_of_the_last_release_works_after_the_steps_that_the_changelog_names(tmp_path):
     old = export(LAST_RELEASE, tmp_path / "old")
     (old / ROOM).symlink_to(ROOT / ROOM)
-    adapt_to_compiler(old / "clients/typescript")
     with (old / "tests/conftest.py").open("a") as conftest:
         conftest.write(NEW_NODES)
     for name, before, after in CHANGES:

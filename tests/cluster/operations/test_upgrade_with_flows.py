@@ -1,4 +1,4 @@
-"""Flows of 0.8.0 lose their deadline in a rolling upgrade, and keep their promise to run after failures."""
+"""Flows of 0.8.0 lose their deadline in an upgrade, and keep their promise to run after failures."""
 
 import time
 
@@ -57,21 +57,17 @@ def test_flows_that_are_open_during_an_upgrade_wait_for_their_steps(nodes):
             client.put_consumer(topic, "c")
         wait_for("it has the version of 0.8.0", lambda: client.cluster().cluster_version == 13)
         flows = {name: begin(client, name) for name in ("slow", "failing", "cancelled")}
-        for number, node in enumerate(nodes):
+        forgotten_at = time.monotonic() + 2 * KEEP_S + 10  # The old release kept results twice as long.
+        for node in nodes:
             node.kill()
+        for node in nodes:
             node.start()
-            with Client(node.url, timeout_s=DEADLINE_SECONDS) as own:
-                own.topics(fresh=True)
-            if number == 1:
-                flows["mixed"] = begin(client, "mixed")
-                forgotten_at = time.monotonic() + 2 * KEEP_S + 10  # The old release kept results twice as long.
         wait_for("it has the new version", lambda: client.cluster().cluster_version == LATEST_VERSION)
         while time.monotonic() < forgotten_at:
             assert client.pull("f.last", "c", wait_ms="5s") == []
 
-        for name in ("slow", "mixed"):
-            flows[name][1].ack(result=2)
-            assert read_by_final_job(client) == (name, [1, 2])
+        flows["slow"][1].ack(result=2)
+        assert read_by_final_job(client) == ("slow", [1, 2])
         flows["failing"][1].reject("it is blurred")
         assert read_by_final_job(client) == ("failing", [1, "it is blurred"])
         client.cancel_flow("f", flows["cancelled"][0])

@@ -1,4 +1,4 @@
-"""Clusters from before cluster version 13 stop all their nodes for the upgrade, and then move families."""
+"""Clusters from before cluster version 14 stop all their nodes for the upgrade, and then move families."""
 
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.server.machine.format.keys import ARRIVAL

@@ -1,11 +1,12 @@
-"""Two real shards of an earlier release are upgraded, while an application with that release's client uses them."""
+"""Two real shards of an earlier release are upgraded, and get all the work done that they had begun."""
 
 import asyncio
 import json
 import os
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -18,7 +19,7 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.releases import earlier_release
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
-from tests.history import RELEASE_0_7_0, RELEASE_0_8_0
+from tools.release import RELEASES
 
 HOMES = {"f1": "shard-1", "f0": "shard-0"}
 """The manual upgrades the first shard last."""
@@ -90,14 +91,14 @@ async def begin_slow_work(client, family):
     return finish
 
 
-async def begin_open_flow(client, family):
+async def begin_open_flow(client, family, **options):
     """Leaves a flow with a succeeded, a dead and a waiting step, whose final job has not run."""
     albums, photos, zips = topics = [f"{family}.{name}" for name in ("albums", "photos", "zips")]
     for topic in topics:
         await client.put_topic(topic, {"workQueue": True})
     album = await client.publish(albums, "summer", keep_outcome_ms="1h")
     job = await next_job(client, albums)
-    await client.forward(albums, "c", [job.lease.id], photos, ["a", "b", "c"], final_job=(zips, "zip"))
+    await client.forward(albums, "c", [job.lease.id], photos, ["a", "b", "c"], final_job=(zips, "zip"), **options)
     await (await next_job(client, photos)).ack("small")
     await (await next_job(client, photos)).reject("it is no photo")
 
@@ -177,48 +178,78 @@ async def check_work(client, application, family):
     )
 
 
-RELEASES = {"0.7.0": RELEASE_0_7_0, "0.8.0": RELEASE_0_8_0}
-OLD_VERSION = 13
-BEGINNINGS = begin_slow_work, begin_open_flow, begin_paused_key, begin_full_queue
-"""This work stays unfinished during the upgrade."""
+OLD, OLD_VERSION = "0.9.0", 14
+BEGINNINGS = begin_slow_work, begin_paused_key, begin_full_queue
+"""This work stays unfinished during the upgrade, beside an open flow."""
+
+pytestmark = pytest.mark.usefixtures("client_for_any_release")
 
 
-@pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.usefixtures("client_for_any_release")
-async def test_shards_upgrade_one_node_at_a_time_and_get_all_their_work_done(tmp_path, release):
-    old = earlier_release(RELEASES[release], tmp_path)
+@asynccontextmanager
+async def old_shards(directory, release, version):
+    """Yields two shards of this release, which has this cluster version, and the URLs of their nodes."""
     async with Http(is_checked=False) as http:
-        with sharded(tmp_path, http) as cluster:
+        with sharded(directory, http) as cluster:
             for name in sorted(HOMES.values()):
                 for node in cluster.make(name, count=3).nodes.values():
-                    node.start(**old.environment)
+                    node.start(**release.environment)
             await cluster.until_ok("POST", "/v1/shards", {"name": "shard-1"})
             await cluster.wait_members()
             await cluster.place(f1="shard-1")
-            urls = [node.url for shard in cluster for node in shard.running]
-            async with AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client:
-                for family, home in HOMES.items():
-                    await until_version(cluster[home], OLD_VERSION)
-                    for name in QUEUES:
-                        await client.put_topic(f"{family}.{name}", {"workQueue": True, "retention": "100MB"})
-                    assert (await client.home(family)).shard == home
-                finishers = [await begin(client, family) for family in HOMES for begin in BEGINNINGS]
-
-                with Application(tmp_path).running(release, old, urls) as application:
-                    await application.goes_on()
-                    for family in HOMES:
-                        await upgrade(cluster[HOMES[family]], application)
-                        for name in QUEUES:
-                            declared = await client.put_topic(f"{family}.{name}", {"workQueue": True})
-                            assert declared.settings["workQueue"]
-                    await application.goes_on()
-                    await application.stop_publishing()
-                    for finish in finishers:
-                        await finish()
-                    for family in HOMES:
-                        await check_work(client, application, family)
+            for shard in cluster:
+                await until_version(shard, version)
+            yield cluster, [node.url for shard in cluster for node in shard.running]
             for shard in cluster:
                 await shard.compare_stores()
+
+
+async def begin_work(client, open_flow):
+    """Returns the functions that finish and check it."""
+    for family, home in HOMES.items():
+        for name in QUEUES:
+            await client.put_topic(f"{family}.{name}", {"workQueue": True, "retention": "100MB"})
+        assert (await client.home(family)).shard == home
+    return [await begin(client, family) for family in HOMES for begin in (*BEGINNINGS, open_flow)]
+
+
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+async def test_shards_before_version_14_stop_all_nodes_and_then_get_all_their_work_done(tmp_path, release):
+    async with (
+        old_shards(tmp_path, earlier_release(RELEASES[release], tmp_path), 13) as (cluster, urls),
+        AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client,
+    ):
+        finishers = await begin_work(client, begin_open_flow)  # Their final jobs always ran despite failures.
+        for shard in cluster:
+            await shard.terminate_all()
+        for shard in cluster:
+            shard.start()
+        for shard in cluster:
+            await shard.wait_ready()
+            await until_version(shard, LATEST_VERSION)
+        for finish in finishers:
+            await finish()
+
+
+async def test_shards_upgrade_one_node_at_a_time_under_the_load_of_the_old_client(tmp_path):
+    old = earlier_release(RELEASES[OLD], tmp_path)
+    async with (
+        old_shards(tmp_path, old, OLD_VERSION) as (cluster, urls),
+        AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client,
+    ):
+        finishers = await begin_work(client, partial(begin_open_flow, despite_failures=True))
+        with Application(tmp_path).running(OLD, old, urls) as application:
+            await application.goes_on()
+            for family, home in HOMES.items():
+                await upgrade(cluster[home], application)
+                for name in QUEUES:
+                    declared = await client.put_topic(f"{family}.{name}", {"workQueue": True})
+                    assert declared.settings["workQueue"]
+            await application.goes_on()
+            await application.stop_publishing()
+            for finish in finishers:
+                await finish()
+            for family in HOMES:
+                await check_work(client, application, family)
 
 
 async def upgrade(shard, application):
