@@ -18,8 +18,7 @@ say_where
 pod=.spec.template.spec claim='.spec.volumeClaimTemplates[0].spec'
 exists=$(installed .metadata.name) ready=$(installed .status.readyReplicas)
 if [[ -n $exists && $(installed '.metadata.labels.app\.kubernetes\.io/managed-by') != make-deploy ]]; then
-  fail "falconq was installed there in another way, and this would replace its settings. Update it in that way," \
-    "or hand it over as docs/operate/upgrade.md describes."
+  fail "falconq was installed there in another way, and this would replace its settings. Update it in that way."
 fi
 image=${IMAGE:-$(installed "$pod.containers[0].image")}
 size=${VOLUME_SIZE:-$(installed "$claim.resources.requests.storage")}
