@@ -27,6 +27,11 @@ CHANGES = (
     ("docs/clients/cli.md", "falconq backup check", f"PYTHONPATH={shlex.quote(str(ROOT))} falconq backup check"),
 )
 """Each has a file, a text in it, and its replacement. "Before you upgrade" in the changelog names all of them."""
+REPAIRS = (
+    # This example waits for ever if the signal is aborted before `cancelFlow` has returned, as on a busy machine.
+    ("docs/guides/cancel.md", "  await new Promise(", "  if (!job.signal.aborted) await new Promise("),
+)
+"""These mend mistakes of that manual, which don't depend on the nodes' release."""
 
 pytestmark = pytest.mark.needs("curl", "jq")
 
@@ -36,7 +41,7 @@ def test_the_manual_of_the_last_release_works_after_the_steps_that_the_changelog
     (old / ROOM).symlink_to(ROOT / ROOM)
     with (old / "tests/conftest.py").open("a") as conftest:
         conftest.write(NEW_NODES)
-    for name, before, after in CHANGES:
+    for name, before, after in (*CHANGES, *REPAIRS):
         text = (old / name).read_text()
         assert before in text
         (old / name).write_text(text.replace(before, after))
