@@ -20,6 +20,8 @@ from collections import defaultdict
 from itertools import zip_longest
 from types import SimpleNamespace
 
+from msgspec.structs import replace
+
 from falconq_cluster.server.broker.upkeep.flows import FlowRunner
 from falconq_cluster.server.machine.commands.codec import decode_command
 from falconq_cluster.server.machine.commands.flows import AdvanceFlows, ForwardFlow, JobRef
@@ -32,7 +34,9 @@ from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, DeadRow, J
 from falconq_cluster.server.machine.format.rows import decode_row
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.transaction import index_of
+from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION
 from falconq_cluster.server.machine.views.steps import StepViews, Walk
+from falconq_cluster.server.machine.views.topics import Views
 from tests.unit.server.broker.manual_clock import ManualClock
 
 NEVER_MS = 1 << 62
@@ -380,10 +384,22 @@ def _page_of(job):
     return keys.job_key(keys.JOBS, job.topic.state.number, job.message.id[0], job.message.id[1] >> PAGE_BITS)
 
 
+class _OldViews(Views):
+    """Keeps the leader from removing the deadlines of final jobs, which only cluster version 14 can do."""
+
+    def flow_task(self, key):
+        row = super().flow_task(key)
+        return row and replace(row, needs_success=False)
+
+
 class Leader:
-    """The leader's real upkeep of flows. It misses every event, and its entries may come late or never."""
+    """The leader's real upkeep of flows. It misses every event, and its entries may come late or never.
+
+    Before cluster version 14, it proposes what the leaders of that time did, whose entries must still replay.
+    """
 
     def __init__(self, node):
+        self._node = node
         self._raft = SimpleNamespace(
             is_leader=True,
             term=1,
@@ -391,10 +407,18 @@ class Leader:
             elapsed_ms=lambda: node.machine.elapsed_ms,
             log_time_ms=lambda: node.now_ms,
         )
-        self._runner = FlowRunner(raft=self._raft, views=lambda: node.views, clock=ManualClock())
+        self._runner = FlowRunner(raft=self._raft, views=self._views, clock=ManualClock())
+
+    @property
+    def _is_old(self):
+        return self._node.machine.cluster.version < FLOW_LIVES_VERSION
+
+    def _views(self):
+        return _OldViews(self._node.machine, self._node.store) if self._is_old else self._node.views
 
     def propose(self, *, is_new):
         self._raft.term += is_new
         self._runner.applied()
         self._runner.resume()
-        return next((decode_command(each).operations[0] for each in self._runner.take()), None)
+        found = next((decode_command(each).operations[0] for each in self._runner.take()), None)
+        return AdvanceFlows(found.cancellations, found.finished, found.marks) if found and self._is_old else found
