@@ -81,7 +81,7 @@ async def test_a_stranger_finds_why_a_customers_jobs_fail_and_retries_just_those
                 await may_go_on.wait()
             await route.continue_(url=url if may_go_on.is_set() else url.replace("max=25", "max=5"))
 
-        await page.route(re.compile("/jobs.*key="), hold_back)
+        await page.route(re.compile("/jobs.*partitionKey="), hold_back)
         await page.get_by_label("Key").fill(CUSTOMER)
         await expect(page.locator(".searching")).to_contain_text(re.compile(r"Searching: \d+ found among [\d,]+"))
         await page.get_by_role("button", name="Stop").click()
