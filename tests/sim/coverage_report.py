@@ -8,10 +8,13 @@ from rich.console import Console
 from rich.table import Table
 
 from falconq_cluster.server.machine.commands.codec import AnyOperation
+from falconq_cluster.server.machine.commands.flows import AdvanceFlows, ForwardSteps
 from tests.sim.kinds import KINDS
 from tests.sim.run import Report
 
-OPERATIONS = tuple(operation.__name__ for operation in get_args(AnyOperation))
+ONLY_IN_OLD_JOURNALS = (AdvanceFlows, ForwardSteps)
+"""No node proposes these from cluster version 14 on. The mixed model and the recorded histories apply them."""
+OPERATIONS = tuple(each.__name__ for each in get_args(AnyOperation) if each not in ONLY_IN_OLD_JOURNALS)
 """These come from the codec, so a new operation is required as soon as it exists."""
 
 
