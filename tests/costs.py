@@ -1,10 +1,13 @@
-"""Fixed bounds on the work of one step, in rows and seeks of the store. None of them depends on the size of the state.
+"""Fixed bounds on the work of one step. None of them depends on the size of the state.
 
-A row or a seek takes 2 to 10 microseconds with the code around it, so a step at its bound stays well below the election
-timeout.
+Work in the store is counted in rows and seeks, each of which takes 2 to 10 microseconds with the code around it. Work
+in memory is counted in lines of Python, of which a microsecond runs about ten. So a step at its bound stays well below
+the election timeout.
 """
 
+import sys
 from contextlib import contextmanager, suppress
+from itertools import count
 
 from falconq_cluster.server.machine.commands.append import Append, AppendMany
 from falconq_cluster.server.machine.commands.deliver import AckRanges, LeaseEach, LeasePull, Pull, Settle
@@ -16,6 +19,10 @@ STEP_COST_MAX = 5_000
 """The bound of one read, one step of the leader's scans, or the part of an entry that nobody has asked for."""
 MESSAGE_COST_MAX = 20
 """What each message that a client's operation names or asks for may add to that."""
+STEP_LINES_MAX = 2_000
+"""The bound of a pull or a settlement in memory, apart from its messages."""
+MESSAGE_LINES_MAX = 2_500
+"""What each of its messages may add to that. A dead letter with a kept outcome comes closest."""
 
 
 def entry_cost_max(operations):
@@ -49,6 +56,22 @@ def bounded(store, cost_max, what):
         assert rows + seeks <= cost_max, (
             f"{rows} rows and {seeks} seeks exceed the bound of {cost_max}: {str(what)[:300]}"
         )
+
+
+def lines_run_by(work):
+    """Calls `work`, and returns how many lines of Python it has run. Each round of a loop counts again."""
+    lines, earlier = count(), sys.gettrace()
+
+    def trace(*_):
+        next(lines)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(earlier)
+    return next(lines)
 
 
 def check_reads(machine, name, consumer, offset):

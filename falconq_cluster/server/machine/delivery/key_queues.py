@@ -35,7 +35,6 @@ from falconq_cluster.server.machine.format.rows import (
     decode_row,
 )
 from falconq_cluster.server.machine.state.key_store import RETRY_LEVELS, KeyEntry, KeyStore
-from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage, Phase
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 
 NO_KEY = b"\xff" * KEY_HASH_BYTES
@@ -106,12 +105,7 @@ class KeyQueues:
             return self.unsettled_count(key)
         if consumer.batch_size == 1:
             return len(consumer.in_flight.holders.of(key))
-        return len({None if held is None else held.row.nonce for held in self._holders(key)})
-
-    def _holders(self, key: bytes) -> Iterator[InFlightMessage | None]:
-        """Yields the key's messages in memory, and None for each that the present pull has taken."""
-        in_flight = self._consumer.in_flight
-        return (in_flight.get(partition, offset) for _, partition, offset in in_flight.holders.of(key))
+        return consumer.in_flight.usage_of(key).batch_count
 
     def may_retry(self, key: bytes) -> bool:
         """Whether the key's limit leaves a place for a due retry. That of an ordered key has kept its place."""
@@ -127,8 +121,8 @@ class KeyQueues:
         limit = self.limit_of(key) if consumer.counts_running and not self.is_ordered(key) else 0
         if not limit or len(consumer.in_flight.holders.of(key)) < limit:
             return True
-        running = [held for held in self._holders(key) if held is None or held.phase is Phase.LEASED]
-        return len(running if consumer.batch_size == 1 else {held and held.row.nonce for held in running}) < limit
+        usage = consumer.in_flight.usage_of(key)
+        return usage.running_count(consumer.in_flight.now_ms, counts_batches=consumer.batch_size > 1) < limit
 
     def may_deliver(self, entry: KeyEntry, queue: KeyQueue) -> bool:
         """Whether the key should take turns in this queue's level.

@@ -105,6 +105,13 @@ def _broken_in_flight(in_flight: InFlight) -> Iterator[str]:
     for nonce, count in Counter(held.row.nonce for held in in_flight if held.row.nonce).items():
         if [held.row.nonce for held in in_flight.with_nonce(nonce)] != [nonce] * count:
             yield f"{count} messages have the nonce {nonce.hex()}, and its table has others"
+    for key, usage in in_flight.holders.usages():
+        messages = [in_flight.get(partition, offset) for _, partition, offset in in_flight.holders.of(key)]
+        nonces = [held.row.nonce for held in messages if held is not None]
+        running = [held.row.nonce for held in messages if held is not None and held.phase is Phase.LEASED]
+        counted = [usage.running_count(in_flight.now_ms, counts_batches=each) for each in (False, True)]
+        if [usage.batch_count, *counted] != [len(set(nonces)), len(running), len(set(running))]:
+            yield f"the key {key.hex()} counts other batches or running messages than it has"
     ready: dict[int, int] = {}
     for held in in_flight:
         if held.phase is Phase.READY:

@@ -18,6 +18,7 @@ from operator import attrgetter
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.state.key_holders import UNRANKED, KeyHolders, is_held_by_key, is_ranked
+from falconq_cluster.server.machine.state.key_usage import KeyUsage
 from falconq_cluster.server.machine.state.lease_runs import LeaseRun, LeaseRuns
 from falconq_cluster.server.machine.state.ordering_keys_before_v8 import OrderingKeys
 from falconq_cluster.server.machine.state.timeline import Timeline
@@ -238,6 +239,14 @@ class InFlight:
         positions = (holder[1:] for holder in self.holders.of(held.row.order_key[:KEY_HASH_BYTES]))
         return [self._held[position] for position in positions if position in self._held]
 
+    def usage_of(self, key: bytes) -> KeyUsage:
+        """Returns the counts of what the key with this hash has in flight."""
+        return self.holders.usage(key, self._row_at)
+
+    def _row_at(self, partition: int, offset: int) -> InFlightRow | None:
+        held = self._held.get((partition, offset))
+        return None if held is None else held.row
+
     def idle_from(self, held: InFlightMessage) -> int | None:
         """Returns the elapsed time from which the message should leave memory and wait in the store, or None for never.
 
@@ -357,6 +366,7 @@ class InFlight:
         if is_held_by_key(row.order_key):
             if self.holders.add(row.order_key, partition, offset):
                 self._hold_back(held, is_held_back=True)
+            self.holders.change_row(row.order_key, None, row)
             self._see_holders(row.order_key)
         else:
             self.order_keys_before_v8.enter((partition, offset), row)
@@ -498,6 +508,8 @@ class InFlight:
                 del self._by_nonce[nonce]
         if not (held.is_held_back or held.may_die):
             self._returns[row.priority].remove(held.ready_ms)
+        if row.order_key and is_held_by_key(row.order_key):
+            self.holders.change_row(row.order_key, row, None)
         return row
 
     def _see_order_key(self, order_key: bytes) -> None:

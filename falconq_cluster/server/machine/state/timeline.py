@@ -71,9 +71,18 @@ class Timeline:
 
     def past_count_at(self, at_ms: int) -> int:
         """Returns how many events will be past at `at_ms`, which must not be before `now_ms`. Reads only."""
-        if not self._times or self._times[0] > at_ms:
+        times = self._times
+        if not times or times[0] > at_ms:
             return self.past_count
-        return self.past_count + sum(count for known_ms, count in self._counts.items() if known_ms <= at_ms)
+        # In a heap, the early times form a tree at its top. The same time can stand there twice.
+        passed: dict[int, int] = {}
+        positions = [0]
+        while positions:
+            position = positions.pop()
+            if position < len(times) and times[position] <= at_ms:
+                passed[times[position]] = self._counts.get(times[position], 0)
+                positions += (2 * position + 1, 2 * position + 2)
+        return self.past_count + sum(passed.values())
 
     def clear(self) -> None:
         """Remove all events; the current time stays."""
