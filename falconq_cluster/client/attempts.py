@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from falconq_cluster.client.answers import Consumed
-from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.building import new_id
 
 
 @dataclass(slots=True)
@@ -49,7 +49,7 @@ class OpenAttempts:
         try:
             attempt = OpenAttempt(ids.popleft())
         except IndexError:
-            attempt = OpenAttempt(new_key())
+            attempt = OpenAttempt(new_id())
         try:
             yield attempt
         finally:

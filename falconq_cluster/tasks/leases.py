@@ -22,7 +22,7 @@ from typing import ClassVar
 
 from falconq_cluster.client import Client, Extend, Message
 from falconq_cluster.client.answers import Settled
-from falconq_cluster.client.calls.building import new_key
+from falconq_cluster.client.calls.building import new_id
 from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers
 from falconq_cluster.client.identity import with_early_acks, with_header, worker_header
 from falconq_cluster.client.workers.ahead import OVERDUE_S
@@ -220,7 +220,7 @@ class LeaseKeeper:
         A pull that carries acks does not long-poll, because only its response tells whether they succeeded.
         """
         earlier, is_single = self._take_unanswered(frozenset(sources)), len(sources) == 1
-        (pull_id, header, _), is_retry = earlier or (new_key(), self._header, count), earlier is not None
+        (pull_id, header, _), is_retry = earlier or (new_id(), self._header, count), earlier is not None
         may_carry = not is_retry and (is_single or time.monotonic() >= self._carries_from)
         carried = self._take_acks(sources) if may_carry else {}
         failed = {each for _, acks in carried.values() for each in acks}

@@ -116,6 +116,11 @@ export function newPullId(): string {
   return crypto.randomUUID().replaceAll("-", "");
 }
 
+/** Returns a random idempotency key. Its prefix tells a node to remember it only for the retries of one call. */
+export function newKey(): string {
+  return `auto~${newPullId()}`;
+}
+
 export class Transport {
   readonly timeoutMs: number;
   readonly #silenceMs: number;

@@ -33,7 +33,7 @@ class ValuesErased(msgspec.Struct, frozen=True, gc=False):
 
 
 class Erased(msgspec.Struct, frozen=True, gc=False):
-    """An EraseDeleted, ApplyRetention, RemoveSettled or DropOverflow was applied."""
+    """An EraseDeleted, ApplyRetention, RemoveSettled, DropOverflow or ForgetLastingKeys was applied."""
 
     ranges: tuple[tuple[bytes, bytes], ...]
     """Each range is the (start, stop) of keys that the command deleted. Few live keys remain within a range."""

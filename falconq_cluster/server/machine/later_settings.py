@@ -35,6 +35,7 @@ from falconq_cluster.server.machine.versions import (
     FIRST_VERSION,
     KEY_LIMITS_VERSION,
     KEY_QUEUES_VERSION,
+    LASTING_KEYS_VERSION,
     RATES_VERSION,
     WORK_QUEUES_VERSION,
 )
@@ -127,6 +128,8 @@ class LaterTopicSettings(LaterSettings, frozen=True):
 
     Only crashes during which no other job ran in that process count. With 0 there is no limit.
     """
+    has_default_window_by_choice: Annotated[bool | None, Declared("dedupeWindowMs", LASTING_KEYS_VERSION, False)] = None
+    """Whether somebody has set `TopicConfig.dedupe_window_ms` to the value that otherwise stands for no setting."""
 
 
 class LaterConsumerSettings(LaterSettings, frozen=True):

@@ -91,6 +91,7 @@ from falconq_cluster.server.machine.commands.topics import (
     DeleteTopic,
     DropOverflow,
     EraseDeleted,
+    ForgetLastingKeys,
     NeedRoom,
     Purge,
     RemoveSettled,
@@ -107,7 +108,6 @@ from falconq_cluster.server.machine.operations.cleanup import expire
 from falconq_cluster.server.machine.operations.clock import note_jump, set_clock_back
 from falconq_cluster.server.machine.operations.consumers import manage_consumer
 from falconq_cluster.server.machine.operations.dead_letters.redrive import redrive, redrive_message
-from falconq_cluster.server.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX, drop_over
 from falconq_cluster.server.machine.operations.delayed.release import release_delayed
 from falconq_cluster.server.machine.operations.directory import manage_directory
 from falconq_cluster.server.machine.operations.edit import cancel_message, change_message
@@ -115,10 +115,12 @@ from falconq_cluster.server.machine.operations.erasure import erase_deleted
 from falconq_cluster.server.machine.operations.flows import advance_flows, cancel_flow, refusal_of_final_job
 from falconq_cluster.server.machine.operations.forgetting import delete_outcomes, help_forgetting
 from falconq_cluster.server.machine.operations.gaps import remove_settled
+from falconq_cluster.server.machine.operations.generations import DROPPED_PER_COMMAND_MAX, drop_over
 from falconq_cluster.server.machine.operations.homes import fence
 from falconq_cluster.server.machine.operations.ids import raise_ids
 from falconq_cluster.server.machine.operations.imports.imports import manage_import
 from falconq_cluster.server.machine.operations.key_limits import limit_key
+from falconq_cluster.server.machine.operations.lasting_keys import forget_lasting_keys
 from falconq_cluster.server.machine.operations.leases.ack_and_append import ack_and_append
 from falconq_cluster.server.machine.operations.leases.ack_ranges import ack_ranges
 from falconq_cluster.server.machine.operations.leases.job_actions import act_on_jobs
@@ -333,7 +335,9 @@ class Machine:
         if tx.timer_counts:
             help_forgetting(tx)
         if self.state.dedupe.next_ms <= tx.elapsed_ms:
-            drop_over(tx, DROPPED_PER_COMMAND_MAX)
+            drop_over(tx, self.state.dedupe, DROPPED_PER_COMMAND_MAX)
+        elif self.state.lasting_keys.next_ms <= tx.elapsed_ms:
+            drop_over(tx, self.state.lasting_keys, DROPPED_PER_COMMAND_MAX)
         return self._finish(tx, term, header, results)
 
     def _tx(self, index: int, stamp_ms: int, elapsed_ms: int) -> Transaction:
@@ -467,6 +471,8 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return Refused("operation_unknown", "a member does not support the operation; upgrade all nodes")
         case ApplyRetention():
             apply_retention(tx, operation)
+        case ForgetLastingKeys():
+            forget_lasting_keys(tx)
         case NeedRoom():
             tx.freed_early = frozenset(operation.topics)
         case RemoveSettled():

@@ -65,7 +65,8 @@ def last_numbers(index: int) -> Iterator[int]:
 class Remembered(msgspec.Struct, gc=False):
     """The stored record of an idempotency key or a producer whose deduplication window has not ended."""
 
-    generation: Generation
+    generation: Generation | None
+    """None if only a lasting copy of the row is left."""
     row: rows.DedupeRow
 
 
@@ -426,11 +427,11 @@ class Transaction:
         for key, run in self._runs.items():
             self.changes.append((key, rows.encode_row(run.row()) if run.members else None))
         for topic in self._generations:
-            generations = self.state.dedupe.row(topic)
-            if generations is None:
-                self.delete(keys.generations_key(topic))
+            row = rows.GenerationsRow(self.state.dedupe.stored(topic), self.state.lasting_keys.stored(topic))
+            if row.generations or row.lasting:
+                self.put(keys.generations_key(topic), row)
             else:
-                self.put(keys.generations_key(topic), generations)
+                self.delete(keys.generations_key(topic))
         for (topic, number), partition in self._partitions.items():
             self.put(keys.partition_key(topic, number), partition.row())
             for level in partition.levels:

@@ -238,6 +238,8 @@ FLOW_LIVES_VERSION = 14
 """A flow is kept until it has ended, and only its steps make a final job due (machine/delivery/flow_lives.py)."""
 KEY_LIMITS_VERSION = 14
 """A key can have limits of its own, a limit counts only its running messages, and a batch can count as one delivery."""
+LASTING_KEYS_VERSION = 15
+"""An idempotency key that a program has chosen is remembered for a day (machine/operations/lasting_keys.py)."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

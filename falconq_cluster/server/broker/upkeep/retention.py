@@ -10,7 +10,7 @@ Rules:
   them. For age and settled messages, all topics that may need trimming are scanned in rounds, a bounded amount in one
   loop iteration.
 - A log's settled messages go whatever their age while the leader's disk is tight or a majority's are low, and once
-  after the log has refused a write.
+  after the log has refused a write. For such disks, the idempotency keys that last a day go too.
 - A topic is not scanned again until what its last scan found is applied, so that a scan knows of all settled messages
   that the topic still has (P15).
 """
@@ -26,6 +26,7 @@ from falconq_cluster.server.machine.commands.topics import (
     ApplyRetention,
     DropOverflow,
     EraseDeleted,
+    ForgetLastingKeys,
     LevelGaps,
     NeedRoom,
     RemoveSettled,
@@ -94,8 +95,10 @@ class RetentionSweep(Duty):
         """
         self._scan: RetentionScanner | None = None
         """The unfinished scan."""
+        self._are_keys_due = False
+        """Whether the last sweep has found lasting idempotency keys on disks that are nearly full."""
         self._kinds: deque[Callable[[], AnyOperation | None]] = deque(
-            (self._erase_deleted, self._drop_overflow, self._remove_settled, self._trim_levels)
+            (self._erase_deleted, self._forget_keys, self._drop_overflow, self._remove_settled, self._trim_levels)
         )
         """The functions that each build one kind of command. They take turns, so that no kind starves."""
 
@@ -123,6 +126,15 @@ class RetentionSweep(Duty):
 
     def _erase_deleted(self) -> EraseDeleted | None:
         return EraseDeleted() if self._machine().state.deletions else None
+
+    def _forget_keys(self) -> ForgetLastingKeys | None:
+        if not self._are_keys_due or self._machine().state.deletions:  # Their number is limited.
+            return None
+        self._are_keys_due = False
+        return ForgetLastingKeys()
+
+    def _are_disks_short(self) -> bool:
+        return self.is_disk_tight() or bool(self._raft.disks_low())
 
     def _drop_overflow(self) -> DropOverflow | None:
         if not self._full:
@@ -203,14 +215,16 @@ class RetentionSweep(Duty):
         """Proposes and scans, if this node is the leader and there may be something to remove."""
         if not self._raft.is_leader:
             return
-        if self._machine().state.deletions or self._over or self._found or self._settled or self._full:
+        has_found = self._over or self._found or self._settled or self._full or self._are_keys_due
+        if has_found or self._machine().state.deletions:
             self._raft.request_step()
         if not self._scan_alarm.is_set and (self._changed or self._scan or self._is_round_busy):
             self._scan_alarm.set(self._limits.trim_interval_ms)
         self._await_sweep()
 
     def _await_sweep(self) -> None:
-        if not self._sweep_alarm.is_set and self._machine().state.trimmable:
+        state = self._machine().state
+        if not self._sweep_alarm.is_set and (state.trimmable or len(state.lasting_keys)):
             self._sweep_alarm.set(self._limits.retention_interval_ms)
 
     def changed(self, events: Sequence[Event]) -> None:
@@ -243,6 +257,7 @@ class RetentionSweep(Duty):
 
     def _sweep(self) -> None:
         """Continues the periodic pass over all trimmable topics, unless a topic's scan is still unfinished."""
+        self._are_keys_due = len(self._machine().state.lasting_keys) > 0 and self._are_disks_short()
         if self._scan is None:
             self._scan_topics(is_round=True)
         self.consider()
@@ -281,7 +296,7 @@ class RetentionSweep(Duty):
             is_waiting = any(name in each for each in (self._found, self._settled, self._full, self._proposed))
             if is_waiting:
                 continue
-            is_room_short = name in self._refusing or self.is_disk_tight() or bool(self._raft.disks_low())
+            is_room_short = name in self._refusing or self._are_disks_short()
             self._refusing.discard(name)
             self._early.discard(name)
             if name in machine.state.trimmable:
@@ -323,7 +338,7 @@ class RetentionSweep(Duty):
         self._changed.clear()
         self._resting.clear()
         self._round.clear()
-        self._is_round_busy = False
+        self._is_round_busy = self._are_keys_due = False
         state = self._machine().state
         for name in state.trimmable:
             state.topics[name].forget_settlements()

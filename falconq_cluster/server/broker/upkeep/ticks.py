@@ -103,6 +103,8 @@ class Ticks(Duty):
         usual_ms = min(max((machine.elapsed_ms - self._quiet_since_ms) // PARTS, INTERVAL_MS_MIN), INTERVAL_MS_MAX)
         if len(state.dedupe):
             yield INTERVAL_MS_MAX
+        if len(state.lasting_keys):
+            yield EXPIRY_INTERVAL_MS_MAX
         for topic in state.topics.values():
             yield usual_ms if topic.redrive_left else NEVER_MS
             for consumer in topic.consumers.values():

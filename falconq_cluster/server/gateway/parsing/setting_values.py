@@ -95,6 +95,16 @@ def whole_number(least: int, most: int, *, hint: str = "") -> ValueType:
     return ValueType({"type": "integer", "minimum": least, "maximum": most}, int, read)
 
 
+def whole_number_or_zero(least: int, most: int) -> ValueType:
+    """A whole number within bounds, or 0, which stands for no setting."""
+    bounded = whole_number(least, most, hint=", or 0")
+
+    def read(value: object, path: str) -> object:
+        return 0 if value == 0 and value is not False else bounded.read(value, path)
+
+    return ValueType({**bounded.schema, "minimum": 0}, int, read)
+
+
 def number(least: int, most: int) -> ValueType:
     return _checked(
         {"type": "number", "minimum": least, "maximum": most},

@@ -79,6 +79,17 @@ class Setting(Member):
         return self.type.show(getattr(topic.config if self.is_in_config else topic.later, self.attribute))
 
 
+class _DedupeWindow(Setting):
+    """The setting whose stored default counts as no setting, unless somebody has chosen it."""
+
+    __slots__ = ()
+
+    def shown(self, topic: TopicInfo) -> object:
+        window_ms = topic.config.dedupe_window_ms
+        is_set = window_ms != stored.DEDUPE_WINDOW_MS or topic.later.has_default_window_by_choice
+        return window_ms if is_set else 0
+
+
 def _show_scheduler(scheduler: Scheduler) -> dict[str, object]:
     shown: dict[str, object] = {"policy": scheduler.policy}
     if scheduler.policy == stored.WEIGHTED:
@@ -313,10 +324,12 @@ _DECLARED = (
         is_always_shown=False,
         attribute="keep_outcome_ms",
     ),
-    Setting(
+    _DedupeWindow(
         "dedupeWindowMs",
-        whole_number(bounds.DEDUPE_WINDOW_MS_MIN, bounds.DEDUPE_WINDOW_MS_MAX),
-        "How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes.",
+        values.whole_number_or_zero(bounds.DEDUPE_WINDOW_MS_MIN, bounds.DEDUPE_WINDOW_MS_MAX),
+        "How long a repeated publish is recognized as a duplicate, in ms. With 0, that is a day for an idempotency key "
+        "that a program has chosen, and five minutes otherwise. A change applies to later publishes.",
+        is_always_shown=False,
         attribute="dedupe_window_ms",
     ),
     Setting(
@@ -385,6 +398,9 @@ def read_settings(data: bytes, *, depth_max: int) -> tuple[TopicSettings, LaterT
                 mistakes.append((name, str(error)))
     if (priority := others.get("default_priority")) and not is_name(priority):
         mistakes.append(("defaultPriority", f"{quoted(priority)} can't be the name of a level."))
+    if (window_ms := in_config.get("dedupe_window_ms")) is not None:
+        in_config["dedupe_window_ms"] = window_ms or stored.DEDUPE_WINDOW_MS
+        others["has_default_window_by_choice"] = window_ms == stored.DEDUPE_WINDOW_MS
     retention = dict(pairs).get("retention")
     ends_acked = isinstance(retention, Pairs) and dict(retention).get("acked") is False
     # A program that reads all settings, changes one and sends them back means its change, and not the word beside it.

@@ -6,13 +6,17 @@ from typing import ClassVar
 
 import msgspec
 
+from falconq_cluster.common.idempotency import GENERATED_KEY_PREFIX
 from falconq_cluster.server.machine.commands.base import KeysWritten, Operation, Refused, TopicRequest
 from falconq_cluster.server.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION, UNIQUE_JOBS_VERSION
 
-DEDUPE_KEYS_MAX = 4
+_LASTING_DROP_KEYS = 2
+"""An append drops at most one group of lasting idempotency keys, which writes this many keys to the store."""
+DEDUPE_KEYS_MAX = 4 + _LASTING_DROP_KEYS
 """One deduplicated append writes at most this many keys to the store, beside its messages.
 
-They are its own dedupe row, the row that it replaces, and two keys for dropping a group of expired dedupe rows.
+They are its own dedupe row, that row's lasting copy or the row that it replaces, and two keys each for dropping a group
+of expired dedupe rows and one of lasting copies.
 """
 DROPPED_MAX = 4
 """To make room, an append with an idempotency key for each message drops at most this many groups of expired keys."""
@@ -95,6 +99,19 @@ def key_in_batch(key: str, position: int) -> str:
     return f"{key} {position}"
 
 
+def is_chosen(key: str) -> bool:
+    """Whether a program has chosen this idempotency key, and neither a client nor a node has generated it.
+
+    Only the keys that nodes make begin with a space. They stand for forwards and for SQS's deduplication ids.
+    """
+    return not key.startswith((GENERATED_KEY_PREFIX, " "))
+
+
+def _copy_keys(chosen_count: int) -> int:
+    """Returns how many keys of the store it takes to remember so many chosen idempotency keys for a day."""
+    return chosen_count + _LASTING_DROP_KEYS if chosen_count else 0
+
+
 class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
     """Append messages of a batch that has one idempotency key. Each message is checked for a repeat by itself."""
 
@@ -115,7 +132,8 @@ class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
         Each group of expired idempotency keys that is dropped adds two keys.
         """
         del partitions
-        return KeysWritten(2 * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
+        copies = _copy_keys(self.count if is_chosen(self.key) else 0)
+        return KeysWritten(2 * self.count + 2 * DROPPED_MAX + copies, 3, (self.topic, self.partition))
 
 
 class AppendEach(Append, frozen=True, kw_only=True, tag=80):
@@ -138,7 +156,8 @@ class AppendEach(Append, frozen=True, kw_only=True, tag=80):
         """Counts as `AppendKeyed` does, and a due time for each message that may be delayed."""
         del partitions
         each = 3 if any(self.timing) else 2
-        return KeysWritten(each * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
+        copies = _copy_keys(sum(map(is_chosen, self.keys)))
+        return KeysWritten(each * self.count + 2 * DROPPED_MAX + copies, 3, (self.topic, self.partition))
 
 
 class AppendEachKept(AppendEach, frozen=True, kw_only=True, tag=151):

@@ -93,6 +93,7 @@ from falconq_cluster.server.machine.commands.topics import (
     ApplyRetentionWithGaps,
     DropOverflow,
     EraseDeleted,
+    ForgetLastingKeys,
     NeedRoom,
     RemoveSettled,
     TopicOperation,
@@ -174,6 +175,7 @@ NodeOperation = (
     | RemoveSettled
     | DropOverflow
     | NeedRoom
+    | ForgetLastingKeys
     | RunDueSchedules
     | RewindSchedules
     | AdvanceFlows

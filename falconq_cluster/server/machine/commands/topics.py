@@ -12,6 +12,7 @@ from falconq_cluster.server.machine.versions import (
     ERASURE_GAPS_VERSION,
     KEPT_MESSAGES_VERSION,
     KEY_QUEUES_VERSION,
+    LASTING_KEYS_VERSION,
     LATER_SETTINGS_VERSION,
     OUTCOME_ROOM_VERSION,
     OVERFLOW_VERSION,
@@ -259,6 +260,12 @@ class NeedRoom(Operation, frozen=True, tag=199):
 
     since: ClassVar[int] = KEPT_MESSAGES_VERSION
     topics: list[str]
+
+
+class ForgetLastingKeys(Operation, frozen=True, tag=206):
+    """Forget idempotency keys that have outlasted their topics' usual window, because disks are nearly full."""
+
+    since: ClassVar[int] = LASTING_KEYS_VERSION
 
 
 class Purge(TopicRequest, frozen=True, tag=41):

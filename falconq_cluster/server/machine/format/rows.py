@@ -481,6 +481,8 @@ class DeletionRow(Row, frozen=True):
     """
     purged_name: str = ""
     """The name of the purged topic, if the erasure has to record the outcomes of its messages."""
+    frees_disk: bool = False
+    """Whether the generation was dropped for lack of disk space, so that nodes should compact what is erased."""
 
     @property
     def is_topic(self) -> bool:
@@ -1010,14 +1012,20 @@ class DedupeRow(Row, frozen=True):
     """Elapsed time from which a repeat is no longer recognized."""
 
 
+StoredGenerations = tuple[tuple[int, ElapsedMs, int], ...]
+"""Each has its number, the elapsed time at which its last row expires, and what its rows count toward limits.
+
+The oldest comes first.
+"""
+
+
 class GenerationsRow(Row, frozen=True):
     """A topic's generations, which are groups of `DedupeRow`s that are erased together."""
 
-    generations: tuple[tuple[int, ElapsedMs, int], ...]
-    """Each has its number, the elapsed time at which its last row expires, and what its rows count toward limits.
-
-    The oldest comes first.
-    """
+    written_count: ClassVar[int] = 1
+    generations: StoredGenerations
+    lasting: StoredGenerations = ()
+    """Those of the copies by which it remembers keys for a day (machine/operations/lasting_keys.py)."""
 
 
 class DelayedRow(Row, frozen=True):

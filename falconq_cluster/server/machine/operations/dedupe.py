@@ -6,6 +6,7 @@ Rules:
 - A repeat must have the same digest; its partition may differ.
 - A producer's sequences are 1, 2, 3 …, so a gap is refused.
 - Rows are dropped only when expired or their topic is deleted: a full table refuses (P15).
+- A key that a program has chosen may outlast the window, in a copy of its row (lasting_keys.py).
 - Keys are grouped into generations by expiry, and looked up once in each: their number does not matter
   (docs/internals/design.md).
 """
@@ -28,11 +29,13 @@ from falconq_cluster.server.machine.commands.append import (
     DedupeId,
     Duplicate,
     Uniqueness,
+    is_chosen,
 )
 from falconq_cluster.server.machine.commands.base import Refused
-from falconq_cluster.server.machine.events import KeysExpired
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DedupeRow, DeletionRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.rows import DedupeRow, decode_row, encode_row
+from falconq_cluster.server.machine.operations.generations import drop_generation, drop_over, room_in
+from falconq_cluster.server.machine.operations.lasting_keys import keep_copies, keeps_lasting_keys
 from falconq_cluster.server.machine.room.quota_refusals import refusal_of_keys
 from falconq_cluster.server.machine.room.rule import count_that_fits
 from falconq_cluster.server.machine.state.dedupe_table import GENERATIONS_MAX, Generation, weight_of
@@ -41,8 +44,6 @@ from falconq_cluster.server.machine.stored_settings import TopicConfig
 from falconq_cluster.server.machine.transaction import Remembered, Transaction
 
 DEDUPE_NAME_LENGTH_MAX = 256
-DROPPED_PER_COMMAND_MAX = 4
-"""Generations that are over and that any command drops, with two keys each: others are left to later commands."""
 
 DIGEST_BYTES = 16
 KEY_REUSED = "key_reused"
@@ -90,7 +91,10 @@ def results_of_repeats(
     of_topic, seen, get = topic.number, tx.remembered, tx.reader.get
     # Most keys are new, so a cheap pass first finds the few that have a row in this entry or in the store.
     found = [(of_topic, name, False) in seen for name in names]
-    for generation in tx.state.dedupe.generations(of_topic):
+    generations = tx.state.dedupe.generations(of_topic)
+    if (lasting := tx.state.lasting_keys.generations(of_topic)) and any(map(is_chosen, names)):
+        generations = [*generations, *lasting]
+    for generation in generations:
         if not _is_over(tx, generation):
             prefix = keys.dedupe_key(of_topic, generation.number, "", is_producer=False)
             found = [was or get(prefix + name.encode()) is not None for was, name in zip(found, names, strict=True)]
@@ -114,7 +118,7 @@ def remember(
     first = positions[0] if isinstance(appended, AppendedMany) else appended
     known = tx.remembered.get((topic.number, dedupe_id.name, dedupe_id.sequence > 0))
     until_ms = tx.elapsed_ms + topic.config.dedupe_window_ms
-    if known is not None:
+    if known is not None and known.generation is not None:
         # The topic's window may be shorter now than the producer was promised at its last append.
         until_ms = max(until_ms, known.row.until_ms)
     unique = appended if isinstance(appended, AppendedUnique) else None
@@ -134,7 +138,7 @@ def remember(
         until_ms=until_ms,
     )
     generation = _generation_until(tx, topic, until_ms)
-    if known is not None:
+    if known is not None and known.generation is not None:
         tx.state.dedupe.weigh(topic.number, known.generation, -weight_of(dedupe_id.name, known.row))
         if known.generation is not generation:
             tx.delete(_key(topic.number, known.generation, dedupe_id))
@@ -142,6 +146,8 @@ def remember(
     tx.put(_key(topic.number, generation, dedupe_id), row)
     tx.remembered[topic.number, dedupe_id.name, dedupe_id.sequence > 0] = Remembered(generation, row)
     tx.generations_changed(topic.number)
+    if not dedupe_id.sequence and is_chosen(dedupe_id.name) and keeps_lasting_keys(tx, topic):
+        keep_copies(tx, topic, [(dedupe_id.name, row)])
 
 
 def remember_each(
@@ -154,15 +160,20 @@ def remember_each(
     made_ms, index = tx.log_time_ms, tx.id_index
     partition, level, due_ms = appended.partition, appended.level, appended.due_ms
     offset, first_id, weight = appended.base_offset, appended.first_id, 0
+    is_lasting, copied = keeps_lasting_keys(tx, topic), []
     for name, digest in zip(names, digests, strict=True):
         row = DedupeRow(made_ms, 0, index, digest, partition, level, offset, 1, first_id, b"", due_ms, until_ms)
         tx.changes.append((prefix + name.encode(), encode_row(row)))
         tx.remembered[topic.number, name, False] = Remembered(generation, row)
+        if is_lasting and is_chosen(name):
+            copied.append((name, row))
         weight += weight_of(name, row)
         offset += not due_ms
         first_id += 1
     tx.state.dedupe.weigh(topic.number, generation, weight)
     tx.generations_changed(topic.number)
+    if copied:
+        keep_copies(tx, topic, copied)
 
 
 def digest_of(*messages: tuple[int, bytes]) -> bytes:
@@ -179,19 +190,11 @@ def digest_of_batch(levels: Iterable[int], records: Iterable[bytes]) -> bytes:
     return blake2b(b"".join(parts), digest_size=DIGEST_BYTES).digest()
 
 
-def drop_over(tx: Transaction, count: int) -> None:
-    """Drop up to `count` generations that are over, the earliest first; their rows are erased later."""
-    for _ in range(count):
-        first = tx.state.dedupe.first()
-        if first is None or not _is_over(tx, first[1]):
-            return
-        _drop(tx, *first)
-
-
 def forget_keys(tx: Transaction, topic: TopicState) -> None:
     """Drops all keys and producers that the topic remembers. Their rows are erased later."""
-    for generation in list(tx.state.dedupe.generations(topic.number)):
-        _drop(tx, topic.number, generation)
+    for table in (tx.state.dedupe, tx.state.lasting_keys):
+        for generation in list(table.generations(topic.number)):
+            drop_generation(tx, table, topic.number, generation)
     tx.remembered = {name: known for name, known in tx.remembered.items() if name[0] != topic.number}
 
 
@@ -200,16 +203,23 @@ def _remembered(tx: Transaction, topic: int, dedupe_id: DedupeId) -> Remembered 
     name = topic, dedupe_id.name, dedupe_id.sequence > 0
     if name in tx.remembered:
         return tx.remembered[name]
-    found = None
-    for generation in reversed(tx.state.dedupe.generations(topic)):
+    found = _stored(tx, topic, dedupe_id, tx.state.dedupe.generations(topic))
+    lasting = tx.state.lasting_keys.generations(topic)
+    if found is None and lasting and not dedupe_id.sequence and is_chosen(dedupe_id.name):
+        copy = _stored(tx, topic, dedupe_id, lasting)
+        found = None if copy is None else Remembered(None, copy.row)
+    tx.remembered[name] = found
+    return found
+
+
+def _stored(tx: Transaction, topic: int, dedupe_id: DedupeId, generations: Sequence[Generation]) -> Remembered | None:
+    for generation in reversed(generations):
         if _is_over(tx, generation):
             continue
         value = tx.reader.get(_key(topic, generation, dedupe_id))
         if value is not None and not _is_over(tx, row := decode_row(value, DedupeRow)):
-            found = Remembered(generation, row)
-            break
-    tx.remembered[name] = found
-    return found
+            return Remembered(generation, row)
+    return None
 
 
 def _generation_until(tx: Transaction, topic: TopicState, until_ms: int) -> Generation:
@@ -290,7 +300,7 @@ def _gap(dedupe_id: DedupeId, row: DedupeRow | None, config: TopicConfig) -> Ref
 def make_room(tx: Transaction, topic: TopicState | None, count: int) -> int:
     """How many of `count` new names the topic can remember; drops some that are over if it can't remember all."""
     drops_left = 1 if count == 1 else DROPPED_MAX
-    while (room := _room(tx, topic)) < count and drops_left and _drop_one(tx, _number(topic)):
+    while (room := room_in(tx.state.dedupe, tx, topic)) < count and drops_left and _drop_one(tx, _number(topic)):
         drops_left -= 1
     if room < count:
         own = tx.state.dedupe.count(_number(topic))
@@ -302,24 +312,11 @@ def _drop_one(tx: Transaction, topic: int) -> bool:
     """Drop the topic's first generation if it is over, or else that of any topic; returns whether one was."""
     first = tx.state.dedupe.first_of(topic)
     if first is not None and _is_over(tx, first):
-        _drop(tx, topic, first)
+        drop_generation(tx, tx.state.dedupe, topic, first)
         return True
     known_count = len(tx.state.dedupe)
-    drop_over(tx, 1)
+    drop_over(tx, tx.state.dedupe, 1)
     return len(tx.state.dedupe) < known_count
-
-
-def _room(tx: Transaction, topic: TopicState | None) -> int:
-    """How many more names the topic can remember, or has too many: it may have as many as are left for all others.
-
-    So one busy topic gets a half, and each of n busy ones gets 1 of n + 1 parts: there is always room for another
-    (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998).
-    """
-    table, limits = tx.state.dedupe, tx.limits
-    own, quota = table.count(_number(topic)), _quota(topic)
-    # Each name that is added leaves one less for the others, too.
-    fair = (limits.dedupe_max - len(table) - own + 1) // 2
-    return min(limits.dedupe_per_topic_max - own, fair, quota - own if quota else fair)
 
 
 def refusal_of_names(tx: Transaction, name: str, topic: TopicState | None) -> Refused:
@@ -353,11 +350,3 @@ def _quota(topic: TopicState | None) -> int:
 
 def _retry(tx: Transaction, first: Generation | None) -> dict[str, int]:
     return {"retryAfterMs": 0 if first is None else max(0, first.until_ms - tx.elapsed_ms)}
-
-
-def _drop(tx: Transaction, topic: int, generation: Generation) -> None:
-    """Forget the generation, and have its rows erased."""
-    tx.state.dedupe.drop(topic, generation)
-    tx.generations_changed(topic)
-    tx.put_deletion(tx.next_number(), DeletionRow(topic, b"", generation=generation.number))
-    tx.events.append(KeysExpired())

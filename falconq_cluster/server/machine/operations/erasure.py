@@ -102,7 +102,7 @@ def _trim_deletion(tx: Transaction, number: int, deletion: DeletionRow, taken: _
                 taken.keys_left -= 1
             elif key.startswith(keys.BATCH):
                 taken.size_bytes += keys.read_batch_key(key).size
-            if tx.keeps_facts and not deletion.generation and not key.startswith(keys.BATCH):
+            if deletion.frees_disk or (tx.keeps_facts and not deletion.generation and not key.startswith(keys.BATCH)):
                 taken.size_bytes += len(tx.reader.get(key) or b"")
         if has_any:
             taken.ranges.append((start, stop))

@@ -241,6 +241,7 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
     del tx.state.topics[topic.name]
     tx.state.trimmable.pop(topic.name, None)
     tx.state.dedupe.forget(topic.number)
+    tx.state.lasting_keys.forget(topic.number)
     tx.state.set_queue(topic, None)
     tx.state.schedules.remove_topic(topic.name)
     for consumer in topic.consumers.values() if topic.held_count.value or tx.state.attempt_count.value else ():

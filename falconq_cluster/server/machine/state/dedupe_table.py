@@ -12,7 +12,7 @@ Rules:
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from falconq_cluster.server.machine.format.rows import DedupeRow, GenerationsRow
+from falconq_cluster.server.machine.format.rows import DedupeRow, StoredGenerations
 from falconq_cluster.server.machine.state.indexed_heap import IndexedHeap
 
 NEVER_MS = 2**64
@@ -130,16 +130,13 @@ class DedupeTable:
         known = self._topics.get(topic)
         return None if known is None else known.first()
 
-    def row(self, topic: int) -> GenerationsRow | None:
-        """The topic's generations as stored; None if it has none."""
-        known = self._topics.get(topic)
-        if known is None:
-            return None
-        return GenerationsRow(tuple((each.number, each.until_ms, each.weight) for each in known.generations))
+    def stored(self, topic: int) -> StoredGenerations:
+        """Returns the topic's generations as its row stores them."""
+        return tuple((each.number, each.until_ms, each.weight) for each in self.generations(topic))
 
-    def read(self, topic: int, row: GenerationsRow) -> None:
-        """Add the generations of a stored row."""
-        for number, until_ms, weight in row.generations:
+    def read(self, topic: int, stored: StoredGenerations) -> None:
+        """Adds the generations of a stored row."""
+        for number, until_ms, weight in stored:
             self.open(topic, Generation(number, until_ms, weight))
 
     def _update_expiry(self, topic: int, known: _Topic) -> None:

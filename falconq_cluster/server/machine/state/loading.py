@@ -94,7 +94,9 @@ def _read_topics(state: State, topics: dict[int, TopicState], scan: _Scan) -> No
         number, partition = keys.read_partition_key(key)
         topics[number].additions[partition] = decode_row(value, AdditionRow).ends
     for key, value in scan(keys.GENERATIONS):
-        state.dedupe.read(keys.read_topic_number(key), decode_row(value, GenerationsRow))
+        generations = decode_row(value, GenerationsRow)
+        state.dedupe.read(keys.read_topic_number(key), generations.generations)
+        state.lasting_keys.read(keys.read_topic_number(key), generations.lasting)
     for key, value in scan(keys.SCHEDULE):
         number, name = keys.read_consumer_key(key)
         state.set_schedule(topics[number], name, decode_row(value, ScheduleRow))

@@ -154,7 +154,7 @@ class References:
                 generation = int.from_bytes(key[9:17], "big")
                 self._weights[topic, generation] += weight_of(key[18:].decode(), row)
             case rows.GenerationsRow():
-                self._generations |= {(topic, number): weight for number, _, weight in row.generations}
+                self._generations |= {(topic, number): weight for number, _, weight in row.generations + row.lasting}
             case _:
                 return
 

@@ -300,6 +300,7 @@ class State:
     The key is the topic's number in that other shard.
     """
     dedupe: DedupeTable = field(default_factory=DedupeTable)
+    lasting_keys: DedupeTable = field(default_factory=DedupeTable)
     deletions: SortedTable[int, DeletionRow] = field(default_factory=SortedTable)
     """The deleted data whose keys are yet to be erased, by the number of the deletion, oldest first."""
     held_count: InFlightCount = field(default_factory=InFlightCount)

@@ -38,8 +38,11 @@ class QuotaUsage:
 
     def remembers(self, name: str, key: str, *, is_producer: bool) -> bool:
         """Whether the topic remembers this idempotency key or producer."""
-        for generation in self.generations(name):
-            stored = keys.dedupe_key(self._topics[name].number, generation.number, key, is_producer=is_producer)
+        topic = self._topics.get(name)
+        if topic is None:
+            return False
+        for generation in (*self.generations(name), *self._machine.state.lasting_keys.generations(topic.number)):
+            stored = keys.dedupe_key(topic.number, generation.number, key, is_producer=is_producer)
             value = self._reader.get(stored)
             if value is not None and decode_row(value, DedupeRow).until_ms > self.elapsed_ms:
                 return True

@@ -25,7 +25,7 @@ export function readDuration(text, subject) {
 
 export const post = (path, body, headers) => request(path, { method: "POST", body, headers });
 export const remove = (path) => request(path, { method: "DELETE" });
-export const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+export const randomKey = () => `auto~${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
 
 // Replaces the node's text for a failed precondition, which speaks of headers that the user never sent.
 export const onConflict = (text) => (error) => Promise.reject(error.status === 412 ? new Error(text) : error);
