@@ -31,6 +31,17 @@ OPERATORS_ROLES = (Role.MANAGE, Role.METRICS, Role.ADMIN)
 """If a node has an `admin_address`, what needs one of these roles is served only there."""
 
 
+def includes(wider: str, role: str) -> bool:
+    """Whether the first role allows all that the second does, as `consume:orders.*` does for `consume:orders.eu`."""
+    wider_kind, _, wider_topics = wider.partition(":")
+    kind, _, topics = role.partition(":")
+    if wider_kind != kind:
+        return wider_kind == Role.ADMIN
+    if not wider_topics or wider_topics.endswith("*"):
+        return topics.startswith(wider_topics.removesuffix("*"))
+    return topics == wider_topics
+
+
 def read_roles(values: Sequence[str], *, field: str) -> tuple[str, ...]:
     """Returns the roles without duplicates. Raises: bad_request for an unknown role or an invalid topic pattern."""
     for value in values:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from falconq_cluster.server.broker.api.access import Token, TokenRequest
 from falconq_cluster.server.broker.async_engine import AsyncEngine
 from falconq_cluster.server.machine.commands.access import (
+    ChangeRoles,
     CreateLimitedToken,
     CreateToken,
     DeclareToken,
@@ -93,8 +94,12 @@ class AccessTokens(AsyncEngine):
         )
         return self.tokens().get(request.name, token), index
 
+    async def change_roles(self, change: ChangeRoles, *, deadline_ms: int) -> int:
+        """Returns the log index of the change. Raises: token_not_found, precondition_failed."""
+        return await self.apply(change, deadline_ms)
+
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
-        """Revokes a token, and returns the log index of the revocation. Raises: token_not_found."""
+        """Revokes a token, and returns the log index of that. Raises: token_not_found, precondition_failed."""
         return await self.apply(RevokeToken(NO_DEADLINE, name), deadline_ms)
 
     async def withdraw_token(self, name: str, *, deadline_ms: int) -> int:

@@ -15,6 +15,7 @@ from falconq_cluster.server.broker.api.access import Token, TokenRequest
 from falconq_cluster.server.broker.api.activity import Activity
 from falconq_cluster.server.broker.api.dead_letters import RedriveRequest
 from falconq_cluster.server.broker.api.sqs_queues import QueueInfo
+from falconq_cluster.server.machine.commands.access import ChangeRoles
 
 
 class Begun(Protocol):
@@ -62,6 +63,9 @@ class TokenService(Protocol):
 
     async def create_token(self, request: TokenRequest) -> tuple[Token, int]:
         """Creates a token, and returns it with the log index of its creation. Raises: already_exists, overloaded."""
+
+    async def change_roles(self, change: ChangeRoles, *, deadline_ms: int) -> int:
+        """Returns the log index of the change. Raises: token_not_found, precondition_failed."""
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
         """Revokes the token, and returns the log index of the revocation. Raises: token_not_found."""

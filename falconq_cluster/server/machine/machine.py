@@ -12,7 +12,7 @@ from typing import assert_never
 import msgspec
 
 from falconq_cluster.server.defaults import RESERVE_PERCENT_MAX
-from falconq_cluster.server.machine.commands.access import CreateToken, RevokeToken
+from falconq_cluster.server.machine.commands.access import ChangeRoles, CreateToken, RevokeToken
 from falconq_cluster.server.machine.commands.append import (
     Append,
     AppendEach,
@@ -446,7 +446,7 @@ def _apply_operation(tx: Transaction, operation: AnyOperation) -> Result:
             return redrive_message(tx, operation)
         case RedriveInOrder():
             return _redrive_in_order(tx, operation)
-        case CreateToken() | RevokeToken():
+        case CreateToken() | RevokeToken() | ChangeRoles():
             return manage_token(tx, operation)
         case ChangeDirectory() | PlaceFamily() | CopyDirectory() | DeleteForeign():
             return manage_directory(tx, operation)

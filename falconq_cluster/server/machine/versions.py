@@ -240,6 +240,10 @@ KEY_LIMITS_VERSION = 14
 """A key can have limits of its own, a limit counts only its running messages, and a batch can count as one delivery."""
 LASTING_KEYS_VERSION = 15
 """An idempotency key that a program has chosen is remembered for a day (machine/operations/lasting_keys.py)."""
+WITHDRAWN_SECRETS_VERSION = 15
+"""The secret of a withdrawn token is remembered by the token's name, so that it can still be revoked."""
+ROLE_CHANGES_VERSION = 15
+"""A token can gain and lose roles, and keep all else."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

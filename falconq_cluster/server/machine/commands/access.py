@@ -6,16 +6,17 @@ import msgspec
 
 from falconq_cluster.server.machine.commands.base import Operation
 from falconq_cluster.server.machine.stored_settings import Quotas
-from falconq_cluster.server.machine.versions import REVOKED_SECRETS_VERSION, TOKEN_SETS_VERSION
+from falconq_cluster.server.machine.versions import REVOKED_SECRETS_VERSION, ROLE_CHANGES_VERSION, TOKEN_SETS_VERSION
 
 ROLE_BYTES = 64
+ROLES_MAX = 100
 
 
 class CreateToken(Operation, frozen=True, tag=60):
     """Create an access token. A repeat changes nothing, and a name is used by one token at a time."""
 
-    keys_max: ClassVar[int] = 3
-    """It writes the token, and the revocation records of its own secret and of the secret that it replaces."""
+    keys_max: ClassVar[int] = 5
+    """It writes the token, and the records of its own secret and of those that its name has had."""
     topic: ClassVar[str] = ""
     """Tokens concern no topic."""
     not_after_ms: int
@@ -62,9 +63,9 @@ class DeclareToken(SetToken, frozen=True, kw_only=True, tag=200):
 
 
 class RevokeToken(Operation, frozen=True, tag=61):
-    """Refuse the token from now on."""
+    """Refuse the token's secret from now on, even if the token was withdrawn before."""
 
-    keys_max: ClassVar[int] = 2
+    keys_max: ClassVar[int] = 4
     topic: ClassVar[str] = ""
     not_after_ms: int
     name: str
@@ -79,4 +80,24 @@ class WithdrawToken(RevokeToken, frozen=True, tag=201):
     since: ClassVar[int] = TOKEN_SETS_VERSION
 
 
-TokenOperation = CreateToken | CreateLimitedToken | SetToken | DeclareToken | RevokeToken | WithdrawToken
+class ChangeRoles(Operation, frozen=True, tag=207):
+    """Add roles to a token and remove others. Its secret, expiry, quotas and set stay."""
+
+    since: ClassVar[int] = ROLE_CHANGES_VERSION
+    keys_max: ClassVar[int] = 1
+    topic: ClassVar[str] = ""
+    not_after_ms: int
+    name: str
+    added: tuple[str, ...]
+    removed: tuple[str, ...]
+
+    def size_bytes(self) -> int:
+        return len(self.name) + 64 + sum(len(role) + ROLE_BYTES for role in self.added + self.removed)
+
+    def applied_to(self, roles: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns the roles after the change."""
+        kept = (role for role in roles if role not in self.removed)
+        return tuple(dict.fromkeys((*kept, *self.added)))
+
+
+TokenOperation = CreateToken | CreateLimitedToken | SetToken | DeclareToken | RevokeToken | WithdrawToken | ChangeRoles

@@ -45,6 +45,7 @@ ORIGIN = _table(0x03, "origin", Owner.SHARD, "node", rows.OriginRow, since=1)
 TOKEN = _table(0x04, "access token", Owner.SHARD, "name", rows.TokenRow, since=1)
 CLOCK = _table(0x05, "steps of log time", Owner.SHARD, "", rows.ClockRow, since=10)
 REVOKED = _table(0x06, "revoked secret", Owner.SHARD, "digest", rows.RevokedRow, since=11)
+WITHDRAWN = _table(0x07, "withdrawn token", Owner.SHARD, "name", rows.TokenRow, since=15)
 DIRECTORY = _table(0x0A, "entry of the directory", Owner.SHARD, "entry_key", rows.DirectoryRow, since=8)
 DIRECTORY_COPY = _table(0x0B, "state of the directory's copy", Owner.SHARD, "", rows.CopyRow, since=8)
 ARRIVAL = _table(0x0C, "expected family", Owner.SHARD, "family", rows.ArrivalRow, since=9)
@@ -407,6 +408,10 @@ def key_limit_key(topic: int, key: bytes) -> bytes:
 
 def origin_key(node: str) -> bytes:
     return ORIGIN + node.encode()
+
+
+def withdrawn_key(name: str) -> bytes:
+    return WITHDRAWN + name.encode()
 
 
 def token_key(name: str) -> bytes:

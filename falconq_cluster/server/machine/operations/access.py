@@ -1,17 +1,20 @@
-"""Access tokens: created, replaced and revoked.
+"""Access tokens: created, changed, withdrawn and revoked.
 
 Rules:
 - The state holds digests, never tokens.
 - Each change replaces `state.tokens` by a new mapping, so that readers notice the change by comparing identities.
-- The digest of a revoked secret stays in the store, so that repeating a declaration can't make it valid again. That of
-  a withdrawn token does not.
+- The digest of a revoked secret stays in the store, so that repeating a declaration can't make it valid again.
+- A withdrawn token stays in the store under its name, and grants nothing. Its secret may be used again, until the name
+  is revoked or gets another secret.
 """
 
 from collections.abc import Mapping
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from falconq_cluster.server.machine.commands.access import (
+    ROLES_MAX,
+    ChangeRoles,
     CreateLimitedToken,
     CreateToken,
     DeclareToken,
@@ -26,7 +29,7 @@ from falconq_cluster.server.machine.format.rows import RevokedRow, TokenRow, dec
 from falconq_cluster.server.machine.operations.homes import write_next
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
 from falconq_cluster.server.machine.transaction import Transaction
-from falconq_cluster.server.machine.versions import REVOKED_SECRETS_VERSION
+from falconq_cluster.server.machine.versions import REVOKED_SECRETS_VERSION, WITHDRAWN_SECRETS_VERSION
 
 TOKENS_MAX = 10_000
 """The most tokens that can exist. Each change copies the mapping of all tokens, which takes 0.2 ms for this many."""
@@ -37,12 +40,20 @@ _PROPOSAL_MS_MAX = 60_000
 different lifetimes, because the expiry time is computed before the log entry gives the token its creation time."""
 
 
-def manage_token(tx: Transaction, operation: CreateToken | RevokeToken) -> Done | Refused:
-    """Creates the token, or revokes it."""
+def manage_token(tx: Transaction, operation: CreateToken | RevokeToken | ChangeRoles) -> Done | Refused:
+    """Creates, changes or ends the token."""
     has_shards, before = tx.state.directory.layout is not None, tx.state.tokens
     if has_shards and tx.state.shard_number != FIRST:
         return Refused("shard_unavailable", "tokens are changed in shard 0, which is not in service")
-    result = _create(tx, operation) if isinstance(operation, CreateToken) else _revoke(tx, operation)
+    match operation:
+        case CreateToken():
+            result = _create(tx, operation)
+        case WithdrawToken():
+            result = _withdraw(tx, operation.name)
+        case RevokeToken():
+            result = _revoke(tx, operation.name)
+        case ChangeRoles():
+            result = _change_roles(tx, operation)
     if has_shards and tx.state.tokens is not before:
         write_next(tx, TokensChanged(0))
     return result
@@ -80,6 +91,24 @@ def _create(tx: Transaction, operation: CreateToken) -> Done | Refused:
         _remember_revoked(tx, name, known)
     tx.state.tokens = {**tokens, name: row}
     tx.put(keys.token_key(name), row)
+    _end_withdrawn(tx, name)
+    return Done()
+
+
+def _change_roles(tx: Transaction, operation: ChangeRoles) -> Done | Refused:
+    name = operation.name
+    known = tx.state.tokens.get(name)
+    if known is None:
+        return _not_found(name)
+    roles = operation.applied_to(known.roles)
+    if not roles:
+        return Refused("precondition_failed", f"token {name!r} would have no role left; revoke or withdraw it instead")
+    if len(roles) > ROLES_MAX:
+        return Refused("precondition_failed", f"token {name!r} would have {len(roles)} roles, and may have {ROLES_MAX}")
+    if roles != known.roles:
+        row = replace(known, roles=roles)
+        tx.state.tokens = {**tx.state.tokens, name: row}
+        tx.put(keys.token_key(name), row)
     return Done()
 
 
@@ -93,16 +122,56 @@ def _ends_a_change(tx: Transaction, revoked: RevokedRow, name: str, row: TokenRo
     return revoked.name == name and differs and tx.elapsed_ms - revoked.revoked_ms <= CHANGE_MS_MAX
 
 
-def _revoke(tx: Transaction, operation: RevokeToken) -> Done | Refused:
-    """Deletes the token, and remembers its secret as revoked unless it is only withdrawn."""
-    if operation.name not in tx.state.tokens:
-        return Refused("token_not_found", f"there is no token {operation.name!r}")
-    tx.state.tokens = dict(tx.state.tokens)
-    token = tx.state.tokens.pop(operation.name)
-    if not isinstance(operation, WithdrawToken):
-        _remember_revoked(tx, operation.name, token)
-    tx.delete(keys.token_key(operation.name))
+def _withdraw(tx: Transaction, name: str) -> Done | Refused:
+    if name not in tx.state.tokens:
+        return _not_found(name)
+    token = _remove(tx, name)
+    if tx.state.cluster.version >= WITHDRAWN_SECRETS_VERSION:
+        tx.key_store.rows.put(keys.withdrawn_key(name), encode_row(token))
     return Done()
+
+
+def _revoke(tx: Transaction, name: str) -> Done | Refused:
+    """Ends the token of this name, whether it is valid or withdrawn, and remembers its secret as revoked."""
+    if name in tx.state.tokens:
+        _remember_revoked(tx, name, _remove(tx, name))
+    elif (withdrawn := _withdrawn(tx, name)) is None:
+        return _not_found(name)
+    elif (holder := _holder_of(tx, withdrawn.digest)) is not None:
+        text = f"token {name!r} was withdrawn, and its secret now belongs to the token {holder!r}; revoke that one"
+        return Refused("precondition_failed", text)
+    _end_withdrawn(tx, name)
+    return Done()
+
+
+def _end_withdrawn(tx: Transaction, name: str) -> None:
+    """Forgets the withdrawn token of this name, if there is one, and revokes its secret unless that is in use again."""
+    withdrawn = _withdrawn(tx, name)
+    if withdrawn is None:
+        return
+    tx.key_store.rows.delete(keys.withdrawn_key(name))
+    if _holder_of(tx, withdrawn.digest) is None:
+        _remember_revoked(tx, name, withdrawn)
+
+
+def _withdrawn(tx: Transaction, name: str) -> TokenRow | None:
+    value = tx.key_store.rows.get(keys.withdrawn_key(name))
+    return None if value is None else decode_row(value, TokenRow)
+
+
+def _holder_of(tx: Transaction, digest: bytes) -> str | None:
+    """Returns the name of a token that has this secret."""
+    return min((name for name, token in tx.state.tokens.items() if token.digest == digest), default=None)
+
+
+def _remove(tx: Transaction, name: str) -> TokenRow:
+    tx.state.tokens = dict(tx.state.tokens)
+    tx.delete(keys.token_key(name))
+    return tx.state.tokens.pop(name)
+
+
+def _not_found(name: str) -> Refused:
+    return Refused("token_not_found", f"there is no token {name!r}")
 
 
 def copy_tokens(tx: Transaction, copied: Mapping[str, CopiedToken | None]) -> None:

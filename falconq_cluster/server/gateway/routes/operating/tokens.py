@@ -8,16 +8,18 @@ lock everybody out.
 import re
 import secrets
 from collections.abc import Callable
+from itertools import product
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from falconq_cluster.common.addresses import NAME_PATTERN
 from falconq_cluster.common.errors import FalconQError, bad_field
 from falconq_cluster.common.times import rfc3339
 from falconq_cluster.server.auth.caller import ANYONE
 from falconq_cluster.server.auth.key_pairs import secret_access_key
-from falconq_cluster.server.auth.roles import Role, read_roles
+from falconq_cluster.server.auth.roles import Role, includes, read_roles
 from falconq_cluster.server.broker.api.access import Token, TokenRequest
 from falconq_cluster.server.broker.api.response import JSON, Response
 from falconq_cluster.server.config.secret import SECRET_CHARS_MIN
@@ -43,6 +45,8 @@ from falconq_cluster.server.gateway.parsing.quotas import TokenQuotas, quotas_in
 from falconq_cluster.server.gateway.ports import TokenService
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, next_page, refuse_body
+from falconq_cluster.server.machine.commands.access import ROLES_MAX, ChangeRoles
+from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 
 SECRET_BYTES = 32
 PREFIX = "fq_"
@@ -50,7 +54,6 @@ PREFIX = "fq_"
 SECRET_CHARS_MAX = 512
 SECRET_PATTERN = re.compile(rf"[A-Za-z0-9._~+/=-]{{{SECRET_CHARS_MIN},{SECRET_CHARS_MAX}}}")
 SECRET_RULE = f"{SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} letters, digits and characters of ._~+/=-"
-ROLES_MAX = 100
 TTL_MS_MAX = 316_224_000_000
 ROLE_SCHEMA = {
     "type": "string",
@@ -99,6 +102,15 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=
             "default: a new token has none, and a replaced one keeps its own."
         ),
     ] = None
+
+
+class RoleChangeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A change of a token's roles."""
+
+    grant: Annotated[list[str], describe("Roles that the token gains.", items=ROLE_SCHEMA)] = []
+    ungrant: Annotated[
+        list[str], describe("Roles that it loses, as they were granted.", items=ROLE_SCHEMA)
+    ] = []
 
 
 class TokenAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -192,12 +204,25 @@ MODE = Choice(
     choices=("revoke", "withdraw"),
 )
 TOKEN: dict[str, HttpOperation] = {
+    "PATCH": HttpOperation(
+        id="changeTokenRoles",
+        scope=Scope.DIRECTORY,
+        summary="Change the roles of an access token",
+        text="The token keeps its secret, its expiry, its quotas and its set.",
+        tag="Access",
+        role=Role.ADMIN,
+        headers=(MIN_INDEX,),
+        body=Body(content={JSON: RoleChangeBody}, examples={JSON: {"grant": ["track:invoices"]}}),
+        replies=(HttpReply(text="The token.", body=TokenAnswer, headers=("FalconQ-Late-Shards",)),),
+        problems=("token_not_found", "precondition_failed", *PROBLEMS_OF_WRITES),
+    ),
     "DELETE": HttpOperation(
         id="revokeToken",
         scope=Scope.DIRECTORY,
         summary="Revoke or withdraw an access token",
         on_retry="`token_not_found`",
-        text="The schedules that it has set go on, within the quotas that it had.",
+        text="A withdrawn token can still be revoked. The schedules that a token has set go on, within the quotas that "
+        "it had.",
         tag="Access",
         role=Role.ADMIN,
         parameters=(MODE,),
@@ -207,7 +232,7 @@ TOKEN: dict[str, HttpOperation] = {
                 text="The token is refused from now on.", body=TokenRevokedAnswer, headers=("FalconQ-Late-Shards",)
             ),
         ),
-        problems=("token_not_found", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
+        problems=("token_not_found", "precondition_failed", "request_timeout", "body_too_large", *PROBLEMS_OF_WRITES),
     ),
 }
 TOKEN_KEYS = HttpOperation(
@@ -235,7 +260,7 @@ TOKEN_SCHEDULES = HttpOperation(
 
 
 class TokenRoutes(Routes):
-    """Handlers that create, list and revoke tokens."""
+    """Handlers that create, list, change and revoke tokens."""
 
     def __init__(
         self, backend: Backend, tokens: TokenService, key_secret: str, is_known: Callable[[bytes], bool]
@@ -252,7 +277,7 @@ class TokenRoutes(Routes):
             Route((*READ, "POST"), "/v1/tokens", self.tokens, TOKENS),
             Route(READ, "/v1/tokens/{token}/keys", self.keys, TOKEN_KEYS),
             Route(READ, "/v1/tokens/{token}/schedules", self.schedules, TOKEN_SCHEDULES),
-            Route(("DELETE",), "/v1/tokens/{token}", self.revoke, TOKEN),
+            Route(("PATCH", "DELETE"), "/v1/tokens/{token}", self.token, TOKEN),
         ]
 
     async def tokens(self, request: Request) -> Response:
@@ -325,9 +350,7 @@ class TokenRoutes(Routes):
         """Shows the key pair of an existing token."""
         name = request.variable("token")
         await self._service.confirm_read(request.deadline_ms)
-        token = self._tokens.tokens().get(name)
-        if token is None:
-            raise FalconQError("token_not_found", "no token has this name; GET /v1/tokens lists them")
+        token = self._existing(name)
         acts_on(token_name=name)
         if not self._key_secret:
             raise FalconQError("precondition_failed", "this node has no SQS endpoint; set sqs_address")
@@ -346,7 +369,39 @@ class TokenRoutes(Routes):
             body = encode(TokenSchedulePageAnswer([TokenScheduleAnswer(*each) for each in found[:limit]], following))
         return Response(body, headers=next_page(request, limit, following))
 
-    async def revoke(self, request: Request) -> Response:
+    async def token(self, request: Request) -> Response:
+        """Changes or ends one token, by method."""
+        return await (self._change_roles(request) if request.method == "PATCH" else self._revoke(request))
+
+    async def _change_roles(self, request: Request) -> Response:
+        body = await self._read_body(request, RoleChangeBody)
+        if not 1 <= len(body.grant) + len(body.ungrant) <= ROLES_MAX:
+            raise bad_field("grant", f"'grant' and 'ungrant' must name 1 to {ROLES_MAX} roles together")
+        added = read_roles(body.grant, field="grant")
+        removed = read_roles(body.ungrant, field="ungrant")
+        await self._wait_min_index(request)
+        await self._service.confirm_read(request.deadline_ms)
+        await self._confirm_token(request)
+        token = self._existing(request.variable("token"))
+        acts_on(token_name=token.name, granted=list(added), ungranted=list(removed))
+        change = ChangeRoles(NO_DEADLINE, token.name, added, removed)
+        roles = change.applied_to(token.roles)
+        for role, wider in product(removed, roles):
+            if includes(wider, role):
+                text = f"token {token.name!r} would still have {role!r} through its role {wider!r}"
+                raise FalconQError("precondition_failed", f"{text}; ungrant that one, and grant narrower ones")
+        index = await self._tokens.change_roles(change, deadline_ms=request.deadline_ms)
+        changed = self._tokens.tokens().get(token.name, replace(token, roles=roles))
+        return Response(encode(TokenAnswer(*_fields(changed))), index=index)
+
+    def _existing(self, name: str) -> Token:
+        """Raises: token_not_found, without the name, which may be a secret that was sent by mistake."""
+        token = self._tokens.tokens().get(name)
+        if token is None:
+            raise FalconQError("token_not_found", "no token has this name; GET /v1/tokens lists them")
+        return token
+
+    async def _revoke(self, request: Request) -> Response:
         """Revokes or withdraws one token."""
         is_withdrawal = request.parameters.choice(MODE) == "withdraw"
         acts_on(mode="withdraw" if is_withdrawal else None)
