@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import asdict, replace
 
 from falconq_cluster.server.machine.commands.access import (
+    ChangeRoles,
     CreateLimitedToken,
     CreateToken,
     DeclareToken,
@@ -154,6 +155,7 @@ from falconq_cluster.server.machine.commands.topics import (
     ConfigureTopic,
     DeleteOutcomes,
     DeleteTopic,
+    ForgetLastingKeys,
     NeedRoom,
     Purge,
     PurgeWithDelayed,
@@ -551,6 +553,25 @@ def _version_14(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
         yield 0, operations
 
 
+def _version_15(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
+    """Yields the commands that need version 15, each with the time that passes before it."""
+    yield 0, [RaiseVersion(15)]
+    options = {"quotas": NO_QUOTAS, "may_replace": True, "may_reinstate": False, "token_set": "release"}
+    yield 0, [DeclareToken(0, "resting", b"r" * 32, ("track",), 0, **options), WithdrawToken(0, "resting")]
+    yield 0, [ChangeRoles(0, "kept", ("consume:plans",), ())]
+    yield 0, [AppendDeduped.of(append("notices", "1"), DedupeId("forgotten"))]
+    yield 0, [ForgetLastingKeys()]
+    yield 0, [AppendDeduped.of(append("notices", "2"), DedupeId("order-17"))]
+    assert len(machine.state.lasting_keys) == 1
+    later = LaterTopicSettings(has_default_window_by_choice=True)
+    yield 0, [ConfigureTopic(0, "notices", ANY_VERSION, True, TopicSettings(), later=later)]
+    yield 0, [append("reborn", "1"), lease("reborn", "c", 1)]
+    yield 0, [Settle(0, "reborn", "c", [SettleItem(SettleKind.REJECT, 0, 0, NONCE)])]
+    yield 0, [DeleteTopic(0, "reborn", ANY_VERSION)]
+    yield 0, [append("reborn", "2")]
+    assert machine.state.topics["reborn.dead"].left_behind
+
+
 def _flow_lives(machine: Machine) -> Iterator[list[AnyOperation]]:
     """Yields a flow with a key, an early answer and an open question, whose inner final job is blocked."""
 
@@ -590,7 +611,8 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     for operation in _version_11(machine):
         yield encode_entry(encode_command(Command("", 0, 0, [operation])), machine.log_time_ms, machine.elapsed_ms)
-    for passed_ms, operations in chain(_version_12(machine), _version_13(machine), _version_14(machine)):
+    later_versions = _version_12(machine), _version_13(machine), _version_14(machine), _version_15(machine)
+    for passed_ms, operations in chain(*later_versions):
         times = machine.stamp_ms + passed_ms, machine.elapsed_ms + passed_ms
         yield encode_entry(encode_command(Command("", 0, 0, operations)), *times)
     yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)

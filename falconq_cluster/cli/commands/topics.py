@@ -259,20 +259,39 @@ app.command("export")(export_topic)
 
 @app.command("delete")
 @with_connection
-def delete_topic(topic: Topic, *, yes: Yes = False, as_json: AsJson = False, connection: Connection) -> None:
-    """Delete a topic with all its messages and consumers.
+def delete_topic(
+    topic: Topic,
+    *,
+    dead_letters: Annotated[bool, typer.Option("--dead-letters", help="Also delete its dead-letter topic.")] = False,
+    yes: Yes = False,
+    as_json: AsJson = False,
+    connection: Connection,
+) -> None:
+    """Delete a topic with all its messages, consumers and schedules. Its dead letters stay, unless you say otherwise.
 
     Examples:
         falconq topic delete orders --yes
+        falconq topic delete orders --dead-letters --yes
     """
     with connection.client() as client:
         if not yes:
             found = client.topic(topic)
             messages = counted(found.stored_count + found.delayed_count, "message")
             limits = f", the limits of {counted(found.key_limit_count, 'key')}" if found.key_limit_count else ""
-            confirm(f"Delete topic {topic} with its {messages}{limits} and all its consumers?", yes=False)
-        client.delete_topic(topic)
-    show({"deleted": topic}, as_json=as_json, text=f"deleted topic {topic}")
+            letters = f", its {counted(found.dead_letter_count, 'dead letter')}" if dead_letters else ""
+            question = f"Delete topic {topic} with its {messages}{letters}{limits} and all its consumers and schedules?"
+            confirm(question, yes=False)
+        result = client.delete_topic(topic, dead_letters=dead_letters)
+    if result is None:
+        show({"deleted": topic}, as_json=as_json, text=f"deleted topic {topic}")
+        return
+    nouns = {"messages": "message", "consumers": "consumer", "schedules": "schedule", "deadLetters": "dead letter"}
+    parts = ", ".join(counted(result.deleted[name], noun) for name, noun in nouns.items() if result.deleted[name])
+    text = f"deleted topic {topic} with {parts}" if parts else f"deleted topic {topic}"
+    if kept_count := result.kept["deadLetters"]:
+        holder = result.kept["deadLetterTopic"]
+        text += f"; the topic {holder} keeps {counted(kept_count, 'dead letter')}"
+    show({"deleted": topic, "with": result.deleted, "kept": result.kept}, as_json=as_json, text=text)
 
 
 @app.command("delete-outcomes")

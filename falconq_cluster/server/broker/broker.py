@@ -30,6 +30,7 @@ from falconq_cluster.server.broker.api.topics import (
     PartitionInfo,
     Removal,
     TopicBefore,
+    TopicDeletion,
     TopicInfo,
     TopicPurge,
     TopicRequest,
@@ -81,6 +82,7 @@ from falconq_cluster.server.broker.room.fill import fill_of, lost_dead_letter_co
 from falconq_cluster.server.broker.room.holders import with_holders
 from falconq_cluster.server.broker.schedules.management import Schedules
 from falconq_cluster.server.broker.settings_operations import topic_operation
+from falconq_cluster.server.broker.topic_contents import contents_of
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.server.machine.commands.consumers import (
     ConsumerOperation,
@@ -98,6 +100,7 @@ from falconq_cluster.server.machine.commands.topics import (
     MISSING_VERSION,
     DeleteOutcomes,
     DeleteTopic,
+    DeleteTopicWithLetters,
     Purge,
     Purged,
     PurgeWithDelayed,
@@ -478,9 +481,14 @@ class Broker:
             if (error := engine.creation_error(topic, result)) is not None:
                 raise copied(error)
 
-    async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int) -> int:
-        """Deletes the topic and its messages; returns the log index of the deletion."""
-        return await self._waits.apply(DeleteTopic(NO_DEADLINE, topic, if_version), deadline_ms)
+    async def delete_topic(self, topic: str, *, if_version: int, letters: str, deadline_ms: int) -> TopicDeletion:
+        """Deletes the topic and its messages. If `letters` names its dead-letter topic, that is deleted too."""
+        await self.confirm_read(deadline_ms)
+        contents = contents_of(self._engine.views().state, topic)
+        operation = DeleteTopic(NO_DEADLINE, topic, if_version)
+        if letters:
+            operation = DeleteTopicWithLetters(NO_DEADLINE, topic, if_version, letters)
+        return replace(contents, index=await self._waits.apply(operation, deadline_ms))
 
     async def purge_topic(self, topic: str, *, delayed: bool, deadline_ms: int) -> TopicPurge:
         """Removes all messages of the topic, for every consumer. Delayed messages stay unless `delayed` is set."""

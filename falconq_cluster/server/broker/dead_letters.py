@@ -32,7 +32,9 @@ from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.consumers import NOTHING, Redrive, RedriveToFailed
 from falconq_cluster.server.machine.format.records import read_headers
 from falconq_cluster.server.machine.operations.dead_letters import dead_letters as marks
+from falconq_cluster.server.machine.operations.dead_letters.left_behind import is_left_behind, left_behind_count
 from falconq_cluster.server.machine.operations.topics import dead_letter_count
+from falconq_cluster.server.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, dead_letter_topic
 from falconq_cluster.server.machine.views.reading import DeliveredMessage, ReadUnfinishedError
@@ -57,7 +59,8 @@ def redrive_operation(request: RedriveRequest) -> Redrive:
 async def dead_letter_page(engine: BrokerEngine, waits: AsyncEngine, request: DeadLettersRequest) -> DeadLetterPage:
     """Returns one page of the topic's dead letters on this node. Raises: topic_not_found."""
     letters: list[DeadLetter] = []
-    bytes_left, scanned_count, steps_left = engine.limits.pull_bytes_max, 0, STEPS_MAX if request.is_filtered else 1
+    bytes_left, scanned_count = engine.limits.pull_bytes_max, 0
+    steps_left = STEPS_MAX if _skips_letters(engine.views(), request) else 1
     while True:
         try:
             step = dead_letter_step(engine.views(), request, bytes_max=bytes_left, index=engine.raft.applied_index)
@@ -153,7 +156,7 @@ def _topic_page(views: Views, name: str, request: DeadLettersRequest, bytes_max:
     if dead_topic is None or not dead_topic.is_dead_letters:
         return [], None, 0
     offset, partition = request.after
-    count = FILTERED_MAX if request.is_filtered else request.limit
+    count = FILTERED_MAX if _skips_letters(views, request) else request.limit
     letters: list[DeadLetter] = []
     last, read_count = None, 0
     may_read = request.may_read or (lambda _: True)
@@ -161,6 +164,8 @@ def _topic_page(views: Views, name: str, request: DeadLettersRequest, bytes_max:
         name, partition=None, offset=offset, count=count, bytes_max=bytes_max, after_partition=partition
     ):
         last, read_count = (message.offset, message.partition), read_count + 1
+        if _is_of_deleted_topic(views, message):
+            continue
         if _is_wanted(request, message) and (may_read(name) or may_read(origin_of(message, request.topic))):
             letters.append(_letter(message, dead_topic.config.levels))
             if len(letters) == request.limit:
@@ -192,6 +197,18 @@ def _queue_page(views: Views, queue: TopicState, request: DeadLettersRequest, by
 def origin_of(letter: DeliveredMessage, topic: str) -> str:
     """Returns the topic whose job a dead letter is. One that was published directly counts as a job of `topic`."""
     return read_headers(letter.headers).get(marks.TOPIC, topic)
+
+
+def _skips_letters(views: Views, request: DeadLettersRequest) -> bool:
+    """Whether the list may have to examine many more letters than it shows."""
+    topic = views.state.topics.get(request.topic)
+    letters = None if topic is None else dead_letters_of(views.state, topic)
+    return request.is_filtered or (letters is not None and left_behind_count(letters, request.topic) > 0)
+
+
+def _is_of_deleted_topic(views: Views, letter: DeliveredMessage) -> bool:
+    headers = read_headers(letter.headers)
+    return is_left_behind(views.state.topics.get(headers.get(marks.TOPIC, "")), headers.get(marks.ID, ""))
 
 
 def _is_wanted(request: DeadLettersRequest, message: DeliveredMessage) -> bool:

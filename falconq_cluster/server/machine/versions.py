@@ -244,6 +244,10 @@ WITHDRAWN_SECRETS_VERSION = 15
 """The secret of a withdrawn token is remembered by the token's name, so that it can still be revoked."""
 ROLE_CHANGES_VERSION = 15
 """A token can gain and lose roles, and keep all else."""
+LEFT_BEHIND_VERSION = 15
+"""A topic does not inherit the dead letters of a deleted one (machine/operations/dead_letters/left_behind.py)."""
+KEPT_LETTERS_VERSION = 15
+"""A dead-letter topic from before version 14 that has no limits drops nothing once it gets some."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

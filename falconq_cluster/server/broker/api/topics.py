@@ -68,6 +68,20 @@ class Removal(msgspec.Struct, frozen=True, gc=False):
     """Those among them that some consumer has not finished."""
 
 
+class TopicDeletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """What a topic had when its deletion was proposed."""
+
+    message_count: int
+    """This includes the delayed ones."""
+    consumer_count: int
+    schedule_count: int
+    dead_letter_count: int
+    """The number of all messages in `dead_letter_topic`."""
+    dead_letter_topic: str
+    index: int = 0
+    """The log index of the deletion."""
+
+
 class TopicPurge(msgspec.Struct, frozen=True, gc=False):
     """The result of emptying a topic."""
 

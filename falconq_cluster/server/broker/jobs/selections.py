@@ -36,6 +36,7 @@ from falconq_cluster.server.machine.commands.edit import (
     RedrivenInOrder,
 )
 from falconq_cluster.server.machine.commands.topics import Purge, Purged
+from falconq_cluster.server.machine.operations.dead_letters.left_behind import left_behind_count
 from falconq_cluster.server.machine.operations.leases.job_actions import WRONG_STATE
 from falconq_cluster.server.machine.operations.topics import dead_letter_count
 from falconq_cluster.server.machine.stored_settings import dead_letter_topic
@@ -199,10 +200,7 @@ class Selections:
         if holder is not None and await self._sharing(topic, holder):
             text = f"other topics keep their dead letters in {holder!r} too"
             raise FalconQError(WRONG_STATE, f"{text}; delete dead letters by their ids, or purge that topic")
-        if holder is not None and not may_manage(holder):
-            async for origin in letter_origins(self._engine, self._waits, topic, holder, deadline_ms):
-                if not may_manage(origin):
-                    raise _left_by_another_topic(holder)
+        await self.check_may_empty(topic, deadline_ms, may_manage)
         state = self._engine.views().state
         queue = dead_letter_queue_of(state, topic)
         if holder is None or holder != self._holder(topic):
@@ -210,6 +208,9 @@ class Selections:
                 text = f"the dead letters of {topic!r} are in the SQS queue {queue.name!r}; purge that queue instead"
                 raise FalconQError(WRONG_STATE, text)
             return ActionResult(count=0, failed=(), index=self._engine.raft.applied_index)
+        if left_count := left_behind_count(state.topics[holder], topic):
+            text = f"{holder!r} also has {left_count} dead letters of a deleted topic of this name"
+            raise FalconQError(WRONG_STATE, f"{text}; delete dead letters by their ids, or purge that topic")
         tombstone_count = state.topics[holder].tombstone_count
         letter_count = dead_letter_count(state, state.topics[topic])
         result = await self._waits.propose(Purge(NO_DEADLINE, holder), deadline_ms)
@@ -217,6 +218,14 @@ class Selections:
         purged_count = accepted(result, Purged).count
         count = max(purged_count - tombstone_count, min(letter_count, purged_count))
         return ActionResult(count=count, failed=(), index=result.index)
+
+    async def check_may_empty(self, topic: str, deadline_ms: int, may_manage: Callable[[str], bool]) -> None:
+        """Raises: forbidden if the topic's dead-letter topic has letters that the caller may not delete."""
+        holder = self._holder(topic)
+        if holder is not None and not may_manage(holder):
+            async for origin in letter_origins(self._engine, self._waits, topic, holder, deadline_ms):
+                if not may_manage(origin):
+                    raise _left_by_another_topic(holder)
 
     async def _begin(self, selection: Selection) -> _Action:
         await self._confirm_read(selection.deadline_ms)

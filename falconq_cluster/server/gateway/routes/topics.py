@@ -8,6 +8,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -61,7 +62,7 @@ from falconq_cluster.server.gateway.routes.base import (
 )
 from falconq_cluster.server.gateway.routes.sqs_queues import QueueSummaryAnswer
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, EXISTING_VERSION
-from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas
+from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, NO_QUOTAS, Quotas, dead_letter_topic
 
 DELETED = "topic deleted"
 PURGED = "topic purged"
@@ -145,11 +146,29 @@ class TopicPageAnswer(msgspec.Struct, frozen=True):
     )
 
 
+class DeletedPartsAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """What went with the topic, counted just before its deletion."""
+
+    messages: Annotated[int, describe("Number of messages, with the delayed ones.")]
+    consumers: Annotated[int, describe("Number of consumers.")]
+    schedules: Annotated[int, describe("Number of schedules.")]
+    dead_letters: Annotated[int, describe("Number of dead letters; 0 unless the request asked to delete them.")]
+
+
+class KeptPartsAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """What stays of the topic. A new topic of its name neither lists nor retries these dead letters."""
+
+    dead_letters: Annotated[int, describe("Number of messages that stay in its dead-letter topic.")]
+    dead_letter_topic: Annotated[str, describe("Name of that topic.")]
+
+
 class TopicDeletedAnswer(msgspec.Struct, frozen=True):
     """The topic is deleted on every node from the response's `FalconQ-Index` on."""
 
     status: Annotated[str, describe("Outcome of the request.", const=DELETED)]
     topic: Annotated[str, describe("Deleted name, free for reuse.")]
+    deleted: Annotated[DeletedPartsAnswer, describe("What went with it.")]
+    kept: Annotated[KeptPartsAnswer, describe("What stays.")]
 
 
 class TopicPurgedAnswer(msgspec.Struct, frozen=True):
@@ -179,6 +198,11 @@ LIST = HttpOperation(
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=TopicPageAnswer, headers=("Link",)),),
     problems=PROBLEMS_OF_READS,
+)
+DEAD_LETTERS = Choice(
+    name="deadLetters",
+    text="`true` also deletes the topic's dead-letter topic, unless other topics use that too; `false` keeps it.",
+    choices=("false", "true"),
 )
 TOPIC: dict[str, HttpOperation] = {
     "GET": HttpOperation(
@@ -223,10 +247,11 @@ TOPIC: dict[str, HttpOperation] = {
     ),
     "DELETE": HttpOperation(
         id="deleteTopic",
-        summary="Delete a topic with its messages and consumers",
+        summary="Delete a topic with its messages, consumers and schedules",
         on_retry="`topic_not_found`",
         tag="Topics",
         role=Role.MANAGE,
+        parameters=(DEAD_LETTERS,),
         headers=(IF_MATCH, MIN_INDEX),
         refused_headers=(IF_NONE_MATCH.name,),
         replies=(HttpReply(text="The topic is deleted, and its name is free.", body=TopicDeletedAnswer),),
@@ -396,8 +421,24 @@ class TopicRoutes(Routes):
         if_version = condition_of(request)
         await refuse_body(request)
         await self._wait_min_index(request)
-        index = await self._service.delete_topic(topic, if_version=if_version, deadline_ms=request.deadline_ms)
-        return Response(encode(TopicDeletedAnswer(DELETED, topic)), index=index)
+        letters = await self._deletable_letters(request) if request.parameters.choice(DEAD_LETTERS) == "true" else ""
+        found = await self._service.delete_topic(
+            topic, if_version=if_version, letters=letters, deadline_ms=request.deadline_ms
+        )
+        letter_count = found.dead_letter_count if letters else 0
+        deleted = DeletedPartsAnswer(found.message_count, found.consumer_count, found.schedule_count, letter_count)
+        kept = KeptPartsAnswer(found.dead_letter_count - letter_count, found.dead_letter_topic)
+        return Response(encode(TopicDeletedAnswer(DELETED, topic, deleted, kept)), index=found.index)
+
+    async def _deletable_letters(self, request: Request) -> str:
+        """Returns the name of the topic's dead-letter topic. Raises: forbidden unless the caller may empty that."""
+        await self._service.confirm_read(request.deadline_ms)
+        config = (await self._service.topic(request.topic)).config
+        may_manage = partial(request.caller.may, Role.MANAGE)
+        if config.dead_letter_topic and not may_manage(config.dead_letter_topic):
+            raise forbidden(request.caller, Role.MANAGE, config.dead_letter_topic)
+        await self._service.selections.check_may_empty(request.topic, request.deadline_ms, may_manage)
+        return dead_letter_topic(request.topic, config)
 
 
 def listed_names(request: Request) -> list[str] | None:

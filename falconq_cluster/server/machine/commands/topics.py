@@ -14,6 +14,7 @@ from falconq_cluster.server.machine.versions import (
     KEY_QUEUES_VERSION,
     LASTING_KEYS_VERSION,
     LATER_SETTINGS_VERSION,
+    LEFT_BEHIND_VERSION,
     OUTCOME_ROOM_VERSION,
     OVERFLOW_VERSION,
     PURGE_DELAYED_VERSION,
@@ -113,14 +114,26 @@ class ConfigureTopic(SetTopic, frozen=True, kw_only=True, tag=189):
 class DeleteTopic(TopicRequest, frozen=True, tag=11):
     """Delete a topic; its messages are erased later (P12)."""
 
-    keys_max: ClassVar[int] = 2
-    """It deletes the topic's row, and writes a `DeletionRow`, by which the rest is erased later."""
+    keys_max: ClassVar[int] = 3
+    """It deletes the topic's row, and writes that of its dead-letter topic, and a `DeletionRow` for the rest."""
     travels_alone: ClassVar[bool] = True
     deletes_topic: ClassVar[bool] = True
     if_version: int
 
     def size_bytes(self) -> int:
         return len(self.topic) + 160
+
+
+class DeleteTopicWithLetters(DeleteTopic, frozen=True, tag=208):
+    """Delete a topic and its dead-letter topic, unless another topic uses that too."""
+
+    since: ClassVar[int] = LEFT_BEHIND_VERSION
+    keys_max: ClassVar[int] = 4
+    dead_letter_topic: str
+    """The dead-letter topic that the caller was allowed to delete. The topic must still have this one."""
+
+    def size_bytes(self) -> int:
+        return 2 * DeleteTopic.size_bytes(self) + len(self.dead_letter_topic)
 
 
 class EraseDeleted(Operation, frozen=True, tag=12):
@@ -309,6 +322,7 @@ TopicOperation = (
     | SetTopicWithDefault
     | ConfigureTopic
     | DeleteTopic
+    | DeleteTopicWithLetters
     | Purge
     | PurgeWithDelayed
     | DeleteOutcomes

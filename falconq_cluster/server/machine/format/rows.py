@@ -349,6 +349,17 @@ class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether another pass must follow, because this one has deleted something or was begun for an earlier moment."""
 
 
+class LeftBehind(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Counts the letters that a deleted topic has left in a dead-letter topic."""
+
+    topic: str
+    """The deleted topic's name."""
+    id_index: int
+    """The ids of its letters have a lower index than this."""
+    gone_count: int
+    """None of them is left once this many messages in all have left the dead-letter topic."""
+
+
 class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The stored fields of a topic. `TopicState` inherits them, so they are not frozen."""
 
@@ -442,6 +453,9 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     """The number of its `KeyLimitRow`s."""
     key_rate_count: int = 0
     """The number of those that have a rate."""
+    created_index: int = 0
+    """The ids of its messages have at least this index. It is 0 for a topic from before cluster version 15."""
+    left_behind: LeftBehind | None = None
 
     def is_awaited(self, elapsed_ms: int) -> bool:
         """Whether an open flow may need one of its jobs in order to end."""

@@ -25,6 +25,7 @@ from falconq_cluster.server.machine.format.records import BATCH_HEADER_BYTES, re
 from falconq_cluster.server.machine.format.rows import DelayedRow, PlacedRow, decode_row
 from falconq_cluster.server.machine.operations.append import store
 from falconq_cluster.server.machine.operations.clock import SHIFTING
+from falconq_cluster.server.machine.operations.dead_letters.left_behind import note_other_gone
 from falconq_cluster.server.machine.operations.delayed.waiting import (
     DELAY_MS_MAX,
     find_waiting,
@@ -169,6 +170,8 @@ def cancel_message(tx: Transaction, operation: CancelMessage) -> Done | Refused:
         taken = found if isinstance(found, Refused) else take_stored(tx, topic, found)
         if isinstance(taken, Refused):
             return taken
+        if topic.left_behind is not None and operation.log_index >= topic.left_behind.id_index:
+            note_other_gone(tx, topic)
     note_taken_out(tx, topic, operation)
     return Done()
 

@@ -3,6 +3,7 @@
 Rules (P15, P18):
 - A topic that has exactly the old default, which is 14 days with `drop-oldest`, gets the overflow `reject`. A topic
   with other limits keeps its overflow, because a ring buffer must not begin to refuse publishes.
+- So does a dead-letter topic without any limits, as a work queue's had none. It would otherwise drop once it gets one.
 - A topic with `retention.acked` and `reject` becomes a work queue, even if nobody has declared it as one.
 - Each `ApplyRetention` converts the topics that it names before it trims them. So the entries are bounded, no message
   is dropped while a topic waits for its turn, and topics that arrive from an older shard are converted too.
@@ -13,15 +14,17 @@ from msgspec.structs import replace
 from falconq_cluster.server.machine.events import TopicChanged
 from falconq_cluster.server.machine.operations.work_queues import suits_work_queue
 from falconq_cluster.server.machine.state.state import State, TopicState
-from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, NEW_TOPIC, REJECT, TopicConfig
+from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, NEW_TOPIC, REJECT, Retention, TopicConfig
 from falconq_cluster.server.machine.transaction import Transaction
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.versions import KEPT_LETTERS_VERSION, KEPT_MESSAGES_VERSION
 
 
 def safe_config(state: State, topic: TopicState) -> TopicConfig:
     """Returns the topic's settings as they are after its conversion."""
     config = topic.config
-    is_old_default = config.overflow == DROP_OLDEST and config.retention == NEW_TOPIC.retention
+    has_no_limits = config.retention == Retention()
+    is_of_work_queue = topic.is_dead_letters and has_no_limits and state.cluster.version >= KEPT_LETTERS_VERSION
+    is_old_default = config.overflow == DROP_OLDEST and (config.retention == NEW_TOPIC.retention or is_of_work_queue)
     is_queue = topic.sqs is not None and topic.sqs.owns_topic
     if is_old_default and not (topic.drops_by_choice or is_queue) and state.cluster.version >= KEPT_MESSAGES_VERSION:
         return replace(config, overflow=REJECT)

@@ -18,6 +18,7 @@ from falconq_cluster.server.machine.commands.topics import (
     EXISTING_VERSION,
     MISSING_VERSION,
     DeleteTopic,
+    DeleteTopicWithLetters,
     SetTopic,
     TopicSet,
 )
@@ -29,8 +30,13 @@ from falconq_cluster.server.machine.operations.dead_letters.defaults_before_v14 
     dead_letter_config_before_v14,
     protect_dead_letters_before_v14,
 )
+from falconq_cluster.server.machine.operations.dead_letters.left_behind import (
+    leave_behind,
+    left_behind_count,
+    sharer_of,
+)
 from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX, return_ms_max
-from falconq_cluster.server.machine.operations.homes import not_beside
+from falconq_cluster.server.machine.operations.homes import misplaced, not_beside
 from falconq_cluster.server.machine.operations.old_defaults import safe_config
 from falconq_cluster.server.machine.operations.preamble import expired
 from falconq_cluster.server.machine.operations.work_queues import (
@@ -64,7 +70,7 @@ from falconq_cluster.server.machine.stored_settings import (
     with_settings,
 )
 from falconq_cluster.server.machine.transaction import Transaction
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION, LEFT_BEHIND_VERSION
 
 TOPICS_MAX = "topicsMax"
 """This key in a refusal's details distinguishes the limit `topics_max` from other overloads."""
@@ -238,6 +244,32 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
     refusal = _precondition(operation.if_version, topic, operation.topic)
     if refusal is not None:
         return refusal
+    if isinstance(operation, DeleteTopicWithLetters):
+        refusal = _delete_letters(tx, topic, operation.dead_letter_topic)
+        if refusal is not None:
+            return refusal
+    leave_behind(tx, topic)
+    _unlink(tx, topic)
+    return Done()
+
+
+def _delete_letters(tx: Transaction, topic: TopicState, expected_name: str) -> Refused | None:
+    """Deletes the topic's dead-letter topic if it has one, or returns why that must stay."""
+    letters = dead_letters_of(tx.state, topic)
+    if letters is None:
+        return None
+    if letters.name != expected_name:
+        return Refused("precondition_failed", f"topic {topic.name!r} has just got another dead-letter topic; try again")
+    if (other := sharer_of(tx.state, topic, letters)) is not None:
+        text = f"topic {other!r} keeps its dead letters in {letters.name!r} too, so nothing was deleted"
+        return Refused("precondition_failed", f"{text}; delete dead letters by their ids, and then the topic alone")
+    refusal = misplaced(tx.state, letters.name)
+    if refusal is None:
+        _unlink(tx, letters)
+    return refusal
+
+
+def _unlink(tx: Transaction, topic: TopicState) -> None:
     del tx.state.topics[topic.name]
     tx.state.trimmable.pop(topic.name, None)
     tx.state.dedupe.forget(topic.number)
@@ -250,7 +282,6 @@ def delete_topic(tx: Transaction, operation: DeleteTopic) -> Done | Refused:
     tx.delete(keys.topic_key(topic.name))
     tx.put_deletion(tx.next_number(), DeletionRow(topic.number, b""))
     tx.events.append(TopicDeleted(topic.name))
-    return Done()
 
 
 def new_config(tx: Transaction) -> TopicConfig:
@@ -273,6 +304,9 @@ def create_topic(
     topic = new_topic(name, TopicRow(tx.next_number(), tx.log_time_ms, config), tx.state.held_count)
     topic.is_dead_letters, topic.drops_by_choice = is_dead_letters, _drops_by_choice(tx, config)
     topic.store_later(later)
+    topic.created_index = tx.id_index if tx.state.cluster.version >= LEFT_BEHIND_VERSION else 0
+    if not config.dead_letter_topic:
+        leave_behind(tx, topic)  # An earlier release may have deleted the predecessor.
     tx.state.topics[name] = topic
     tx.state.watch(topic)
     tx.put(keys.topic_key(name), topic.row())
@@ -419,9 +453,9 @@ def _listed(levels: Sequence[str]) -> str:
 
 
 def dead_letter_count(state: State, topic: TopicState) -> int:
-    """Number of messages in its dead-letter topic."""
+    """Returns the number of messages in its dead-letter topic, without those of deleted topics of its name."""
     found = dead_letters_of(state, topic)
-    return 0 if found is None else found.retained_count - found.tombstone_count
+    return 0 if found is None else found.retained_count - found.tombstone_count - left_behind_count(found, topic.name)
 
 
 def _answer(tx: Transaction, topic: TopicState, *, is_new: bool) -> TopicSet:

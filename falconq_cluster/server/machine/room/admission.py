@@ -16,6 +16,7 @@ from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.delivery.outcomes import has_room_for_results
 from falconq_cluster.server.machine.events import TopicRefusedWrite
 from falconq_cluster.server.machine.format.job_rows import OUTCOME_BYTES
+from falconq_cluster.server.machine.operations.dead_letters.left_behind import left_behind_count
 from falconq_cluster.server.machine.operations.keeping import keeps_unfinished, makes_room
 from falconq_cluster.server.machine.operations.retention import levels_of, settled_by_all, settled_bytes, settled_count
 from falconq_cluster.server.machine.operations.work_queues import dead_letters_of
@@ -119,8 +120,10 @@ def _unhandled_letters(state: State, topic: TopicState) -> tuple[int, int]:
     letters = dead_letters_of(state, topic)
     if letters is None or not (count := letters.retained_count):
         return 0, 0
-    left_count = count - settled_by_all(letters)
-    return min(left_count, count - letters.tombstone_count), letters.retained_bytes * left_count // count
+    foreign_count = left_behind_count(letters, topic.name)
+    left_count = count - max(settled_by_all(letters), foreign_count)
+    own_count = count - letters.tombstone_count - foreign_count
+    return min(left_count, own_count), letters.retained_bytes * left_count // count
 
 
 def _jobs_of(state: State, topic: TopicState) -> tuple[int, int]:

@@ -73,7 +73,10 @@ function fateOfSkipped({ deletesFinished, hasOthers }) {
   return `The queue deletes them${hasOthers ? " once its other consumers have finished them" : ""}. It can't be undone.`;
 }
 
-const readStored = async ({ topic }) => ({ stored: (await request(topicPath(topic))).stored });
+async function readStored({ topic }) {
+  const { stored, deadLetters, deadLetterTopic } = await request(topicPath(topic));
+  return { stored, deadLetters, deadLetterTopic };
+}
 
 // `prepare(target)` adds to the target before the dialog opens. `run(target, values, form)` sends the request, and returns
 // a confirmation, a report { title, content } that the user must read, or { next } with the target of an action that asks
@@ -171,11 +174,14 @@ const ACTIONS = {
     needsName: true,
     title: ({ topic }) => `Delete ${topic}?`,
     prepare: readStored,
-    text: ({ stored }) => `This deletes the topic with ${count(stored.messages + stored.delayed, "message")}, its settings and its consumers. It can't be undone.`,
-    async run({ topic }) {
-      await remove(topicPath(topic));
+    text: ({ stored, deadLetters, deadLetterTopic }) =>
+      `This deletes the topic with ${count(stored.messages + stored.delayed, "message")}, its settings, its consumers and its schedules. It can't be undone.` +
+      (deadLetters ? ` Dead jobs stay in the topic ${deadLetterTopic} unless you delete them too, and a new topic of this name does not get them.` : ""),
+    fields: ({ deadLetters }) => (deadLetters ? checkbox("withLetters", `Also delete ${count(deadLetters, "dead job")}`) : []),
+    async run({ topic }, { withLetters }) {
+      const { kept } = await remove(topicPath(topic) + (withLetters ? "?deadLetters=true" : ""));
       location.hash = href("topics");
-      return `Deleted topic ${topic}.`;
+      return `Deleted topic ${topic}.${kept.deadLetters ? ` The topic ${kept.deadLetterTopic} keeps ${count(kept.deadLetters, "dead job")}.` : ""}`;
     },
   },
   editRates: {

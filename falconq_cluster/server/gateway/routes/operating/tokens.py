@@ -108,9 +108,7 @@ class RoleChangeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, re
     """A change of a token's roles."""
 
     grant: Annotated[list[str], describe("Roles that the token gains.", items=ROLE_SCHEMA)] = []
-    ungrant: Annotated[
-        list[str], describe("Roles that it loses, as they were granted.", items=ROLE_SCHEMA)
-    ] = []
+    ungrant: Annotated[list[str], describe("Roles that it loses, as they were granted.", items=ROLE_SCHEMA)] = []
 
 
 class TokenAnswer(msgspec.Struct, frozen=True, rename="camel"):

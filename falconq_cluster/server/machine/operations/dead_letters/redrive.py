@@ -5,7 +5,7 @@ Rules (P12, P15):
 - It keeps its message, key, level and own headers; one header names the consumer that failed to process it.
 - A redrive can send it only to the consumer that failed. All other consumers then skip it, including those created
   later. If that consumer no longer exists, it stays a dead letter, and a redrive of many puts it back at the end of the
-  dead-letter topic.
+  dead-letter topic. The same holds for one that a deleted topic has left behind, once its name is in use again.
 - A redrive moves the dead letters that were there when it began, the most urgent level first, then the oldest. Messages
   that fail again meanwhile stay.
 - With a rate, the entry's elapsed time says how many may go, so a new leader goes on at the same pace.
@@ -29,6 +29,7 @@ from falconq_cluster.server.machine.format.records import pack_record, read_batc
 from falconq_cluster.server.machine.format.rows import RedriveRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
+    ID,
     PARTITION,
     TOPIC,
     MovedMessage,
@@ -41,6 +42,11 @@ from falconq_cluster.server.machine.operations.dead_letters.history import (
     note_letter_moved,
     note_redriven,
     with_job_id,
+)
+from falconq_cluster.server.machine.operations.dead_letters.left_behind import (
+    is_left_behind,
+    left_behind_count,
+    note_other_gone,
 )
 from falconq_cluster.server.machine.operations.edit import (
     find_stored,
@@ -87,7 +93,8 @@ def redrive(tx: Transaction, operation: Redrive) -> Redriven | Refused:
         for partition in dead_topic.partitions
         for number, level in enumerate(partition.levels)
     )
-    waiting = max(0, dead_topic.retained_count - dead_topic.tombstone_count - moved_count)
+    staying_count = moved_count + left_behind_count(dead_topic, topic.name)
+    waiting = max(0, dead_topic.retained_count - dead_topic.tombstone_count - staying_count)
     count = 0 if operation.count_max == NOTHING else min(operation.count_max or waiting, waiting)
     if count and (refusal := refusal_of_redriven(tx, topic, 1)) is not None:
         return refusal
@@ -118,6 +125,8 @@ def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Re
         return Refused("overloaded", "many dead letters are being moved at this moment; retry a little later")
     letter = mover.read(level, found.batch.base, found.offset)
     back = _Return(tx, dead_topic, letter, topic.name, is_to_failed=isinstance(operation, RedriveMessageToFailed))
+    if back.is_left_behind:
+        return not_found(operation, "it belongs to a deleted topic")
     if is_flow_cancelled(tx, back.origin, back.job, letter.id):
         text = f"the job of dead letter {letter.id} belongs to a cancelled flow, so it can't run again"
         return Refused("precondition_failed", f"{text}; delete the dead letter, and publish the work anew")
@@ -129,6 +138,7 @@ def redrive_message(tx: Transaction, operation: RedriveMessage) -> Redriven | Re
     if isinstance(taken, Refused):
         return taken
     note_taken_out(tx, dead_topic, operation)
+    note_other_gone(tx, dead_topic)
     back.add_to(mover, found.level)
     mover.close()
     return Redriven(topic.name, dead_topic.name, 1)
@@ -197,11 +207,13 @@ def _move_oldest(tx: Transaction, dead_topic: TopicState, count_max: int) -> tup
                 tx.move_count_left -= 1
                 trimming.drop(level_id, level, (moved_to if offset < moved_to else batch.end) - offset)
                 continue
-            if not _move(tx, dead_topic, level_id, level, offset, batch.base, mover):
+            back = _move(tx, dead_topic, level_id, level, offset, batch.base, mover)
+            if back is None:
                 mover.close()
                 return count, False
             trimming.drop(level_id, level, 1)
-            count += 1
+            note_other_gone(tx, dead_topic)
+            count += not back.is_left_behind
     mover.close()
     return count, False
 
@@ -236,8 +248,8 @@ def _move(
     offset: int,
     base: int,
     mover: Mover,
-) -> bool:
-    """Moves one dead letter. Returns False if it does not fit into its topic's quota, which ends the redrive."""
+) -> _Return | None:
+    """Moves one dead letter. Returns None if it does not fit into its topic's quota, which ends the redrive."""
     letter = mover.read(level, base, offset)
     back = _Return(tx, dead_topic, letter, dead_topic.redrive_to, is_to_failed=dead_topic.redrives_to_failed)
     if back.must_stay:
@@ -246,8 +258,8 @@ def _move(
     elif refusal_of_redriven(tx, back.origin, mover.bytes_for(back.origin) + len(back.record)) is None:
         back.add_to(mover, level_id[1])
     else:
-        return False
-    return True
+        return None
+    return back
 
 
 class _Return:
@@ -261,6 +273,7 @@ class _Return:
     ) -> None:
         headers = read_headers(letter.record.headers)
         origin = tx.state.topics.get(headers.get(TOPIC, ""))
+        self.is_left_behind = is_left_behind(origin, headers.get(ID, ""))
         if origin is None or origin is dead_topic or _is_foreign(tx, origin, dead_topic):
             origin = tx.state.topics[fallback]
         kept = without_marks(headers)
@@ -271,7 +284,7 @@ class _Return:
         self.record = pack_record(letter.record.message, letter.record.key, write_headers(kept))
         # A message that was published into the dead-letter topic names no consumer, and none has received it yet.
         consumer = self.job[1] if is_to_failed else ""
-        self.must_stay = bool(consumer) and consumer not in origin.consumers
+        self.must_stay = self.is_left_behind or (bool(consumer) and consumer not in origin.consumers)
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
         self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)
