@@ -435,6 +435,7 @@ OF_TOKENS = (
     Call("listTokens"),
     Call("getTokenKeys", variables=_own("token")),
     Call("listTokenSchedules", query="max=1000&shard=shard-0", variables=_own("token")),
+    Call("changeTokenRoles", body={"grant": ["track:own-*"]}, variables=_own("token")),
     Call("revokeToken", variables=_own("token")),
 )
 """These run once access control is on."""

@@ -7,7 +7,5 @@ topics:
     workQueue: true
     retention: 256MiB
     keepOutcomeMs: 1d
-    # A repeated publish, as of a row of the outbox after an outage of the relays, is recognized for this long.
-    dedupeWindowMs: 1d
     consumer:
       rate: 20/s

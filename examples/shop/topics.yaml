@@ -3,7 +3,6 @@ topics:
     workQueue: true
     retention: 1GiB
     fairness: key
-    dedupeWindowMs: 1d
     consumers:
       billing: {}
   shop.items: *queue

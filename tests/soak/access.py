@@ -41,6 +41,8 @@ class Tokens(Actor):
         await world.retry(
             "GET", f"/v1/tokens/{token.name}/schedules?shard=shard-0", "monitoring request", headers=world.admin
         )
+        change = {"grant": [f"track:{self._topic}"]}
+        await world.retry("PATCH", f"/v1/tokens/{token.name}", "token changed", json=change, headers=world.admin)
         await world.retry("DELETE", f"/v1/tokens/{token.name}", "token revoked", headers=world.admin, allowed={MISSING})
         await asyncio.gather(*(self._await_revocation(token, node) for node in world.nodes))
         await asyncio.sleep(2.0)

@@ -89,6 +89,7 @@ ACTOR_ROUTES = {
     "POST /v1/tokens",
     "GET /v1/tokens/{token}/keys",
     "GET /v1/tokens/{token}/schedules",
+    "PATCH /v1/tokens/{token}",
     "DELETE /v1/tokens/{token}",
     "GET /v1/shards",
     "GET /v1/shards/{shard}/families",

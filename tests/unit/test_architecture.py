@@ -121,7 +121,9 @@ MACHINE_MAY_IMPORT = frozenset(
         "zlib",
     ]
 ) | {"msgspec", PACKAGE}
-MACHINE_MAY_IMPORT_OF_OURS = frozenset(("server.defaults", "common.errors", "__version__", "server.storage.store"))
+MACHINE_MAY_IMPORT_OF_OURS = frozenset(
+    ("server.defaults", "common.errors", "common.idempotency", "__version__", "server.storage.store")
+)
 """Any other module outside `machine/` could hand it a clock, a setting or a file, which differ between nodes."""
 NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec", "__import__"))
 CALLBACK_LAYERS = ("server/machine", "server/storage", "server/broker", "server/raft")

@@ -1879,9 +1879,9 @@ export interface components {
             keepOutcomeMs?: number;
             /**
              * Format: int64
-             * @description How long a retried publish is recognized as a duplicate, in ms. A change applies to later publishes.
+             * @description How long a repeated publish is recognized as a duplicate, in ms. With 0, that is a day for an idempotency key that a program has chosen, and five minutes otherwise. A change applies to later publishes.
              */
-            dedupeWindowMs: number;
+            dedupeWindowMs?: number;
             /** @description Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even if this is off. */
             autoCreateConsumers: boolean;
             /**

@@ -5,8 +5,6 @@ topics:
   shop.orders:
     <<: &queue {workQueue: true, retention: 256MiB, keepOutcomeMs: 1d}
     fairness: key
-    # A row of the outbox is stored once if the relays are back within this time.
-    dedupeWindowMs: 1d
     consumer: {}
   shop.items:
     <<: *queue

@@ -481,7 +481,7 @@ class Broker:
             if (error := engine.creation_error(topic, result)) is not None:
                 raise copied(error)
 
-    async def delete_topic(self, topic: str, *, if_version: int, letters: str, deadline_ms: int) -> TopicDeletion:
+    async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int, letters: str = "") -> TopicDeletion:
         """Deletes the topic and its messages. If `letters` names its dead-letter topic, that is deleted too."""
         await self.confirm_read(deadline_ms)
         contents = contents_of(self._engine.views().state, topic)

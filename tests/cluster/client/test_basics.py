@@ -290,7 +290,7 @@ def test_a_dead_letter_is_shown_by_either_of_its_ids_and_deletions_print_json(ur
     assert answer("dlq", "show", "letters", "0.0") == 65
     assert '"first"' in CliRunner().invoke(app, ["dlq", "list", "letters"], env={"FALCONQ_URL": url}).stdout
     assert answer("consumer", "delete", "letters", "reader", "--yes") == {"deleted": "reader"}
-    assert answer("topic", "delete", "letters", "--yes") == {"deleted": "letters"}
+    assert answer("topic", "delete", "letters", "--yes")["deleted"] == "letters"
 
 
 async def test_the_command_of_the_workers_manifest_works_and_the_autoscaler_can_count_their_jobs(

@@ -8,6 +8,7 @@ from uuid import uuid4
 import pytest
 
 from falconq_cluster.client import Client
+from falconq_cluster.server.machine.operations.lasting_keys import LASTING_MS
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -40,7 +41,7 @@ def test_the_invoice_of_ten_thousand_items_names_the_two_hundred_bad_ones_throug
             stack.callback(worker.stop)
         first = billing.ORDERS.publish(client, order, partition_key="acme").id
         # A repeated order must be recognised for as long as its job is known.
-        window_ms = client.topic(billing.ORDERS.name).settings["dedupeWindowMs"]
+        window_ms = client.topic(billing.ORDERS.name).settings.get("dedupeWindowMs", LASTING_MS)
         assert window_ms >= client.job(billing.ORDERS.name, first).keep_outcome_ms
 
         def flow():

@@ -1,4 +1,4 @@
-"""An administrator who creates, replaces, withdraws and revokes access tokens, and declares ended ones again."""
+"""An administrator who creates, changes, withdraws and revokes access tokens, and declares ended ones again."""
 
 from functools import partial
 from hashlib import sha256
@@ -7,6 +7,7 @@ from random import Random
 from msgspec.structs import asdict
 
 from falconq_cluster.server.machine.commands.access import (
+    ChangeRoles,
     CreateLimitedToken,
     CreateToken,
     DeclareToken,
@@ -16,7 +17,7 @@ from falconq_cluster.server.machine.commands.access import (
 )
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.stored_settings import Quotas
-from falconq_cluster.server.machine.versions import TOKEN_SETS_VERSION
+from falconq_cluster.server.machine.versions import ROLE_CHANGES_VERSION, TOKEN_SETS_VERSION, WITHDRAWN_SECRETS_VERSION
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
@@ -34,6 +35,8 @@ class TokenAdmin(Workload):
         super().__init__(cluster, clients, random)
         self._exists: dict[str, bool] = {}
         """Whether each token must exist. A token is missing here while its outcome is unknown."""
+        self._changed: set[str] = set()
+        """The tokens whose roles were changed."""
 
     def start(self) -> None:
         name = f"token-{self._random.getrandbits(48):x}"
@@ -46,19 +49,26 @@ class TokenAdmin(Workload):
         if draw < 0.1 and self._cluster.version >= TOKEN_SETS_VERSION:
             operation = DeclareToken(**asdict(operation), token_set="release")
 
+        def changed(request: Request) -> None:
+            if request.state == DONE:
+                self._changed.add(name)
+
         def then(request: Request) -> None:
             if request.state in (DONE, REFUSED):
                 self._exists[name] = request.state == DONE
             if request.state == DONE and self._random.random() < 0.6:
                 end = self._withdraw if isinstance(operation, DeclareToken) else self._revoke
                 self._soon(partial(end, operation), REVOKE_MS)
+            elif request.state == DONE and self._cluster.version >= ROLE_CHANGES_VERSION:
+                self._submit(ChangeRoles(0, name, ("track",), ("metrics",)), changed)
             self._soon(self.start, CREATE_MS)
 
         self._submit(operation, then)
 
     def _withdraw(self, declaration: CreateToken) -> None:
-        """Withdraws the token, brings it back as a rollback does, and then revokes it."""
+        """Withdraws the token, and revokes it, sometimes after bringing it back as a rollback does."""
         name = declaration.name
+        is_revoked_next = self._cluster.version >= WITHDRAWN_SECRETS_VERSION and declaration.digest[0] % 2
 
         def declared_again(request: Request) -> None:
             if request.code == "secret_revoked":
@@ -71,7 +81,10 @@ class TokenAdmin(Workload):
         def withdrawn(request: Request) -> None:
             if request.code == "token_not_found":
                 raise Violation(f"{name} was declared, and its withdrawal does not find it")
-            if request.state == DONE:
+            if request.state == DONE and is_revoked_next:
+                self._exists[name] = False
+                self._revoke(declaration)
+            elif request.state == DONE:
                 if isinstance(self._cluster, Group):
                     self._cluster.groups.declared_again.add(name)
                 self._submit(declaration, declared_again)
@@ -86,14 +99,16 @@ class TokenAdmin(Workload):
             if request.code == "token_not_found":
                 raise Violation(f"{name} was created, and its first revocation does not find it")
             if request.state in (DONE, REFUSED):
-                self._exists[name] = request.state == REFUSED
+                self._exists[name] = request.state == REFUSED and existed
             if request.state == DONE:
                 self._submit(creation, ignore)  # The final check finds the token if this brings it back.
 
-        del self._exists[name]
+        existed = self._exists.pop(name)
         self._submit(RevokeToken(0, name), then)
 
     def check(self, machine: Machine, reader: Reader) -> None:
         for name, exists in self._exists.items():
             if exists != (name in machine.state.tokens):
                 raise Violation(f"{name} {'is missing' if exists else 'exists'}, against what its client was told")
+            if exists and name in self._changed and machine.state.tokens[name].roles != ("track",):
+                raise Violation(f"{name} has lost the change of its roles")

@@ -30,7 +30,7 @@ def test_only_the_messages_of_that_topic_go_to_its_home() -> None:
     script = at_home()
     script.play(PUBLISH, [DIRECT])
     script.play(messages.publish("other", 1), [reply({"topic": "other"})])
-    script.play(topics.delete_topic("t"), [relayed()])
+    script.play(topics.delete_outcomes("t"), [relayed()])
     assert script.asked == ["x:1", "a", "a"]
 
 

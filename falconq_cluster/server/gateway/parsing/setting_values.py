@@ -102,7 +102,8 @@ def whole_number_or_zero(least: int, most: int) -> ValueType:
     def read(value: object, path: str) -> object:
         return 0 if value == 0 and value is not False else bounded.read(value, path)
 
-    return ValueType({**bounded.schema, "minimum": 0}, int, read)
+    too_small = {"type": "integer", "minimum": 1, "maximum": least - 1}
+    return ValueType({**bounded.schema, "minimum": 0, "not": too_small}, int, read)
 
 
 def number(least: int, most: int) -> ValueType:

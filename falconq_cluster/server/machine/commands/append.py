@@ -10,14 +10,13 @@ from falconq_cluster.common.idempotency import GENERATED_KEY_PREFIX
 from falconq_cluster.server.machine.commands.base import KeysWritten, Operation, Refused, TopicRequest
 from falconq_cluster.server.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION, UNIQUE_JOBS_VERSION
 
-_LASTING_DROP_KEYS = 2
-"""An append drops at most one group of lasting idempotency keys, which writes this many keys to the store."""
-DEDUPE_KEYS_MAX = 4 + _LASTING_DROP_KEYS
+DEDUPE_KEYS_MAX = 4
 """One deduplicated append writes at most this many keys to the store, beside its messages.
 
-They are its own dedupe row, that row's lasting copy or the row that it replaces, and two keys each for dropping a group
-of expired dedupe rows and one of lasting copies.
+They are its own dedupe row, the row that it replaces, and two keys for dropping a group of expired dedupe rows.
 """
+_LASTING_DROP_KEYS = 2
+"""An append drops at most one group of lasting idempotency keys, which writes this many keys to the store."""
 DROPPED_MAX = 4
 """To make room, an append with an idempotency key for each message drops at most this many groups of expired keys."""
 KEYED_COUNT_MAX = 256
@@ -91,7 +90,7 @@ class AppendDeduped(Append, frozen=True, kw_only=True, tag=7):
 
     def keys_written(self, partitions: int) -> KeysWritten:
         del partitions
-        return KeysWritten(1 + DEDUPE_KEYS_MAX, 3, (self.topic, self.partition))
+        return KeysWritten(1 + _dedupe_keys(self.dedupe_id), 3, (self.topic, self.partition))
 
 
 def key_in_batch(key: str, position: int) -> str:
@@ -110,6 +109,12 @@ def is_chosen(key: str) -> bool:
 def _copy_keys(chosen_count: int) -> int:
     """Returns how many keys of the store it takes to remember so many chosen idempotency keys for a day."""
     return chosen_count + _LASTING_DROP_KEYS if chosen_count else 0
+
+
+def _dedupe_keys(dedupe_id: DedupeId | None) -> int:
+    """Returns how many keys of the store it takes to remember one append."""
+    is_lasting = dedupe_id is not None and not dedupe_id.sequence and is_chosen(dedupe_id.name)
+    return DEDUPE_KEYS_MAX + _copy_keys(is_lasting)
 
 
 class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
@@ -260,7 +265,7 @@ class AppendMany(TopicRequest, frozen=True, tag=30):
     def keys_written(self, partitions: int) -> KeysWritten:
         """Counts a record batch and a partition's row for each part, the topic, and the keys for deduplication."""
         del partitions
-        return KeysWritten(2 * len(self.parts) + 2 + DEDUPE_KEYS_MAX)
+        return KeysWritten(2 * len(self.parts) + 2 + _dedupe_keys(self.dedupe_id))
 
 
 class AppendManyKept(AppendMany, frozen=True, kw_only=True, tag=152):

@@ -161,7 +161,7 @@ def _withdrawn(tx: Transaction, name: str) -> TokenRow | None:
 
 def _holder_of(tx: Transaction, digest: bytes) -> str | None:
     """Returns the name of a token that has this secret."""
-    return min((name for name, token in tx.state.tokens.items() if token.digest == digest), default=None)
+    return next((name for name in sorted(tx.state.tokens) if tx.state.tokens[name].digest == digest), None)
 
 
 def _remove(tx: Transaction, name: str) -> TokenRow:

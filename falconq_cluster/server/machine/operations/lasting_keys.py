@@ -14,7 +14,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from falconq_cluster.common.units import DAY_MS
 from falconq_cluster.server.machine.events import Erased
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import DedupeRow
@@ -25,7 +24,7 @@ from falconq_cluster.server.machine.stored_settings import DEDUPE_WINDOW_MS
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.versions import LASTING_KEYS_VERSION
 
-LASTING_MS = DAY_MS
+LASTING_MS = 86_400_000
 FORGOTTEN_MAX = 100
 """One `ForgetLastingKeys` drops at most this many generations."""
 _OPEN_MS = LASTING_MS // 2

@@ -128,7 +128,7 @@ def test_an_append_that_is_to_happen_once_is_never_merged_and_keeps_its_place():
 def test_a_command_of_appends_that_happen_once_stays_within_its_keys():
     cluster = settled("n1", leader="n1")
     for n in range(300):
-        cluster["n1"].submit(append('"m"', dedupe_id=DedupeId(f"{n}")))
+        cluster["n1"].submit(append('"m"', dedupe_id=DedupeId(f"auto~{n}")))
     cluster.settle()
     first, second = commands_of(cluster, "n1")
     # The batch, the own row, and three that are over.

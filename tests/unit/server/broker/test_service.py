@@ -144,7 +144,8 @@ async def test_a_topic_is_set_shown_listed_and_deleted():
     assert await rig.refused(one.set_topic(smaller)) == "bad_request"
     assert await rig.refused(one.set_topic(replace(request, if_version=1))) == "precondition_failed"
     assert await rig.refused(one.delete_topic("t", if_version=1, deadline_ms=deadline_ms)) == "precondition_failed"
-    assert await rig.run(one.delete_topic("t", if_version=made.version, deadline_ms=deadline_ms)) > made.index
+    deletion = await rig.run(one.delete_topic("t", if_version=made.version, deadline_ms=deadline_ms))
+    assert deletion.index > made.index
     assert await rig.refused(two.topic("t")) == "topic_not_found"
     assert await rig.refused(two.delete_topic("t", if_version=0, deadline_ms=deadline_ms)) == "topic_not_found"
 

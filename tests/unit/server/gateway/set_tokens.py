@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from msgspec.structs import replace
+
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.access import Token, TokenRequest
 from falconq_cluster.server.gateway.http.access import digest_of
@@ -73,6 +75,11 @@ class SetTokens:
         )
         self._tokens = self._tokens | {token.name: token}
         return token, 9
+
+    async def change_roles(self, change, *, deadline_ms):
+        token = self._tokens[change.name]
+        self._tokens = self._tokens | {token.name: replace(token, roles=change.applied_to(token.roles))}
+        return 11
 
     async def revoke_token(self, name: str, *, deadline_ms: int) -> int:
         del deadline_ms

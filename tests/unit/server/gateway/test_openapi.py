@@ -29,7 +29,12 @@ PROBLEM = {
     "message": "d",
     "details": {},
 }
-DELETED = {"status": "topic deleted", "topic": "t"}
+DELETED = {
+    "status": "topic deleted",
+    "topic": "t",
+    "deleted": {"messages": 0, "consumers": 0, "schedules": 0, "deadLetters": 0},
+    "kept": {"deadLetters": 0, "deadLetterTopic": "t.dead"},
+}
 
 
 @pytest.fixture

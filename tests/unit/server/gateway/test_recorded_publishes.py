@@ -153,10 +153,18 @@ class Node:
         def rows(prefix: bytes, kind: Any) -> list[tuple[bytes, Any]]:
             return [(key, decode_row(row, kind)) for key, row in node.store.scan(prefix, keys.prefix_end(prefix))]
 
+        # Release 0.1.0 kept no copies of keys beyond their window.
+        lasting = node.machine.state.lasting_keys
+        copies = tuple(
+            keys.dedupe_key(topic.number, each.number, "", is_producer=False)
+            for topic in node.machine.state.topics.values()
+            for each in lasting.generations(topic.number)
+        )
+        remembered = [(key, row) for key, row in rows(keys.DEDUPE, DedupeRow) if not key.startswith(copies)]
         return {
             "messages": messages,
             "delayed": [[key.hex(), repr(row.records)] for key, row in rows(keys.DELAYED, DelayedRow)],
-            "digests": {repr(key): row.digest.hex() for key, row in rows(keys.DEDUPE, DedupeRow)},
+            "digests": {repr(key): row.digest.hex() for key, row in remembered},
         }
 
 

@@ -57,6 +57,7 @@ REPEATS = [
     (Sent("POST", "/v1/cluster/members", {"id": "n4", "address": "10.0.0.4:7000"}), SAME),
     (Sent("DELETE", "/v1/cluster/members/n3"), SAME),
     (Sent("POST", "/v1/tokens", {"name": "a", "roles": ["publish"]}), "already_exists"),
+    (Sent("PATCH", "/v1/tokens/known", {"grant": ["track:t"], "ungrant": ["consume:t"]}), SAME),
     (Sent("DELETE", "/v1/tokens/known"), "token_not_found"),
 ]
 KEYED = {

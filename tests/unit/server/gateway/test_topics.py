@@ -23,7 +23,6 @@ SHOWN = {
     "retry": {"minMs": 1000, "maxMs": 300_000, "factor": 2},
     "retention": {"ms": 1_209_600_000},
     "overflow": "reject",
-    "dedupeWindowMs": 300_000,
     "autoCreateConsumers": True,
     "consumerStart": "earliest",
     "fairness": "none",
@@ -98,7 +97,8 @@ async def test_a_delete_says_from_which_index_on_the_topic_is_gone(rig: Rig) -> 
     assert (await ask(rig, "DELETE", "/v1/topics/orders", If_Match=ETAG))[0] == 412
     index = rig.service.next_index
     status, shown, headers = await ask(rig, "DELETE", "/v1/topics/orders", If_Match=tag, FalconQ_Min_Index="5")
-    assert (status, shown) == (200, {"status": "topic deleted", "topic": "orders"})
+    assert (status, shown["status"], shown["topic"]) == (200, "topic deleted", "orders")
+    assert shown["kept"] == {"deadLetters": 0, "deadLetterTopic": "orders.dead"}
     assert headers["FalconQ-Index"] == str(index)
     assert rig.service.topics() == ["a", "b"]
     assert rig.service.waited_for == [5]
@@ -325,11 +325,11 @@ async def test_retention_and_overflow_are_passed_on_and_shown_without_what_is_no
         ("retention", {"acked": 1}, "'retention.acked' is 1; it must be true or false."),
         ("overflow", "drop", "'overflow' is \"drop\"; it must be one of drop-oldest, reject, drop-lowest."),
         ("overflow", 1, "'overflow' is 1; it must be one of"),
-        ("dedupeWindowMs", 0, "'dedupeWindowMs' is 0; it must be a whole number from 1000 to 604800000."),
+        ("dedupeWindowMs", 999, "'dedupeWindowMs' is 999; it must be a whole number from 1000 to 604800000, or 0."),
         (
             "dedupeWindowMs",
             604_800_001,
-            "'dedupeWindowMs' is 604800001; it must be a whole number from 1000 to 604800000.",
+            "'dedupeWindowMs' is 604800001; it must be a whole number from 1000 to 604800000, or 0.",
         ),
         ("dedupeWindowMs", True, "'dedupeWindowMs' is true; it must be a whole number"),
         ("autoCreateConsumers", 0, "'autoCreateConsumers' is 0; it must be true or false."),

@@ -78,6 +78,7 @@ ROWS = [
         "019ccd03e80307c401aa0102040100c40000cd07d0",
     ),
     (rows.GenerationsRow(((772, 2000, 3),)), "01919193cd0304cd07d003"),
+    (rows.GenerationsRow((), ((772, 2000, 3),)), "0192909193cd0304cd07d003"),
     (rows.DelayedRow(1, 2, b"\xaa"), "01940102c401aa00"),
     (rows.PlacedRow(1, 2, 300), "01930102cd012c"),
     (rows.AttemptRow("a", 1000, [Range(0, 1, 4, 6, 2)], [(0, 6)]), "0196a161cd03e89195000104060291920006a090"),

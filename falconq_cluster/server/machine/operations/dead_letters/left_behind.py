@@ -20,7 +20,7 @@ _INDEX_DIGITS_MAX = 19
 
 
 def is_left_behind(origin: TopicState | None, failed_id: str) -> bool:
-    """Whether the message with this id, from a dead letter's header, has died in an earlier topic of `origin`'s name."""
+    """Whether the message with this id, from a letter's header, has died in an earlier topic of `origin`'s name."""
     index = failed_id.partition(".")[0]
     is_number = index.isascii() and index.isdigit() and len(index) < _INDEX_DIGITS_MAX
     return origin is not None and is_number and int(index) < origin.created_index
@@ -28,10 +28,11 @@ def is_left_behind(origin: TopicState | None, failed_id: str) -> bool:
 
 def sharer_of(state: State, topic: TopicState, letters: TopicState) -> str | None:
     """Returns the name of another topic that sends its dead letters to `letters` too."""
-    others = (each for each in state.topics.values() if each is not topic and not each.is_dead_letters)
-    return min(
-        (each.name for each in others if dead_letter_topic(each.name, each.config) == letters.name), default=None
-    )
+    for name in state.topics.sorted_names:
+        other = state.topics[name]
+        if other is not topic and not other.is_dead_letters and dead_letter_topic(name, other.config) == letters.name:
+            return name
+    return None
 
 
 def leave_behind(tx: Transaction, topic: TopicState) -> None:

@@ -29,7 +29,13 @@ from functools import partial
 
 from msgspec.structs import replace as replace_struct
 
-from falconq_cluster.server.machine.commands.access import CreateToken, DeclareToken, WithdrawToken
+from falconq_cluster.server.machine.commands.access import (
+    ChangeRoles,
+    CreateToken,
+    DeclareToken,
+    RevokeToken,
+    WithdrawToken,
+)
 from falconq_cluster.server.machine.commands.append import (
     Append,
     AppendEach,
@@ -95,6 +101,7 @@ from falconq_cluster.server.machine.commands.topics import (
     ApplyRetention,
     DeleteOutcomes,
     DeleteTopic,
+    DeleteTopicWithLetters,
     DropOverflow,
     Purge,
     PurgeWithDelayed,
@@ -143,6 +150,7 @@ from falconq_cluster.server.machine.versions import (
     SCHEDULED_FLOWS_VERSION,
     SUPERSEDING_VERSION,
     UNGROUPED_ORDER_VERSION,
+    WITHDRAWN_SECRETS_VERSION,
 )
 from tests.unit.server.machine.mixed.flows import KEEP_FLOW_MS, NEVER_MS, Flows, first_of
 from tests.unit.server.machine.mixed.keeping import Keeping, Sizes, is_finished, sizes_of
@@ -338,7 +346,7 @@ class Model:
         self._cancelled_extensions = []
         self._seen_count = 0
         self._had_clock_steps = False
-        self._tokens, self._revoked = {}, {}
+        self._tokens, self._revoked, self._withdrawn = {}, {}, {}
         """The tokens after the last operation, and for each revoked digest the token that had it."""
         self._moving = Counter()
         """By body, the copies that have left a topic in this operation, less those that have arrived in another."""
@@ -387,8 +395,13 @@ class Model:
 
     def _follow_tokens(self, operation):
         before, self._tokens = self._tokens, self._tx.state.tokens
+        self._follow_withdrawn(operation, before)
         if before is self._tokens:
             return
+        if isinstance(operation, ChangeRoles):
+            old, new = before[operation.name], self._tokens[operation.name]
+            assert set(new.roles) == set(old.roles) - set(operation.removed) | set(operation.added)
+            assert replace(new, roles=old.roles) == old, f"{operation} has changed more than roles"
         if isinstance(operation, CreateToken) and (old := self._revoked.pop(operation.digest, None)) is not None:
             new = self._tokens[operation.name]
             is_changed = (set(old.roles), old.quotas) != (set(new.roles), new.quotas)
@@ -404,6 +417,20 @@ class Model:
                 self._revoked[old.digest] = old
         for token in operation.tokens.values() if isinstance(operation, CopyDirectory) else ():
             self._revoked.pop(token and token.digest, None)
+
+    def _follow_withdrawn(self, operation, before):
+        """A withdrawn secret is revoked with its name, or when that gets another one, unless a token still has it."""
+        name, tokens = getattr(operation, "name", None), self._tokens
+        if isinstance(operation, WithdrawToken):
+            if before is not tokens and self._version >= WITHDRAWN_SECRETS_VERSION:
+                self._withdrawn[name] = before[name]
+        elif name in self._withdrawn and isinstance(operation, CreateToken | RevokeToken):
+            old = self._withdrawn[name]
+            is_in_use = any(each.digest == old.digest for each in tokens.values())
+            is_revocation = isinstance(operation, RevokeToken) and not is_in_use
+            if before is not tokens or is_revocation:
+                del self._withdrawn[name]
+                self._revoked |= {} if is_in_use else {old.digest: old}
 
     def _follow_pause(self, topic):
         """Adds the time for which the family was fenced to the leases that were running, unless it has moved away."""
@@ -438,6 +465,7 @@ class Model:
         for name, topic in list(self.topics.items()):
             if tx.state.topics.get(name) is not topic.state:
                 is_asked = isinstance(operation, DeleteTopic | DeleteQueue) and operation.topic == name
+                is_asked |= isinstance(operation, DeleteTopicWithLetters) and operation.dead_letter_topic == name
                 assert is_asked or isinstance(operation, DirectoryOperation), f"topic {name} has vanished"
                 self.topics.pop(name).is_deleted = True
         for name in tx.state.topics.sorted_names:

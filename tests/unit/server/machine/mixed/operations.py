@@ -479,9 +479,16 @@ def configure_topic(w, kind):
     return kind(older.not_after_ms, older.topic, topics.ANY_VERSION, False, given, later=later)
 
 
-@generates(topics.DeleteTopic, weight=0.1, is_alone=True)
+@generates(topics.DeleteTopic, topics.DeleteTopicWithLetters, weight=0.1, is_alone=True)
 def delete_topic(w, kind):
-    return kind(*w.head(), topics.ANY_VERSION)
+    not_after_ms, name = w.head()
+    letters = [dead_letter_topic(name, w.config)] if kind is topics.DeleteTopicWithLetters else []
+    return kind(not_after_ms, name, topics.ANY_VERSION, *letters)
+
+
+@generates(topics.ForgetLastingKeys, weight=0.2, is_alone=True)
+def forget_lasting_keys(w, kind):
+    return kind()
 
 
 @generates(topics.Purge, topics.PurgeWithDelayed, sqs.PurgeQueue, sqs.DeleteQueue, weight=0.2, is_alone=True)
@@ -730,6 +737,8 @@ def run_due_schedules(w, kind):
 def manage_token(w, kind):
     if issubclass(kind, access.RevokeToken):
         return kind(0, w.pick(*TOKENS))
+    if kind is access.ChangeRoles:
+        return kind(0, w.pick(*TOKENS), (w.pick("track", "admin"),), (w.pick("track", "consume:*"),))
     name, nonce = w.pick(*TOKENS), w.nonce()
     fields = (
         0,

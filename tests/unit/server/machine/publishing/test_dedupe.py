@@ -8,9 +8,18 @@ from falconq_cluster.server.machine.commands.codec import Result
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTopic, EraseDeleted
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.limits import MachineLimits
-from falconq_cluster.server.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX
+from falconq_cluster.server.machine.operations.generations import DROPPED_PER_COMMAND_MAX
 from falconq_cluster.server.machine.stored_settings import TopicConfig
-from tests.unit.server.machine.deduplication import LIMITS, WINDOW_MS, code_of, keyed, numbered, rows_of, set_window
+from tests.unit.server.machine.deduplication import (
+    LIMITS,
+    WINDOW_MS,
+    code_of,
+    generated,
+    keyed,
+    numbered,
+    rows_of,
+    set_window,
+)
 from tests.unit.server.machine.helpers import Node, append
 
 
@@ -56,14 +65,14 @@ def test_a_repeat_that_comes_to_another_partition_is_still_one():
 
 def test_a_new_topic_of_a_deleted_ones_name_knows_none_of_its_keys():
     node, restarting = Node(), Node(version=None)
-    first = appended(node.result(keyed("a")))
+    first = appended(node.result(generated("a")))
     node.command(DeleteTopic(0, "t", 0))
-    assert appended(node.result(keyed("a"))) == first
+    assert appended(node.result(generated("a"))) == first
     assert len(node.machine.state.dedupe) == 1
     # The old row goes with the rest of the topic, also on a node that has read it from its store.
     assert len(rows_of(node)) == 2
     node.command(EraseDeleted())
-    assert isinstance(node.result(keyed("a")), Duplicate)
+    assert isinstance(node.result(generated("a")), Duplicate)
     for entry in node.entries:
         restarting.apply(entry)
         restarting.reload()
@@ -140,12 +149,12 @@ def test_the_last_sequence_with_another_message_is_refused():
 
 def test_a_key_is_known_until_its_window_is_over():
     node = Node(LIMITS)
-    node.result(keyed("a"))
+    node.result(generated("a"))
     node.now_ms += WINDOW_MS - 1
-    assert isinstance(node.result(keyed("a")), Duplicate)
+    assert isinstance(node.result(generated("a")), Duplicate)
     node.now_ms += 1
-    assert isinstance(node.result(keyed("a")), Appended)
-    assert isinstance(node.result(keyed("a")), Duplicate)
+    assert isinstance(node.result(generated("a")), Appended)
+    assert isinstance(node.result(generated("a")), Duplicate)
 
 
 def test_the_window_of_a_producer_begins_with_its_last_append():

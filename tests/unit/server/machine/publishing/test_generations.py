@@ -8,9 +8,18 @@ from falconq_cluster.server.machine.commands.topics import EraseDeleted
 from falconq_cluster.server.machine.events import KeysExpired
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.limits import MachineLimits
-from falconq_cluster.server.machine.operations.dedupe import DROPPED_PER_COMMAND_MAX
+from falconq_cluster.server.machine.operations.generations import DROPPED_PER_COMMAND_MAX
 from falconq_cluster.server.machine.state.dedupe_table import GENERATIONS_MAX
-from tests.unit.server.machine.deduplication import LIMITS, WINDOW_MS, code_of, keyed, numbered, rows_of, set_window
+from tests.unit.server.machine.deduplication import (
+    LIMITS,
+    WINDOW_MS,
+    code_of,
+    generated,
+    keyed,
+    numbered,
+    rows_of,
+    set_window,
+)
 from tests.unit.server.machine.helpers import Node, append
 
 
@@ -44,7 +53,7 @@ def test_no_topic_uses_up_the_room_of_another():
 
     def fill(topic: str) -> int:
         count = 0
-        while isinstance(node.result(keyed("m", f"{count}", topic=topic)), Appended):
+        while isinstance(node.result(generated("m", f"{count}", topic=topic)), Appended):
             count += 1
         return count
 
@@ -56,7 +65,7 @@ def test_no_topic_uses_up_the_room_of_another():
     counts = dict.fromkeys(("one", "two"), 0)
     for number in range(60):
         for topic in counts:
-            counts[topic] += isinstance(node.result(keyed("m", f"{number}", topic=topic)), Appended)
+            counts[topic] += isinstance(node.result(generated("m", f"{number}", topic=topic)), Appended)
     assert counts == {"one": 20, "two": 20}
 
 
@@ -81,7 +90,7 @@ def test_all_topics_together_have_a_limit_too():
 def test_rows_that_are_over_are_erased_together_a_bounded_number_with_each_command():
     node, restarting = Node(MachineLimits(trim_keys_max=12)), Node(MachineLimits(trim_keys_max=12), version=None)
     for topic in range(DROPPED_PER_COMMAND_MAX + 1):
-        node.command(*(keyed("m", f"{n}", topic=f"t{topic}") for n in range(30)))
+        node.command(*(generated("m", f"{n}", topic=f"t{topic}") for n in range(30)))
     node.now_ms += 2 * WINDOW_MS
     applied = node.command(Tick())
     assert applied.events == [KeysExpired()] * DROPPED_PER_COMMAND_MAX
@@ -113,7 +122,7 @@ def test_an_append_reads_a_row_or_two_however_many_keys_are_known(monkeypatch: p
 
     monkeypatch.setattr(node.store, "get", counted)
     for number in range(300):
-        node.result(keyed("m", f"{number}"))
+        node.result(generated("m", f"{number}"))
         node.now_ms += WINDOW_MS // 50
         looked_up = [key for key in reads if key[:1] == keys.DEDUPE]
         assert len(looked_up) <= 2, number

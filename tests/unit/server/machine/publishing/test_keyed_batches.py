@@ -52,7 +52,8 @@ def test_the_results_and_what_is_remembered_are_those_of_single_appends(wanted: 
     limits = MachineLimits(dedupe_max=most)
     batch, alone = Node(limits), Node(limits)
     for node in (batch, alone):
-        node.add_topic("t", TopicConfig())
+        # With a window of its own, the topic keeps no lasting copies, whose generations depend on the operations' size.
+        node.add_topic("t", TopicConfig(dedupe_window_ms=2 * DEDUPE_WINDOW_MS))
     for each in wanted:
         operation = together(*each)
         result = batch.result(operation)

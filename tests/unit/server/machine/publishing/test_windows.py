@@ -3,6 +3,7 @@
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from falconq_cluster.common.idempotency import GENERATED_KEY_PREFIX
 from falconq_cluster.server.machine.commands.append import Appended, DedupeId, Duplicate
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
@@ -45,7 +46,9 @@ class TopicsAndWindows(RuleBasedStateMachine):
         self.send(SetTopic(0, topic, ANY_VERSION, is_change=False, given=given))
         self.windows[topic] = window_ms
 
-    @rule(topic=topic, name=st.sampled_from("abcd"), sequence=st.integers(0, 3))
+    @rule(
+        topic=topic, name=st.sampled_from([GENERATED_KEY_PREFIX + each for each in "abcd"]), sequence=st.integers(0, 3)
+    )
     def publish(self, topic: str, name: str, sequence: int) -> None:
         now_ms, of = self.node.elapsed_ms, (topic, f"{name}{sequence > 0}")
         until_ms, last = self.promised.get(of, (0, 0))

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from falconq_cluster.server.machine.commands.access import (
+    ChangeRoles,
     CreateToken,
     DeclareToken,
     RevokeToken,
@@ -98,3 +99,30 @@ def test_a_declaration_brings_a_withdrawn_token_back_but_no_revoked_one(node):
     assert node.result(declaration) == Done()
     assert refused(node.command(REVOKE, declaration).results[1]) == "secret_revoked"
     assert problems_of(node) == []
+
+
+def test_a_withdrawn_token_can_be_revoked_and_then_stays_refused(node):
+    node.command(WithdrawToken(0, "billing"))
+    node.reload()
+    assert (node.result(REVOKE), refused(node.result(REVOKE))) == (Done(), "token_not_found")
+    assert refused(node.result(set_token())) == "secret_revoked"
+    assert problems_of(node) == []
+
+
+def test_a_withdrawn_secret_is_revoked_when_its_name_gets_another_one(node):
+    node.command(WithdrawToken(0, "billing"), set_token(FRESH), REVOKE)
+    assert refused(node.result(set_token())) == "secret_revoked"
+
+
+def test_revoking_a_withdrawn_token_names_the_token_that_has_its_secret_now(node):
+    node.command(WithdrawToken(0, "billing"), replace(CREATE, name="invoices"))
+    refusal = node.result(REVOKE)
+    assert (refusal.code, "'invoices'" in refusal.detail) == ("precondition_failed", True)
+
+
+def test_a_change_of_roles_keeps_all_else_and_at_least_one_role(node):
+    before = node.machine.state.tokens["billing"]
+    assert node.result(ChangeRoles(0, "billing", ("track", "publish"), ("consume",))) == Done()
+    node.reload()
+    assert node.machine.state.tokens["billing"] == replace(before, roles=("track", "publish"))
+    assert refused(node.result(ChangeRoles(0, "billing", (), ("track", "publish")))) == "precondition_failed"

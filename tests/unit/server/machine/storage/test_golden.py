@@ -3,7 +3,13 @@
 import pytest
 
 from falconq_cluster.common.errors import CorruptionError
-from falconq_cluster.server.machine.commands.access import CreateToken, DeclareToken, RevokeToken, WithdrawToken
+from falconq_cluster.server.machine.commands.access import (
+    ChangeRoles,
+    CreateToken,
+    DeclareToken,
+    RevokeToken,
+    WithdrawToken,
+)
 from falconq_cluster.server.machine.commands.append import (
     AppendEachKept,
     AppendMany,
@@ -79,7 +85,9 @@ from falconq_cluster.server.machine.commands.topics import (
     ConfigureTopic,
     DeleteOutcomes,
     DeleteTopic,
+    DeleteTopicWithLetters,
     EraseDeleted,
+    ForgetLastingKeys,
     NeedRoom,
     Purge,
     RetentionScan,
@@ -320,6 +328,8 @@ JOB_OPERATIONS = [
     ),
     (UseReserve(50, "t", is_circular=True, consumer="c"), "96ccbf32a174c3c2a163"),
     (NeedRoom(["t"]), "92ccc791a174"),
+    (ForgetLastingKeys(), "91ccce"),
+    (DeleteTopicWithLetters(1000, "t", 0, "d"), "95ccd0cd03e8a17400a164"),
     (
         ForwardSteps(1000, "t", "c", [(1, 2, b"n")], KEPT, {}, (1, 0), (0, 0), KEPT, steps_max=9),
         (
@@ -344,6 +354,7 @@ JOB_OPERATIONS = [
         "9accc8cd03e8a16ec4016491a561646d696e0096000000000000c3c2a173",
     ),
     (WithdrawToken(1000, "n"), "93ccc9cd03e8a16e"),
+    (ChangeRoles(1000, "n", ("a",), ("b",)), "95cccfcd03e8a16e91a16191a162"),
     (LimitKey(1000, "t", "k", 3, Rate(1, 2, 3)), "96cccdcd03e8a174a16b0393010203"),
     (CancelFlow(1000, "t", 9, 7, 2), "96ccc4cd03e8a174090702"),
     (
@@ -407,6 +418,7 @@ KEYS = [
     (keys.dedupe_key(258, 772, "k", is_producer=False), "6000000000000001020000000000000304006b"),
     (keys.dedupe_key(258, 772, "p", is_producer=True), "60000000000000010200000000000003040170"),
     (keys.generations_key(258), "610000000000000102"),
+    (keys.withdrawn_key("n"), "076e"),
     (keys.deletion_key(258), "680000000000000102"),
     (keys.token_key("ci"), "046369"),
     (keys.retry_key(1, 2, 3, 4, 5), "370000000000000001000000000000000200000003040000000000000005"),
