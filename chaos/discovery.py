@@ -1,6 +1,5 @@
 """Finds the shards and members of a cluster that runs elsewhere, and holds the credentials for it."""
 
-import ssl
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
@@ -8,6 +7,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import aiohttp
+
+from falconq_cluster.common.trust import client_context
 
 REQUEST_SECONDS = 6.0
 
@@ -49,7 +50,7 @@ class Credentials:
         return aiohttp.ClientSession(
             timeout=aiohttp.ClientTimeout(REQUEST_SECONDS),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else None,
-            connector=aiohttp.TCPConnector(limit=0, ssl=ssl.create_default_context(cafile=self.ca_file)),
+            connector=aiohttp.TCPConnector(limit=0, ssl=client_context(self.ca_file)),
         )
 
 

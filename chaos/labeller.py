@@ -6,7 +6,6 @@ labels stay as they are, because the faults may cut the labeller off too.
 
 import asyncio
 import os
-import ssl
 from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
@@ -16,6 +15,7 @@ import aiohttp
 
 from chaos import ROLE
 from chaos.discovery import AccessError, Credentials, UnavailableError, call, discover
+from falconq_cluster.common.trust import client_context
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 PERIOD_SECONDS = 0.25
@@ -107,7 +107,7 @@ async def label_forever(service: str, credentials: Credentials, log: Callable[[s
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
     host = f"[{host}]" if ":" in host else host
     namespace_url = f"https://{host}:{port}/api/v1/namespaces/{(SERVICE_ACCOUNT / 'namespace').read_text()}"
-    connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt"))
+    connector = aiohttp.TCPConnector(ssl=client_context(SERVICE_ACCOUNT / "ca.crt"))
     async with credentials.session() as nodes, aiohttp.ClientSession(connector=connector) as api:
         labeller = Labeller(nodes, Pods(api, namespace_url, (SERVICE_ACCOUNT / "token").read_text), log)
 

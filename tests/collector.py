@@ -1,5 +1,6 @@
 """A collector of traces: takes spans over OTLP/HTTP, as any other one does, and keeps them."""
 
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -74,16 +75,16 @@ class Collector:
 
 
 @asynccontextmanager
-async def running_collector() -> AsyncIterator[Collector]:
+async def running_collector(tls: ssl.SSLContext | None = None) -> AsyncIterator[Collector]:
     collector = Collector()
     app = web.Application()
     app.router.add_post("/v1/traces", collector.take)
     runner = web.AppRunner(app)
     await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
+    site = web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls)
     await site.start()
     host, port = runner.addresses[0][:2]
-    collector.url = f"http://{host}:{port}/v1/traces"
+    collector.url = f"{'https' if tls else 'http'}://{host}:{port}/v1/traces"
     try:
         yield collector
     finally:

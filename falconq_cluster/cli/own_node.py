@@ -47,9 +47,11 @@ def _lacks_name(url: str, ca_file: str | None) -> bool:
     """
     import ssl
 
+    from falconq_cluster.common.trust import client_context
+
     parts = urlsplit(url)
     try:
-        context = ssl.create_default_context(cafile=ca_file)
+        context = client_context(ca_file)
         with socket.create_connection((parts.hostname, parts.port or 0), RESPONSE_S) as connection:
             context.wrap_socket(connection, server_hostname=parts.hostname).close()
     except OSError as error:

@@ -67,7 +67,8 @@ def open_tracing(settings: Settings, clock: Clock) -> RequestTracing | None:
     if not settings.traces_url:
         return None
     try:
-        from falconq_cluster.server.gateway.telemetry.tracing import Tracing, exporter_to  # noqa: PLC0415 (optional, too)
+        from falconq_cluster.server.gateway.telemetry.exporter import exporter_to  # noqa: PLC0415 (optional, too)
+        from falconq_cluster.server.gateway.telemetry.tracing import Tracing  # noqa: PLC0415 (optional, too)
     except ImportError as error:
         text = "traces_url is set, and traces need the library OpenTelemetry: pip install 'falconq-cluster[otel]'"
         raise ConfigurationError(text) from error

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from falconq_cluster.common.text import loading_pem_files
+from falconq_cluster.common.trust import VERIFY_FLAGS
 
 log = structlog.get_logger(__name__)
 
@@ -98,6 +99,7 @@ class Tls:
         contexts[1].check_hostname = False
         for context in contexts:
             context.minimum_version = ssl.TLSVersion.TLSv1_2
+            context.verify_flags = VERIFY_FLAGS
             with loading_pem_files(files.cert_file, files.key_file, files.ca_file):
                 context.load_cert_chain(files.cert_file, files.key_file)
                 if files.ca_file is not None:

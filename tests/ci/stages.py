@@ -94,7 +94,7 @@ BASICS = ("git", "curl", "jq", "procps", "util-linux", "mount", "iproute2")
 COMPILER = ("gcc", "libc6-dev")
 """It builds the shims that slow down or count a node's syncs."""
 NAMESPACES = (*BASICS, "iptables")
-REAL_NODES = (*BASICS, *COMPILER, "strace", "nginx", "haproxy", "faketime", "awscli")
+REAL_NODES = (*BASICS, *COMPILER, "strace", "nginx", "haproxy", "faketime", "awscli", "openssl")
 """awscli is an SQS client that speaks the Query protocol, and faketime gives nodes other wall clocks."""
 FAULTS = (*NAMESPACES, *COMPILER, "e2fsprogs")
 BROWSER = (*BASICS, "chromium", "fonts-dejavu-core")
@@ -270,13 +270,13 @@ OWN = (
         about="The unit tests that are slow, or need a program or root",
         tests=("tests/unit",),
         slots=HALF,
-        packages=(*BASICS, *COMPILER, "strace"),
+        packages=(*BASICS, *COMPILER, "strace", "openssl"),
     ),
     Stage(
         name="clients",
         about="The TypeScript client, generated clients, and clients behind proxies",
         tests=("tests/clients",),
-        packages=(*BASICS, *COMPILER, "nginx", "postgresql"),
+        packages=(*BASICS, *COMPILER, "nginx", "postgresql", "openssl"),
         tools=("node",),
     ),
     real(

@@ -16,6 +16,7 @@ from msgspec import Raw
 from falconq_cluster import __version__
 from falconq_cluster.client import Client
 from falconq_cluster.common import min_release
+from tests.certificates import OpensslAuthority
 from tests.clients import typescript_types
 from tests.clients.tools import HERE, modules_with, run, tool
 from tests.clients.typescript import SOURCE, install
@@ -1125,6 +1126,19 @@ def test_the_second_thread_keeps_the_network_options_and_warns_if_it_reaches_no_
         done.stderr
     )
     assert "NODE_EXTRA_CA_CERTS" not in done.stderr
+
+
+@pytest.mark.needs("openssl")
+def test_a_ca_with_the_defaults_of_openssl_is_trusted(script, tmp_path, monkeypatch):
+    files = OpensslAuthority(tmp_path / "ca").issue("n1")
+    settings = {"http_cert_file": files.cert_file, "http_key_file": files.key_file}
+    secured = Node("n1", tmp_path, *free_ports(2), settings=settings)
+    monkeypatch.setenv("NODE_EXTRA_CA_CERTS", str(files.ca_file))
+    secured.start()
+    try:
+        script("await client.publish(topic, 1);", url=f"https://127.0.0.1:{secured.http_port}")
+    finally:
+        secured.kill()
 
 
 def test_a_wait_returns_each_result_and_says_why_a_job_has_failed(script, client, topic):

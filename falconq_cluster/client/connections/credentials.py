@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from falconq_cluster.common.text import loading_pem_files, read_text
+from falconq_cluster.common.text import read_text
+from falconq_cluster.common.trust import client_context
 
 Token = str | Path | Callable[[], str]
 
@@ -95,12 +96,12 @@ class _Authorities:
 
     def __init__(self, ca_file: str | None) -> None:
         self._ca_file = ca_file
-        self._loaded = self._version(), self._load()
+        self._loaded = self._version(), client_context(ca_file)
 
     def context(self) -> ssl.SSLContext:
         with suppress(OSError):
             if (version := self._version()) not in (None, self._loaded[0]):
-                self._loaded = version, self._load()
+                self._loaded = version, client_context(self._ca_file)
         return self._loaded[1]
 
     def _version(self) -> tuple[int, int, int] | None:
@@ -109,10 +110,6 @@ class _Authorities:
             return None
         status = path.stat()
         return status.st_mtime_ns, status.st_size, status.st_ino
-
-    def _load(self) -> ssl.SSLContext:
-        with loading_pem_files(self._ca_file):
-            return ssl.create_default_context(cafile=self._ca_file)
 
 
 def headers_of(called: Future[Mapping[str, str] | OSError]) -> Mapping[str, str]:

@@ -10,7 +10,6 @@ Rules:
 import asyncio
 import http.client
 import json
-import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +18,8 @@ from urllib.parse import urlsplit
 import jwt
 import structlog
 
-from falconq_cluster.common.text import decode, loading_pem_files, read_text
+from falconq_cluster.common.text import decode, read_text
+from falconq_cluster.common.trust import client_context
 from falconq_cluster.server.clock import Clock
 from falconq_cluster.server.config.jwt import WebTokenSettings
 
@@ -114,8 +114,7 @@ def _fetch(settings: WebTokenSettings) -> bytes:
     headers = {"Accept": "application/jwk-set+json, application/json"}
     if settings.token_file is not None:
         headers["Authorization"] = f"Bearer {read_text(settings.token_file).strip()}"
-    with loading_pem_files(settings.ca_file):
-        context = ssl.create_default_context(cafile=settings.ca_file)
+    context = client_context(settings.ca_file)
     assert parts.hostname is not None
     connection = http.client.HTTPSConnection(parts.hostname, parts.port, timeout=FETCH_SECONDS, context=context)
     try:

@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 
 import msgspec
 from opentelemetry.context import Context
-from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
@@ -51,7 +50,6 @@ from falconq_cluster.server.gateway.parsing.publish import TRACEPARENT, TRACESTA
 from falconq_cluster.server.gateway.telemetry.completed import CompletedRequest, taken_of
 
 SYSTEM = "falconq"
-SEND_TIMEOUT_S = 5.0
 ENTRY_OPEN_MS = 100
 """How long a log entry's span stays open, so that links to the spans of its requests can be added.
 
@@ -83,11 +81,6 @@ _STATE_MEMBER = re.compile(
 Attributes = Mapping[str, str | int]
 
 _headers_decoder: msgspec.json.Decoder[dict[str, str]] = msgspec.json.Decoder(dict[str, str])
-
-
-def exporter_to(url: str) -> SpanExporter:
-    """Returns an OTLP/HTTP exporter. It honours the `OTEL_EXPORTER_OTLP_…` variables, such as those for headers."""
-    return OTLPSpanExporter(endpoint=url, timeout=SEND_TIMEOUT_S)
 
 
 class Tracing:
