@@ -77,6 +77,7 @@ from falconq_cluster.server.node.readiness import ReadinessLog
 from falconq_cluster.server.node.sockets import close_network_sockets
 from falconq_cluster.server.node.status import NodeReport
 from falconq_cluster.server.node.timings import Timings
+from falconq_cluster.server.node.token_requirement import TokenRequirement
 from falconq_cluster.server.node.topic_metrics import TopicMetrics
 from falconq_cluster.server.node.workers import Workers
 from falconq_cluster.server.raft.disk_worker import ThreadDiskWorker
@@ -177,6 +178,14 @@ class _Process:
         self._history = History(settings.node_id, self._clock, log.info, self._last_entry)
         await self._convert_legacy_data()
         self._node = Node(self._node_settings(), self._node_parts())
+        self._token_requirement = TokenRequirement(
+            settings,
+            RealFileSystem(),
+            self._clock,
+            has_stored_tokens=lambda: bool(self._node.machine.state.tokens),
+            peer_with_tokens=self._peer_with_tokens,
+        )
+        self._token_requirement.check_start(is_repairing=self._node.raft.is_repairing)
         self._node.engine.upkeep.noticed = self._history.applied
         self._service = Broker(self._node.engine, loop)
         vitals = Vitals(self._node, self._metrics, self._clock, advertised_admin(settings), settings.host_name)
@@ -208,7 +217,7 @@ class _Process:
             report=vitals.report,
             workers=workers,
             clock=self._clock,
-            requires_tokens=settings.requires_tokens,
+            requires_tokens=lambda: self._token_requirement.is_noted,
         )
         self._bulletins.on_check_wanted = node.data_check.request
         self._shards = open_shards(
@@ -220,7 +229,7 @@ class _Process:
             bulletins=self._bulletins,
             log=self._history.log,
         )
-        self._shards.local.requires_tokens = settings.requires_tokens
+        self._shards.local.requires_tokens = self._bulletins.requires_tokens
         node.why_unavailable = self._shards.local.why_unavailable
         report = NodeReport(self._node, self._raft_addresses, self._history, self._bulletins, self._sampler)
         self._tracing = open_tracing(settings, self._clock)
@@ -272,11 +281,11 @@ class _Process:
             sqs_queues=NativeQueues(QueueService(self._node.engine, asyncio.get_running_loop())),
         )
         gateway.access.refusals.limit(settings.refusal_lines_max, self._clock)
-        gateway.access.peer_with_tokens = self._peer_with_tokens
+        gateway.access.who_requires_tokens = self._token_requirement.source
         return gateway
 
     def _peer_with_tokens(self) -> str | None:
-        """Returns another member, or the first shard, if its settings require tokens."""
+        """Returns another member, or the first shard, if it has said that it requires tokens."""
         for member in self._bulletins.members_with_tokens:
             if member in self._node.raft.members:
                 return member
@@ -326,12 +335,14 @@ class _Process:
         readiness.start()
         self._history.watch(self._node.raft)
         self._node.driver.core.on_change = self._history.look_soon
+        self._token_requirement.start()
         self._bulletins.start()
         self._sampler.start()
         await stop.wait()
         merges.stop()
         leaks.stop()
         readiness.stop()
+        self._token_requirement.stop()
         self._sampler.stop()
         self._history.stop()
 

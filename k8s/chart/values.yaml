@@ -64,6 +64,7 @@ clusterSecret:
   existingSecret: ""
 
 tokens:
+  # Before you turn this off in a running cluster, revoke all tokens, as docs/operate/security.md describes.
   enabled: true
   # A secret with the admin token in the key "token".
   existingSecret: ""

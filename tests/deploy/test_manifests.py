@@ -352,6 +352,18 @@ def test_backups_and_prometheus_use_the_token_and_the_certificate_where_there_ar
     assert (endpoint.get("scheme"), endpoint.get("tlsConfig")) == (("https", trust) if has_tls else (None, None))
 
 
+@pytest.mark.parametrize(
+    ("values", "is_open"),
+    [
+        ({}, False),
+        ({"tokens": {"enabled": False}}, True),
+        ({"tokens": {"enabled": False}, "settings": {"jwt_issuer": "https://login.example"}}, False),
+    ],
+)
+def test_only_a_release_without_any_tokens_lets_its_nodes_forget_them(values, is_open) -> None:
+    assert ("FALCONQ_ALLOW_ANONYMOUS" in json.dumps(only(template(values), "StatefulSet"))) == is_open
+
+
 def test_backups_reach_the_nodes_and_no_service_leads_to_them() -> None:
     resources = template({"backup": ON})
     pod = only(resources, "CronJob", "falconq-backup")["spec"]["jobTemplate"]["spec"]["template"]

@@ -38,6 +38,9 @@ def up(
         ),
     ] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart a node that was killed.")] = False,
+    allow_anonymous: Annotated[
+        bool, typer.Option("--allow-anonymous", help="Let everybody in, although the data has required tokens.")
+    ] = False,
 ) -> None:
     """Run a local cluster in the foreground until Ctrl-C.
 
@@ -54,6 +57,9 @@ def up(
     local = cluster.LocalCluster(
         count=nodes, data_dir=data_dir, http_port=http_port, raft_port=raft_port, shard_count=shards
     )
+    if allow_anonymous:
+        for node in local.nodes:
+            node.command.append("--allow-anonymous")
     if sqs_port is not None and not local.serve_sqs(sqs_port):
         raise stop(f"a port from {sqs_port} on is taken; choose others with --sqs-port", 1)
     if sqs_port is None and http_port == HTTP_PORT and not local.serve_sqs(SQS_PORT):

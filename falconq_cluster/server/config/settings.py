@@ -113,6 +113,9 @@ class Settings(Tuning):
     jwt_roles: RulesField = Field(
         (), description="Rules that grant roles, as CLAIM=VALUE -> ROLES, separated by semicolons."
     )
+    allow_anonymous: bool = Field(
+        default=False, description="Let a node without an admin token serve data whose cluster has required tokens."
+    )
     insecure: bool = Field(default=False, description="Allow public addresses without TLS or access control.")
     auto_create: bool = Field(default=True, description="Create a missing topic for a publish, consumer or schedule.")
     topic_defaults: TableField = Field(
@@ -411,6 +414,8 @@ class Settings(Tuning):
         # FALCONQ_URL and the like are for commands, which may run beside the node.
         known = {*type(self).model_fields, "url", "context", "token", "token_file", "ca_file"}
         doubts = unknown_variables(os.environ, environment.PREFIX, known) + doubts_of_size(len(self.peers))
+        if self.allow_anonymous and self.requires_tokens:
+            doubts.append("allow_anonymous has no effect beside an admin token or jwt_issuer; remove it")
         if not self.data_dir.parts:
             doubts.append("data_dir is empty or '.', so the data goes into whichever directory the node is started in")
         return doubts

@@ -44,7 +44,7 @@ class _Content(msgspec.Struct, frozen=True, omit_defaults=True):
     Only those since its last report are listed.
     """
     requires_tokens: bool = False
-    """Whether the sender's own settings turn access control on."""
+    """Whether the sender knows that its cluster requires tokens (token_requirement.py)."""
 
 
 class Bulletins(Periodic):
@@ -59,14 +59,14 @@ class Bulletins(Periodic):
         report: Callable[[], ReportAnswer],
         workers: Workers,
         clock: Clock,
-        requires_tokens: bool = False,
+        requires_tokens: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(clock, REPORT_MS)
         self._history = history
         self._mailbox = mailbox
         self._send = send
         self._workers = workers
-        self._requires_tokens = requires_tokens
+        self.requires_tokens = requires_tokens
         self.members_with_tokens: set[str] = set()
         """The members whose last bulletin said that they require tokens. One that is disconnected stays here."""
         self.own_report = report
@@ -182,6 +182,6 @@ class Bulletins(Periodic):
                 list(named),
                 wants_check,
                 list(room_waits),
-                self._requires_tokens,
+                self.requires_tokens(),
             )
             self._send(member, Bulletin(msgspec.msgpack.encode(content)))

@@ -175,7 +175,12 @@ class NodeReport:
         reasons = self._raft.readiness()
         if reasons:
             raise FalconQError("not_ready", f"this node can't write a backup: {'; '.join(reasons)}; ask another one")
-        parts = write_backup(self._node.store.snapshot(), node=self.node_id, cluster_id=self._node.machine.cluster_id)
+        parts = write_backup(
+            self._node.store.snapshot(),
+            node=self.node_id,
+            cluster_id=self._node.machine.cluster_id,
+            requires_tokens=self._bulletins.requires_tokens(),
+        )
         return self._raft.applied_index, parts
 
     def needed(self) -> list[str]:

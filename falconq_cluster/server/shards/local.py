@@ -55,10 +55,10 @@ class LocalShard(AsyncEngine):
         super().__init__(engine, loop)
         self.name = name
         self.member = member
-        self.requires_tokens = False
-        """Whether this node's own settings turn access control on."""
+        self.requires_tokens: Callable[[], bool] = lambda: False
+        """Returns whether this node knows that its cluster requires tokens."""
         self.first_shard_requires_tokens = False
-        """Whether those of the member of shard 0 do, from which this node has last copied the directory."""
+        """Whether the member of shard 0 has said so, from which this node has last copied the directory."""
         self.spare_bytes = spare_bytes
         """Returns how many message bytes a move may add to each member. It is negative if there is no room."""
         self.check_indexes = check_indexes

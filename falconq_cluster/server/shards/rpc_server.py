@@ -204,7 +204,7 @@ class RpcServer:
         after = resumed_position(call.copy, local.state.cluster.cluster_id)
         await self._await_change(after, until_ms)
         number = shard.number if is_on_record else call.copy.number
-        return calls.Followed(number, page_after(local.state, after), local.machine.id_index, local.requires_tokens)
+        return calls.Followed(number, page_after(local.state, after), local.machine.id_index, local.requires_tokens())
 
     async def _await_change(self, after: int, until_ms: int) -> None:
         """Returns when the directory has new entries, or is known to have none. Raises: not_ready."""

@@ -60,6 +60,7 @@ jwt_keys: {}
 jwt_keys_ca_file: {}
 jwt_keys_token_file: {}
 jwt_roles: {}
+allow_anonymous: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
 insecure: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
 auto_create: {"expected": "true or false", "pattern": "true|false|yes|no|on|off|[tfyn01]"}
 topic_defaults: {}

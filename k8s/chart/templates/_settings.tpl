@@ -1,6 +1,6 @@
 {{/* The settings that the chart derives from its other values. */}}
 {{- define "falconq.reservedSettings" -}}
-config node_id data_dir http_address http_advertise http_hosts admin_address raft_address peers shard shard_address shard_advertise directory sqs_address host_name cluster_secret cluster_secret_file admin_token admin_token_file sqs_secret sqs_secret_file http_cert_file http_key_file raft_cert_file raft_key_file raft_ca_file
+config node_id data_dir http_address http_advertise http_hosts admin_address raft_address peers shard shard_address shard_advertise directory sqs_address host_name cluster_secret cluster_secret_file admin_token admin_token_file allow_anonymous sqs_secret sqs_secret_file http_cert_file http_key_file raft_cert_file raft_key_file raft_ca_file
 {{- end -}}
 
 {{/* The nodes' settings, as a JSON map of variables. Those of extraEnv take precedence, so they are left out. */}}
@@ -50,7 +50,7 @@ The user's settings from both sources, as JSON: "settings" maps the variables wh
 {{- $rules := .Files.Get "files/settings.yaml" | fromYaml -}}
 {{- range keys .Values.settings -}}
 {{- if has . (include "falconq.reservedSettings" $ | splitList " ") -}}
-{{- fail (printf "settings.%s can't be set: the chart derives the nodes' addresses, host names, secrets and certificates from its other values." .) -}}
+{{- fail (printf "settings.%s can't be set: the chart derives the nodes' addresses, host names, access control, secrets and certificates from its other values." .) -}}
 {{- end -}}
 {{- if not (hasKey $rules .) }}{{ fail (printf "settings.%s is not a setting. docs/reference/configuration.md lists them." .) }}{{ end -}}
 {{- end -}}

@@ -2,7 +2,8 @@
 
 Rules:
 - Access control is on once the node has an admin token or a JWT issuer, or the cluster has a token. Until then,
-  everybody may do everything, unless another member requires tokens. The node then lacks a setting, and serves nobody.
+  everybody may do everything, unless another member or the node's data requires tokens
+  (node/token_requirement.py). The node then lacks a setting, and serves nobody.
 - Secrets are compared by their SHA-256, so neither the stored state nor the response time reveals them.
 - A JSON web token is verified once and then cached for a few minutes.
 - Each request counts toward the usage of its token (`broker/quotas/token_quotas.py`).
@@ -81,8 +82,8 @@ class Access:
         """The caller for each `Authorization` value. Only valid tokens are cached."""
         self.refusals = RefusalLog()
         self.has_operators_address = False
-        self.peer_with_tokens: Callable[[], str | None] = lambda: None
-        """Returns the name of another member or shard whose settings require tokens, if there is one."""
+        self.who_requires_tokens: Callable[[], str | None] = lambda: None
+        """Names another member, a shard or the node's data, if one of them requires tokens."""
 
     @property
     def is_on(self) -> bool:
@@ -91,8 +92,8 @@ class Access:
 
     @property
     def lacks_admin_token(self) -> bool:
-        """Whether this node would let everybody in, although others require tokens."""
-        return not self.is_on and self.peer_with_tokens() is not None
+        """Whether this node would let everybody in, although tokens are required."""
+        return not self.is_on and self.who_requires_tokens() is not None
 
     def _now_ms(self) -> int:
         """Returns the cluster's time, or this node's while there is no leader."""
@@ -184,7 +185,7 @@ class Access:
         if not request.is_authorized and request.role is not _EVERYBODY:
             caller = request.caller if request.is_signed else self.caller(request.all_headers)
             if caller is ANYONE:
-                if self.peer_with_tokens() is not None:
+                if self.who_requires_tokens() is not None:
                     return False
             elif caller is None or not (
                 caller.may(request.role, request.topic) or self._has_limited_role(caller, request)
@@ -211,8 +212,8 @@ class Access:
             caller = caller or await self._look_further(headers)
             if caller is None:
                 raise _unauthenticated(headers)
-            if caller is ANYONE and (peer := self.peer_with_tokens()) is not None:
-                raise _without_admin_token(peer)
+            if caller is ANYONE and (source := self.who_requires_tokens()) is not None:
+                raise _without_admin_token(source)
             if not caller.may(request.role, request.topic) and not self._has_limited_role(caller, request):
                 raise _lacks_role(caller, request)
         except FalconQError as error:
@@ -287,9 +288,9 @@ def _unauthenticated(headers: Mapping[str, str]) -> FalconQError:
     return FalconQError("unauthenticated", text)
 
 
-def _without_admin_token(peer: str) -> FalconQError:
+def _without_admin_token(source: str) -> FalconQError:
     """The error is retryable, so that clients move to the nodes that a rolling restart has given the token."""
-    text = f"this node has no admin token, but {peer} requires tokens; try another node, and restart this one with"
+    text = f"this node has no admin token, but {source} requires tokens; try another node, and restart this one with"
     return FalconQError("not_ready", f"{text} the same admin_token")
 
 

@@ -41,6 +41,8 @@ from falconq_cluster.server.storage.store import Change, Store, StoreClosedError
 MAGIC = b"falconq backup 1\n"
 UNFINISHED_FILE = "restoring"
 """Exists during a restore: the directory's data is incomplete."""
+TOKENS_FILE = "tokens-required"
+"""Exists if the data's cluster requires tokens (node/token_requirement.py). A restore brings it back."""
 FRAME_BYTES = 64 * 1024
 """Bytes of pairs in one frame; encoding them takes a millisecond or two."""
 FRAME_BYTES_MAX = 64 * 1024 * 1024
@@ -77,6 +79,8 @@ class End(msgspec.Struct, frozen=True, array_like=True, tag=3):
     pairs_count: int
     digest: bytes
     """blake2b-128 of the head and all pairs."""
+    requires_tokens: bool = False
+    """Whether the cluster required tokens. In the head, it would change the digest that earlier releases compute."""
 
 
 class Checked(msgspec.Struct, frozen=True):
@@ -87,6 +91,7 @@ class Checked(msgspec.Struct, frozen=True):
     digest: bytes
     version: int = FIRST_VERSION
     """The cluster version of its data."""
+    requires_tokens: bool = False
     shard: str = ""
     """The shard that wrote it. It is empty in a cluster that never had shards, and unless the machine was loaded."""
     directory: Directory = msgspec.field(default_factory=Directory)
@@ -103,17 +108,19 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Head | Pairs | End] = msgspec.msgpack.Decoder(Head | Pairs | End)
 
 
-def write_backup(snapshot: StoreSnapshot, *, node: str, cluster_id: str) -> Generator[bytes]:
+def write_backup(
+    snapshot: StoreSnapshot, *, node: str, cluster_id: str, requires_tokens: bool = False
+) -> Generator[bytes]:
     """The backup of a frozen store, in parts that take a millisecond or two each; closes the snapshot at the end."""
-    parts = _parts(snapshot, node=node, cluster_id=cluster_id)
+    parts = _parts(snapshot, node=node, cluster_id=cluster_id, requires_tokens=requires_tokens)
     next(parts)  # A started generator closes the snapshot even if no part is read.
     return parts
 
 
-def _parts(snapshot: StoreSnapshot, *, node: str, cluster_id: str) -> Generator[bytes]:
+def _parts(snapshot: StoreSnapshot, *, node: str, cluster_id: str, requires_tokens: bool) -> Generator[bytes]:
     try:
         yield b""
-        yield from _backup(snapshot, node=node, cluster_id=cluster_id)
+        yield from _backup(snapshot, node=node, cluster_id=cluster_id, requires_tokens=requires_tokens)
     except StoreClosedError:
         # A snapshot from the leader has replaced the store: the file has no End frame, so it is refused later.
         return
@@ -121,7 +128,7 @@ def _parts(snapshot: StoreSnapshot, *, node: str, cluster_id: str) -> Generator[
         snapshot.close()
 
 
-def _backup(snapshot: StoreSnapshot, *, node: str, cluster_id: str) -> Iterator[bytes]:
+def _backup(snapshot: StoreSnapshot, *, node: str, cluster_id: str, requires_tokens: bool) -> Iterator[bytes]:
     meta = read_meta(snapshot)
     head = Head(cluster_id, node, meta.applied_index, meta.applied_term, meta.log_time_ms)
     digest = _digest_of(head)
@@ -136,7 +143,7 @@ def _backup(snapshot: StoreSnapshot, *, node: str, cluster_id: str) -> Iterator[
         if size >= FRAME_BYTES:
             yield _framed(Pairs(pairs))
             pairs, size = [], 0
-    yield _framed(Pairs(pairs)) + _framed(End(count, digest.digest()))
+    yield _framed(Pairs(pairs)) + _framed(End(count, digest.digest(), requires_tokens))
 
 
 def check_backup(source: Source) -> Checked:
@@ -264,6 +271,8 @@ def restore(
         replica.close()
     files.replace_file(f"{data_dir}/{FLOOR_FILE}", str(checked.head.index).encode())
     files.replace_file(f"{data_dir}/{RESTORE_FILE}", checked.digest.hex().encode())
+    if checked.requires_tokens:
+        files.replace_file(f"{data_dir}/{TOKENS_FILE}", b"")
     if is_standalone:
         files.replace_file(f"{data_dir}/{FROZEN_FILE}", b"")
     else:
@@ -314,7 +323,7 @@ def _frames(source: Source) -> Iterator[Pairs | Checked]:
         elif isinstance(frame, End) and head is not None:
             if (frame.pairs_count, frame.digest) != (count, digest.digest()):
                 raise CorruptionError("the backup does not match its checksum: parts are missing or changed")
-            yield Checked(head, count, frame.digest, version)
+            yield Checked(head, count, frame.digest, version, frame.requires_tokens)
             return
         else:
             raise CorruptionError(f"the backup has a part at byte {position - size} that does not belong there")

@@ -59,7 +59,7 @@ class Followed(msgspec.Struct, frozen=True):
     The receiver raises its own ids above it.
     """
     requires_tokens: bool = False
-    """Whether the settings of the responding member turn access control on."""
+    """Whether the responding member knows that its cluster requires tokens."""
 
 
 class GetStatus(_Call, frozen=True, kw_only=True):
