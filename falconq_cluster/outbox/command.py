@@ -16,6 +16,7 @@ from typing import Any
 from falconq_cluster.client import AsyncClient
 from falconq_cluster.client.workers.signals import StopSignals, handling
 from falconq_cluster.common import environment, exit_codes
+from falconq_cluster.common.single_options import Once
 from falconq_cluster.supervisor.command import LEVELS, UsageError, check_log_level, probes_at
 from falconq_cluster.supervisor.console import log_to_console
 
@@ -107,7 +108,7 @@ def main(arguments: Sequence[str]) -> int:
         ("log_level", str, "LEVEL"),
     ):
         flag = f"--{name.replace('_', '-')}"
-        parser.add_argument(flag, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
+        parser.add_argument(flag, action=Once, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
     try:
         run(**vars(parser.parse_args(arguments)))
     except UsageError as error:

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
+from falconq_cluster.common.single_options import Once
 from falconq_cluster.supervisor.console import log_to_console
 from falconq_cluster.supervisor.program import Program, Script
 
@@ -120,7 +121,7 @@ def add_options(to: argparse.ArgumentParser) -> None:
         ("log_level", str, "LEVEL"),
     ):
         flag = f"--{name.replace('_', '-')}"
-        to.add_argument(flag, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
+        to.add_argument(flag, action=Once, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -82,7 +82,9 @@ class ExposedNode(Node):
     """A node that other machines could reach."""
 
     def command(self) -> list[str]:
-        return [*Node.command(self), "--http-address", f"0.0.0.0:{self.http_port}", "--insecure"]
+        words = Node.command(self)
+        words[words.index("--http-address") + 1] = f"0.0.0.0:{self.http_port}"
+        return [*words, "--insecure"]
 
 
 class Feed:

@@ -437,7 +437,7 @@ def headers_of(words: list[str]) -> dict[str, str] | None:
         name, equals, value = word.partition("=")
         if not equals:
             raise stop(f"{quoted(word)} is not a header; write --header name=value", EXIT_USAGE)
-        if headers.get(name, value) != value:
-            warn(f"the header {quoted(name)} is given again, and only the last value is used")
+        if name in headers:
+            raise stop(f"the header {quoted(name)} is given more than once, but takes only one value", EXIT_USAGE)
         headers[name] = value
     return headers or None

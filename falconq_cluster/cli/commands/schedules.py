@@ -108,7 +108,9 @@ def set_schedule(
     key: Annotated[
         str | None, typer.Option("--key", "--partition-key", metavar="KEY", help="Key of the messages.")
     ] = None,
-    header: Annotated[list[str] | None, typer.Option(metavar="NAME=VALUE", help="A header of the messages.")] = None,
+    header: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=VALUE", help="A header of the messages. Can be repeated.")
+    ] = None,
     ttl_s: Annotated[float | None, duration_option("--ttl", "Time to live of each message.", least=0.001)] = None,
     keep_outcome_s: Annotated[
         float | None, duration_option("--keep-outcome", "Keep each run's outcome for this long after its end.")

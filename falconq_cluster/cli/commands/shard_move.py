@@ -71,7 +71,8 @@ def drain(
     shard: Annotated[str, typer.Argument(metavar="SHARD", help="The shard to empty.")],
     *,
     to: Annotated[
-        list[str] | None, typer.Option(metavar="SHARD", help="A shard to fill. Defaults to the open ones.")
+        list[str] | None,
+        typer.Option(metavar="SHARD", help="A shard to fill. Can be repeated. Defaults to the open ones."),
     ] = None,
     force: Force = False,
     yes: Yes = False,

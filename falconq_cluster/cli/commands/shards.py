@@ -340,7 +340,8 @@ def accept(
 def adopt(
     *,
     without: Annotated[
-        list[str] | None, typer.Option(metavar="SHARD", help="Mark this shard as lost instead of waiting for it.")
+        list[str] | None,
+        typer.Option(metavar="SHARD", help="Mark this shard as lost instead of waiting for it. Can be repeated."),
     ] = None,
     force: Force = False,
     yes: Yes = False,

@@ -429,7 +429,7 @@ def test_several_files_are_applied_as_one_and_share_a_schedule_set(falconq, clie
 
 
 def test_a_publish_names_each_value_that_another_replaces(falconq):
-    assert "header 'a' is given again" in falconq("publish replaced 0 -H a=1 -H a=2").stderr
+    assert "header 'a' is given more than once" in falconq("publish replaced 0 -H a=1 -H a=2", code=2).stderr
     entries = '{"message": 1, "message": 2}\n[{"message": 3, "headers": {"b": "1", "b": "2"}}]\n'
     warnings = falconq("publish replaced --batch -H a=1", stdin=entries).stderr.splitlines()
     assert [each.split(",")[-2].removeprefix("falconq: ") for each in warnings] == [
@@ -437,7 +437,7 @@ def test_a_publish_names_each_value_that_another_replaces(falconq):
         "stdin:1 has 'message' more than once",
         " entry 1 has 'b' more than once",
     ]
-    assert falconq("replay replaced").stdout.split() == ["0", "2", "3"]
+    assert falconq("replay replaced").stdout.split() == ["2", "3"]
 
 
 def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):

@@ -115,11 +115,12 @@ def test_a_start_that_the_system_refuses_names_the_setting_and_what_to_write(tmp
     file.touch()
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = "{}:{}".format(*taken.getsockname())
-        for flags, says in (
-            (["--http-address", address], f"http_address is {address}: another program listens there"),
-            (["--http-address", "127.0.0.1:0", "--data-dir", str(file)], f"data_dir is {file}, which is a file"),
+        for http_address, data_dir, says in (
+            (address, tmp_path / "data", f"http_address is {address}: another program listens there"),
+            ("127.0.0.1:0", file, f"data_dir is {file}, which is a file"),
         ):
-            command = [sys.executable, "-m", "falconq_cluster", "serve", "--data-dir", str(tmp_path / "data"), *flags]
+            command = [sys.executable, "-m", "falconq_cluster", "serve", "--data-dir", str(data_dir)]
+            command += ["--http-address", http_address]
             done = subprocess.run(
                 command, capture_output=True, text=True, check=False, timeout=60, cwd=Path(__file__).parents[3]
             )

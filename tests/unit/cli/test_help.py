@@ -24,6 +24,7 @@ PUBLIC_NAMES = {
 PUBLIC_ATTRIBUTES = {
     # These are keywords with which a command is declared, or belong to Click's interface, which Typer's classes keep.
     *("commands", "get_command", "help", "hidden", "name", "params", "rich_help_panel"),
+    *("is_flag", "make_parser", "multiple", "secondary_opts"),
 }
 
 
@@ -68,10 +69,6 @@ def test_serve_lists_its_limits_only_on_request():
     assert "--data-dir DIR" in shown
     assert "--help-all" in shown
     assert "--heartbeat-ms" not in shown
-
-
-def test_the_last_value_of_a_repeated_option_is_used():
-    assert ROOT.get_command(None, "publish").make_context("publish", ["t", "--key=a", "--key=b"]).params["key"] == "b"
 
 
 def test_a_cluster_before_a_command_that_uses_none_gets_a_warning(tmp_path):

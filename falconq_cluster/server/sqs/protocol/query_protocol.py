@@ -62,11 +62,19 @@ def _unquoted(text: bytes) -> bytes:
 
 
 def read_form(data: bytes) -> Form:
-    """Decodes a form or query string. Of equal names, the last one counts. Raises: AwsError."""
+    """Decodes a form or query string. Raises: AwsError, also if a name has two different values.
+
+    The same value may come twice, because a client may name its action in both the query string and the body.
+    """
     try:
-        return {name.decode(): value.decode(errors="surrogatepass") for name, value in split_form(data)}
+        fields = [(name.decode(), value.decode(errors="surrogatepass")) for name, value in split_form(data)]
     except UnicodeDecodeError as error:
         raise AwsError(MALFORMED_QUERY, "the form is not UTF-8") from error
+    form: Form = {}
+    for name, value in fields:
+        if form.setdefault(name, value) != value:
+            raise invalid(f"the parameter {quoted(name)} appears more than once; give it one value")
+    return form
 
 
 def read_parameters[T: msgspec.Struct](form: Form, shape: type[T], action: str, vocabulary: Vocabulary) -> T:

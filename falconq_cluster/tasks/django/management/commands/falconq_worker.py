@@ -20,6 +20,7 @@ from django.core.management.base import BaseCommand, CommandError
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.workers.leases import is_transient
 from falconq_cluster.client.workers.options import CONCURRENCY, STOP_S
+from falconq_cluster.common.single_options import Once
 from falconq_cluster.supervisor import command, startup
 from falconq_cluster.supervisor.program import Script
 from falconq_cluster.tasks.django import worker
@@ -48,9 +49,9 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("queues", nargs="*", metavar="QUEUE", help="Defaults to all QUEUES of the backend.")
-        parser.add_argument("--backend", default="default", metavar="ALIAS", help="The backend's key in TASKS.")
+        parser.add_argument("--backend", action=Once, metavar="ALIAS", help="The backend's key in TASKS.")
         for name, kind, text in WORKER_OPTIONS:
-            parser.add_argument(f"--{name.replace('_', '-')}", type=kind, metavar="N", help=text)
+            parser.add_argument(f"--{name.replace('_', '-')}", action=Once, type=kind, metavar="N", help=text)
         command.add_options(parser)
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -67,7 +68,8 @@ class Command(BaseCommand):
         if code := startup.resume() if startup.resume else self._supervise(**given):
             sys.exit(code)
 
-    def _supervise(self, *, queues: list[str], backend: str, **given: Any) -> int:
+    def _supervise(self, *, queues: list[str], backend: str | None, **given: Any) -> int:
+        backend = "default" if backend is None else backend
         options = {name: given[name] for name, _, _ in WORKER_OPTIONS if given[name] is not None}
         supervising = {name: given[name] for name in command.HELP if name in given}
         app_dir = given.get("app_dir") and str(Path(given["app_dir"]).resolve())
