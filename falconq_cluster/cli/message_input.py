@@ -71,6 +71,8 @@ def read_entries(file: io.BufferedIOBase, source: str, *, is_text: bool) -> Iter
             continue
         # Decoding each line also drops the byte order marks in the middle of concatenated files.
         text = decode(line, f"{source}:{number}")
+        if "\0" in text:  # Without a byte order mark, Latin text in UTF-16 is valid UTF-8.
+            raise ValueError(f"{source}:{number} has a NUL character, as text in UTF-16 has; save it as UTF-8")
         data = text.encode()
         if not data.strip():
             continue

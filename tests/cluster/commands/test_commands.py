@@ -94,6 +94,7 @@ def test_a_mistake_in_a_file_or_an_argument_publishes_nothing(falconq):
     assert "orders-bad-line.jsonl:3 is not valid JSON" in refused.stderr
     assert "--text" in falconq("""publish whole 1 '{"order": 17'""", code=2).stderr
     assert "stdin:2 is not UTF-8" in falconq("publish whole --text", stdin=b"a\nZo\xeb\n", code=2).stderr
+    assert "save it as UTF-8" in falconq("publish whole --text", stdin="a\nb\n".encode("utf-16-le"), code=2).stderr
     assert (
         "stdin:1 has the field 'prio'"
         in falconq("publish whole --batch", stdin='{"message":1,"prio":1}', code=2).stderr
