@@ -74,7 +74,7 @@ _OWN = ("traceparent", "tracestate")
 _NOT_OF_PUBLISHERS = (
     "data",
     "falconqlease",
-    "falconqleaseexpiresat",
+    "falconqleaseexpires",
     "falconqdeliverycount",
     "falconqprogress",
     "falconqjobid",
@@ -244,7 +244,7 @@ def _event(topic: str, message: Message) -> dict[str, object]:
     event |= {name: headers[name] for name in _OWN if name in headers}
     event |= {"falconqid": message.id, "falconqpriority": message.priority}
     if message.lease_id is not None:
-        event |= {"falconqlease": message.lease_id, "falconqleaseexpiresat": rfc3339(message.expires_ms)}
+        event |= {"falconqlease": message.lease_id, "falconqleaseexpires": rfc3339(message.expires_ms)}
     if message.delivery_count:
         event["falconqdeliverycount"] = message.delivery_count
     if message.progress:

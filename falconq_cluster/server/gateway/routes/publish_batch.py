@@ -147,7 +147,6 @@ BATCH = HttpOperation(
             CLOUDEVENT_BATCH_JSON: {
                 "type": "array",
                 "items": STRUCTURED_SCHEMA,
-                "minItems": 1,
                 "maxItems": BATCH_MESSAGES_MAX,
             },
         },
@@ -189,7 +188,7 @@ class BatchRoutes(Routes):
         self._service.check_room(0, request.caller)
         _check_form(request, kind, query)
         body = await request.body()
-        if kind == JSON and _EMPTY_ARRAY.fullmatch(body):
+        if kind in (JSON, CLOUDEVENT_BATCH_JSON) and _EMPTY_ARRAY.fullmatch(body):
             return Response(answers.join_results({}))
         self._service.check_room(len(body), request.caller)
         await self._wait_min_index(request)

@@ -104,6 +104,12 @@ async def test_a_batch_is_events_with_a_result_and_a_key_each():
     assert len({request.idempotency_key for request in found}) == 3
 
 
+@pytest.mark.parametrize("query", ["", "?atomic=true"])
+async def test_a_batch_may_have_no_events(query):
+    async with running_gateway() as rig:
+        assert await post(rig, b"[]", BATCH, f"{PATH}:batch{query}") == (200, {"results": []})
+
+
 async def test_an_event_may_have_no_data_and_attributes_of_each_type():
     event = ATTRIBUTES | {"n": -5, "b": True, "c": False, "none": None}
     async with running_gateway() as rig:

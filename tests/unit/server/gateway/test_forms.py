@@ -125,7 +125,8 @@ async def test_a_message_is_an_event_of_its_topic(rig: Rig, route: tuple[str, st
     (event,) = json.loads(body)
     assert (event["specversion"], event["id"], event["source"]) == ("1.0", stored, "/v1/topics/orders")
     assert event["data"] == json.loads(BODY)
-    assert ("falconqlease" in event) == (route is PULL)
+    assert ("falconqlease" in event) == ("falconqleaseexpires" in event) == (route is PULL)
+    assert max(map(len, event)) <= 20, "CloudEvents recommends this, and some of its libraries demand it"
 
 
 async def test_an_event_comes_back_as_the_event_it_was(rig: Rig) -> None:
