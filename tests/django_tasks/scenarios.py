@@ -196,6 +196,7 @@ def results_and_bad_input():
         ("--backend retrying", "name the queues"),
         ("--concurrency 0", "at least 1"),
         ("--processes 0", "at least 1"),
+        ("--backend default --backend retrying", "more than once"),
     ):
         with raises(CommandError, text):
             call_command("falconq_worker", *arguments.split())

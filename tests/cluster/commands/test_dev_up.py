@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.cli.dev.cluster import SHARD_PORT_OFFSET
+from falconq_cluster.server.raft.snapshots.backup import TOKENS_FILE
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import running
@@ -82,6 +83,16 @@ def test_a_second_local_cluster_on_the_same_ports_starts_nothing_and_says_whose_
             f"Nothing was started: port {node.http_port} is taken by n1 of a cluster that already runs" in second.stdout
         )
         assert call("GET", node.http_port, "/topics").body == {"topics": []}
+
+
+def test_data_that_has_required_tokens_is_served_only_with_the_option_that_the_refusal_names(tmp_path: Path) -> None:
+    node = LocalNode(tmp_path)
+    (tmp_path / "data/n1").mkdir(parents=True)
+    (tmp_path / "data/n1" / TOKENS_FILE).touch()
+    refused = subprocess.run(node.command, env=node.environment, capture_output=True, text=True, check=False)
+    assert (refused.returncode, "--allow-anonymous" in refused.stdout) == (1, True)
+    with node.up("--allow-anonymous"):
+        assert call("GET", node.http_port, "/topics").status == OK
 
 
 def test_a_wrong_file_starts_no_node(tmp_path: Path) -> None:
