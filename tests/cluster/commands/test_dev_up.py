@@ -38,10 +38,10 @@ def free_run(*offsets: int) -> int:
 class LocalNode:
     """A local cluster of one node, in its own process."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, count: int = 1) -> None:
         self.http_port, raft_port = free_run(0, 1), free_run(0, 1, SHARD_PORT_OFFSET, SHARD_PORT_OFFSET + 1)
         self.output = directory / "up.log"
-        self.command = [sys.executable, "-m", "falconq_cluster", "dev", "up", "--nodes", "1"]
+        self.command = [sys.executable, "-m", "falconq_cluster", "dev", "up", "--nodes", str(count)]
         self.command += ["--data-dir", os.path.relpath(directory / "data")]
         self.command += ["--http-port", str(self.http_port), "--raft-port", str(raft_port)]
         self.environment = {**os.environ, "PYTHONPATH": str(ROOT), "COLUMNS": "120"}
@@ -146,9 +146,9 @@ def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path:
 
 
 def test_a_node_that_was_started_by_hand_is_not_reported_as_stopped_nor_offered_as_a_cluster(tmp_path: Path) -> None:
-    node = LocalNode(tmp_path)
+    node = LocalNode(tmp_path, 2)
     with ExitStack() as stack:
-        with node.up("--nodes", "2"):
+        with node.up():
             node.kill_node()
             wait_for("the command is printed", lambda: " serve --node-id n1 " in node.text)
             line = next(line for line in node.text.splitlines() if " serve --node-id n1 " in line)
