@@ -94,6 +94,7 @@ def test_a_mistake_in_a_file_or_an_argument_publishes_nothing(falconq):
     assert "orders-bad-line.jsonl:3 is not valid JSON" in refused.stderr
     assert "--text" in falconq("""publish whole 1 '{"order": 17'""", code=2).stderr
     assert "stdin:2 is not UTF-8" in falconq("publish whole --text", stdin=b"a\nZo\xeb\n", code=2).stderr
+    assert "save it as UTF-8" in falconq("publish whole --text", stdin="a\nb\n".encode("utf-16-le"), code=2).stderr
     assert (
         "stdin:1 has the field 'prio'"
         in falconq("publish whole --batch", stdin='{"message":1,"prio":1}', code=2).stderr
@@ -429,7 +430,7 @@ def test_several_files_are_applied_as_one_and_share_a_schedule_set(falconq, clie
 
 
 def test_a_publish_names_each_value_that_another_replaces(falconq):
-    assert "header 'a' is given again" in falconq("publish replaced 0 -H a=1 -H a=2").stderr
+    assert "header 'a' is given more than once" in falconq("publish replaced 0 -H a=1 -H a=2", code=2).stderr
     entries = '{"message": 1, "message": 2}\n[{"message": 3, "headers": {"b": "1", "b": "2"}}]\n'
     warnings = falconq("publish replaced --batch -H a=1", stdin=entries).stderr.splitlines()
     assert [each.split(",")[-2].removeprefix("falconq: ") for each in warnings] == [
@@ -437,7 +438,7 @@ def test_a_publish_names_each_value_that_another_replaces(falconq):
         "stdin:1 has 'message' more than once",
         " entry 1 has 'b' more than once",
     ]
-    assert falconq("replay replaced").stdout.split() == ["0", "2", "3"]
+    assert falconq("replay replaced").stdout.split() == ["2", "3"]
 
 
 def test_the_only_consumer_of_a_topic_needs_no_name(falconq, client):

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from falconq_cluster.cli.dev.cluster import SHARD_PORT_OFFSET
+from falconq_cluster.server.raft.snapshots.backup import TOKENS_FILE
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.deploy.tools import running
@@ -37,10 +38,10 @@ def free_run(*offsets: int) -> int:
 class LocalNode:
     """A local cluster of one node, in its own process."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, count: int = 1) -> None:
         self.http_port, raft_port = free_run(0, 1), free_run(0, 1, SHARD_PORT_OFFSET, SHARD_PORT_OFFSET + 1)
         self.output = directory / "up.log"
-        self.command = [sys.executable, "-m", "falconq_cluster", "dev", "up", "--nodes", "1"]
+        self.command = [sys.executable, "-m", "falconq_cluster", "dev", "up", "--nodes", str(count)]
         self.command += ["--data-dir", os.path.relpath(directory / "data")]
         self.command += ["--http-port", str(self.http_port), "--raft-port", str(raft_port)]
         self.environment = {**os.environ, "PYTHONPATH": str(ROOT), "COLUMNS": "120"}
@@ -82,6 +83,16 @@ def test_a_second_local_cluster_on_the_same_ports_starts_nothing_and_says_whose_
             f"Nothing was started: port {node.http_port} is taken by n1 of a cluster that already runs" in second.stdout
         )
         assert call("GET", node.http_port, "/topics").body == {"topics": []}
+
+
+def test_data_that_has_required_tokens_is_served_only_with_the_option_that_the_refusal_names(tmp_path: Path) -> None:
+    node = LocalNode(tmp_path)
+    (tmp_path / "data/n1").mkdir(parents=True)
+    (tmp_path / "data/n1" / TOKENS_FILE).touch()
+    refused = subprocess.run(node.command, env=node.environment, capture_output=True, text=True, check=False)
+    assert (refused.returncode, "--allow-anonymous" in refused.stdout) == (1, True)
+    with node.up("--allow-anonymous"):
+        assert call("GET", node.http_port, "/topics").status == OK
 
 
 def test_a_wrong_file_starts_no_node(tmp_path: Path) -> None:
@@ -135,9 +146,9 @@ def test_the_printed_line_brings_a_killed_node_back_from_any_directory(tmp_path:
 
 
 def test_a_node_that_was_started_by_hand_is_not_reported_as_stopped_nor_offered_as_a_cluster(tmp_path: Path) -> None:
-    node = LocalNode(tmp_path)
+    node = LocalNode(tmp_path, 2)
     with ExitStack() as stack:
-        with node.up("--nodes", "2"):
+        with node.up():
             node.kill_node()
             wait_for("the command is printed", lambda: " serve --node-id n1 " in node.text)
             line = next(line for line in node.text.splitlines() if " serve --node-id n1 " in line)
