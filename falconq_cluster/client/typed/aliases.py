@@ -14,7 +14,15 @@ from typing import Any, NamedTuple, get_args, get_origin
 import msgspec
 from msgspec import Raw
 
-from falconq_cluster.client.typed.records import bare, field_types, is_pydantic, literals, members, parts
+from falconq_cluster.client.typed.records import (
+    bare,
+    field_types,
+    is_pydantic,
+    literals,
+    members,
+    parts,
+    pydantic_fields,
+)
 
 Rewrite = Callable[[Raw], Any]
 Path = list[str | int]
@@ -43,7 +51,7 @@ def renamer_of(kind: Any) -> Callable[[bytes], bytes] | None:
 def written_names(kind: Any, name: str) -> list[str]:
     """Returns the names under which a record's field may be published."""
     if is_pydantic(kind):
-        alias = kind.__pydantic_fields__[name].serialization_alias or name
+        alias = pydantic_fields(kind)[name].serialization_alias or name
         # msgspec writes a dataclass, without aliases, unless it is the message or inside a model.
         return [alias, name] if dataclasses.is_dataclass(kind) else [alias]
     names = zip(getattr(kind, "__struct_fields__", ()), getattr(kind, "__struct_encode_fields__", ()), strict=True)
@@ -62,7 +70,7 @@ def _origin(kind: Any) -> Any:
 @lru_cache(maxsize=1024)
 def _renaming(kind: Any) -> Renaming:
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
-    read = {name: _read_paths(name, field, config) for name, field in getattr(kind, "__pydantic_fields__", {}).items()}
+    read = {name: _read_paths(name, field, config) for name, field in pydantic_fields(kind).items()}
     known = {path[0] for paths in read.values() for path in paths}
     moved = {written: read[name] for name in read for written in written_names(kind, name) if written not in known}
     if config.get("extra") in (None, "ignore"):

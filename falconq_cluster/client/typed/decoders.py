@@ -1,6 +1,7 @@
 """Decodes the JSON text of a message into a type.
 
-Pydantic validates its own types and msgspec everything else. Pydantic is imported only by programs that use it.
+Pydantic validates its own types and those that msgspec lacks, and msgspec everything else. Pydantic is imported only
+for such types.
 A type that would not be checked as its annotations say is refused.
 """
 
@@ -108,12 +109,28 @@ def _library_decoder(kind: Any) -> Decode:
     try:
         if any(each.__module__.startswith("pydantic.v1") for part in parts(kind) for each in _bases(part)):
             raise TypeError("it is a type of Pydantic 1")
-        decode = _pydantic_decoder(kind) if _needs_pydantic(kind) else _msgspec_decoder(kind)
+        decode = _pydantic_decoder(kind) if _needs_pydantic(kind) else _plain_decoder(kind)
         rename = renamer_of(kind)
     except (TypeError, NameError, RuntimeError) as error:  # Pydantic's errors about types are among these.
         reason = str(error).partition("\n")[0]
         raise TypeError(f"messages can't be decoded into {name_of(kind)}: {reason}; {_ADVICE}") from error
     return decode if rename is None else lambda raw: decode(rename(raw))
+
+
+def _plain_decoder(kind: Any) -> Decode:
+    """Returns the decoder of a type that has nothing of Pydantic's. msgspec lacks two features of Python's typing."""
+    try:
+        return _msgspec_decoder(kind)
+    except RecursionError:
+        feature = "a type alias that contains itself"
+    except TypeError as error:
+        if "ReadOnly" not in str(error):
+            raise
+        feature = "a ReadOnly field"
+    try:
+        return _pydantic_decoder(kind)
+    except (ImportError, TypeError, RuntimeError) as error:
+        raise TypeError(f"{feature} needs Pydantic to be installed, and to know the rest of the type") from error
 
 
 def _bases(kind: Any) -> tuple[type, ...]:

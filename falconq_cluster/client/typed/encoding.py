@@ -2,6 +2,7 @@
 
 Rules:
 - NaN, infinity and a masked secret are refused, because JSON would have null or asterisks in their place.
+- A Pydantic model is written without its unset fields that are None, as `unset.py` explains.
 - A `msgspec.Raw` is checked and then sent byte for byte, so its numbers keep their spelling.
 """
 
@@ -14,6 +15,7 @@ from typing import Any
 import msgspec
 
 from falconq_cluster.client.typed.records import field_values, is_pydantic, is_record
+from falconq_cluster.client.typed.unset import builtins_without_unset
 
 BINARY = (bytes, bytearray, memoryview)
 
@@ -28,7 +30,7 @@ _DEPTH_MAX = 300
 def as_json(value: Any) -> Any:
     """Converts a value that msgspec does not know. Raises: TypeError."""
     if hasattr(type(value), "__pydantic_serializer__"):
-        return value.__pydantic_serializer__.to_python(value, mode="json", by_alias=True)
+        return builtins_without_unset(value)
     if hasattr(type(value), "unicode_string"):  # The URLs of Pydantic 2.10 have no serializer.
         return str(value)
     # These are subclasses, such as Django's SafeString and NumPy's float64. They may override the usual conversions.

@@ -1,11 +1,17 @@
-"""Looks into records, which are Pydantic models, dataclasses, attrs classes and structs. It imports no Pydantic."""
+"""Looks into records, which are Pydantic models, dataclasses, attrs classes and structs. It needs no Pydantic."""
 
 import dataclasses
+from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
 from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
+
+_EMPTY_FACTORIES = (dict, list, tuple, set, frozenset, deque)
+_QUALIFIERS = ("Required", "NotRequired", "ReadOnly")
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -18,6 +24,36 @@ def is_record(kind: Any) -> bool:
         return False
     is_library_class = issubclass(kind, msgspec.Struct) or is_pydantic(kind) or hasattr(kind, "__attrs_attrs__")
     return is_library_class or dataclasses.is_dataclass(kind)
+
+
+def pydantic_fields(kind: Any) -> dict[str, Any]:
+    """Returns Pydantic's description of each field of a class, and none for any other type.
+
+    A class that names a later one has neither the types nor the aliases of such fields until it is completed.
+    """
+    if not is_pydantic(kind) or not getattr(kind, "__pydantic_fields__", None):
+        return {}
+    if not kind.__pydantic_complete__:
+        with suppress(TypeError, NameError, RuntimeError):  # Building the decoder reports these errors.
+            _complete(kind)
+    fields: dict[str, Any] = kind.__pydantic_fields__
+    return fields
+
+
+def _complete(kind: Any) -> None:
+    if dataclasses.is_dataclass(kind):
+        from pydantic.dataclasses import rebuild_dataclass  # noqa: PLC0415 (only programs that use it have it)
+
+        rebuild_dataclass(kind)  # type: ignore[arg-type]
+    else:
+        kind.model_rebuild()
+
+
+@lru_cache(maxsize=1024)
+def factory_fields(kind: Any) -> list[str]:
+    """Returns the fields of a Pydantic model that are written, and whose factory is not an empty collection's."""
+    fields = pydantic_fields(kind).items() if hasattr(kind, "model_fields_set") else ()
+    return [name for name, each in fields if each.default_factory not in (None, *_EMPTY_FACTORIES) and not each.exclude]
 
 
 def field_names(kind: Any) -> list[str]:
@@ -47,7 +83,7 @@ def field_types(kind: Any) -> dict[str, Any]:
     """Returns the annotations of a record, a `TypedDict` or a `NamedTuple`, and none for any other type."""
     origin = get_origin(kind) or kind
     if is_pydantic(origin):
-        hints = {name: field.annotation for name, field in getattr(origin, "__pydantic_fields__", {}).items()}
+        hints = {name: field.annotation for name, field in pydantic_fields(origin).items()}
     elif is_record(origin) or hasattr(origin, "__total__") or hasattr(origin, "_fields"):
         try:
             hints = get_type_hints(origin, include_extras=True)
@@ -76,9 +112,14 @@ def bare(kind: Any) -> Any:
 
 
 def _wrapped(kind: Any) -> Any:
-    if get_origin(kind) is Annotated or getattr(get_origin(kind), "_name", None) in ("Required", "NotRequired"):
+    origin = get_origin(kind)
+    if origin is Annotated or getattr(origin, "_name", None) in _QUALIFIERS:
         return get_args(kind)[0]
-    return kind.__value__ if type(kind).__name__ == "TypeAliasType" else getattr(kind, "__supertype__", None)
+    alias = origin or kind
+    if type(alias).__name__ == "TypeAliasType":
+        given = dict(zip(alias.__type_params__, get_args(kind), strict=False))
+        return _substituted(alias.__value__, given) if given else alias.__value__
+    return getattr(kind, "__supertype__", None)
 
 
 def members(kind: Any) -> list[Any]:

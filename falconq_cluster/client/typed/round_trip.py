@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.typed.comparing import Comparison
+from falconq_cluster.client.typed.comparing import check_arrival
+from falconq_cluster.client.typed.declared import Declared
 from falconq_cluster.client.typed.decoders import Misfit, decoder_of
 from falconq_cluster.client.typed.encoding import BINARY, as_json, refuse_losses
 from falconq_cluster.client.typed.records import class_of, is_pydantic, is_record, members, name_of
@@ -20,7 +21,9 @@ class RoundTrip:
 
     def __init__(self, kind: Any) -> None:
         """Raises: TypeError if JSON can't be decoded into this type."""
-        self._kind, self._decode, self._comparison = kind, decoder_of(kind), Comparison(kind)
+        self._kind = kind
+        self._decode = decoder_of(kind)
+        self._declared = Declared([kind])
         classes = tuple(map(class_of, members(kind)))
         self._is_untyped = Any in classes or object in classes
         self._records = classes if all(map(is_record, classes)) else None
@@ -44,7 +47,7 @@ class RoundTrip:
     def _encoded(self, value: Any) -> bytes:
         raw = json_without_unset(value) if is_pydantic(type(value)) else _encode_other(value)
         try:
-            self._comparison.check(value, self._decode(raw))
+            check_arrival(value, self._decode(raw), self._declared)
         except Misfit:
             refuse_losses(value, raw)  # A NaN or a secret has an error that says what to do.
             raise

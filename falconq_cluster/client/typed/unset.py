@@ -1,15 +1,28 @@
 """Writes a Pydantic model without the unset fields that are None, so that they are unset for its reader too.
 
 Every other default is written, because a reader may have another one, or none.
+
+Pydantic can only leave out all unset fields, or none. So the unset fields that must be written are first *marked* as
+set, in copies of the models that have them. The caller's models never change, and a model without such a field is not
+copied.
 """
 
 import copy
 from collections import deque
-from functools import lru_cache
+from functools import lru_cache, partial
 from operator import is_
 from typing import Any, ForwardRef, NamedTuple, TypeVar
 
-from falconq_cluster.client.typed.records import field_names, field_types, field_values, is_pydantic, is_record, parts
+import msgspec
+
+from falconq_cluster.client.typed.records import (
+    field_names,
+    field_types,
+    field_values,
+    is_record,
+    parts,
+    pydantic_fields,
+)
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 _assign = object.__setattr__
@@ -19,54 +32,98 @@ class _Layout(NamedTuple):
     """What must be looked at in each instance of a record's class."""
 
     nested: tuple[str, ...]
-    """The fields that may hold models with unset fields."""
+    """The fields whose types declare models with defaults."""
     none_by_default: frozenset[str]
     always_written: frozenset[str]
     """The fields with any other default."""
 
 
 def json_without_unset(model: Any) -> bytes:
+    """Returns the JSON of a model whose types declare all models in it, as a queue's round trip demands."""
     raw: bytes = model.__pydantic_serializer__.to_json(_marked(model), by_alias=True, exclude_unset=True)
     return raw
+
+
+def builtins_without_unset(model: Any) -> Any:
+    """Returns the JSON value of any model, also of one that is published without a round trip.
+
+    Marking misses a model in a field of the type `Any`, or one that a computed field builds, so Pydantic would leave
+    out all its defaults. That is why only nulls are taken out of the whole JSON here.
+    """
+    dump = partial(model.__pydantic_serializer__.to_python, mode="json", by_alias=True)
+    whole = dump(model)
+    if b"null" in msgspec.json.encode(whole):
+        _remove_nulls(whole, kept=dump(_marked(model), exclude_unset=True))
+    return whole
+
+
+def _remove_nulls(whole: Any, kept: Any) -> None:
+    """Removes each null field from a JSON value that is missing in `kept`."""
+    if whole == kept:
+        return
+    if isinstance(whole, list) and isinstance(kept, list):
+        for item, kept_item in zip(whole, kept, strict=False):
+            _remove_nulls(item, kept_item)
+    elif isinstance(whole, dict) and isinstance(kept, dict):
+        for name, value in list(whole.items()):
+            if name not in kept and value is None:
+                del whole[name]
+            elif name in kept and isinstance(value, dict | list):
+                _remove_nulls(value, kept[name])
 
 
 def _marked(value: Any) -> Any:
     """Returns the value, or a copy of it in which the unset fields that must be written count as set."""
     kind: Any = type(value)
-    if (layout := _layout(kind)) is not None:
-        return _marked_record(value, layout)
+    layout = _layout(kind)
+    if layout is not None:
+        record = _with_nested_marked(value, layout.nested) if layout.nested else value
+        return _with_defaults_marked(record, layout)
     if isinstance(value, dict):
         items = [_marked(each) for each in value.values()]
-        return value if all(map(is_, items, value.values())) else dict(zip(value, items, strict=True))
+        is_unchanged = all(map(is_, items, value.values()))
+        return value if is_unchanged else dict(zip(value, items, strict=True))
     if isinstance(value, _COLLECTIONS):
         items = [_marked(each) for each in value]
-        return value if all(map(is_, items, value)) else getattr(kind, "_make", kind)(items)
+        is_unchanged = all(map(is_, items, value))
+        build = getattr(kind, "_make", kind)  # A `NamedTuple` has its own way to take a list.
+        return value if is_unchanged else build(items)
     return value
 
 
-def _marked_record(record: Any, layout: _Layout) -> Any:
-    if layout.nested:
-        values = field_values(record)
-        changed = {name: new for name in layout.nested if (new := _marked(old := values.get(name))) is not old}
-        record = _replaced(record, changed) if changed else record
-    if not (layout.always_written or layout.none_by_default):
+def _with_nested_marked(record: Any, names: tuple[str, ...]) -> Any:
+    values = field_values(record)
+    result = record
+    for name in names:
+        value = values.get(name)
+        marked = _marked(value)
+        if marked is value:
+            continue
+        if result is record:
+            result = copy.copy(record)
+        _force_field(result, name, marked)
+    return result
+
+
+def _force_field(record: Any, name: str, value: Any) -> None:
+    """Sets a field, although the record may be frozen, or check what is assigned."""
+    if name in getattr(record, "__dict__", ()):
+        vars(record)[name] = value
+    else:
+        _assign(record, name, value)
+
+
+def _with_defaults_marked(record: Any, layout: _Layout) -> Any:
+    if not layout.always_written and not layout.none_by_default:
         return record
     given = record.__pydantic_fields_set__
     written = given | layout.always_written
     for name in layout.none_by_default:
         if record.__dict__.get(name) is not None:
             written.add(name)
-    return record if len(written) == len(given) else _with_fields_set(record, written)
-
-
-def _replaced(record: Any, changed: dict[str, Any]) -> Any:
-    result = copy.copy(record)
-    for name, new in changed.items():
-        if name in getattr(result, "__dict__", ()):  # The record may be frozen, or check what is assigned.
-            vars(result)[name] = new
-        else:
-            _assign(result, name, new)
-    return result
+    if len(written) == len(given):
+        return record
+    return _with_fields_set(record, written)
 
 
 def _with_fields_set(model: Any, names: set[str]) -> Any:
@@ -86,15 +143,19 @@ def _layout(kind: Any) -> _Layout | None:
     if not is_record(kind):
         return None
     hints = field_types(kind)
-    plain = {name for name, hint in hints.items() if not any(map(_may_be_unset, parts(hint)))}
+    plain = {name for name, hint in hints.items() if not any(map(_may_have_defaults, parts(hint)))}
     nested = tuple(name for name in field_names(kind) if name not in plain)
-    optional = {name: each for name, each in getattr(kind, "model_fields", {}).items() if not each.is_required()}
-    none_by_default = frozenset(name for name, field in optional.items() if field.default is None)
-    return _Layout(nested, none_by_default, frozenset(optional) - none_by_default)
+    # Of all records, only a model remembers which of its fields are set.
+    fields = getattr(kind, "model_fields", {})
+    optional = frozenset(name for name, field in fields.items() if not field.is_required())
+    none_by_default = frozenset(name for name in optional if fields[name].default is None)
+    return _Layout(nested, none_by_default, always_written=optional - none_by_default)
 
 
-def _may_be_unset(part: Any) -> bool:
-    """Returns whether this part of a type is a model with optional fields, or may stand for one."""
-    if isinstance(part, TypeVar | ForwardRef) or (is_record(part) and not field_types(part)):
+def _may_have_defaults(part: Any) -> bool:
+    """Returns whether this part of a type is a model with defaults, or may stand for one."""
+    if isinstance(part, TypeVar | ForwardRef):
         return True
-    return is_pydantic(part) and not all(each.is_required() for each in part.__pydantic_fields__.values())
+    if is_record(part) and not field_types(part):  # It is a base class, or its annotations can't be resolved.
+        return True
+    return not all(field.is_required() for field in pydantic_fields(part).values())

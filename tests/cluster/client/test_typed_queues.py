@@ -4,8 +4,10 @@ import os
 import subprocess
 import sys
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
 from typing import Literal
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
@@ -58,6 +60,8 @@ def handled(client, queue, message):
         ),
         (app.Request(pets=[app.Dog(name="a")]), r"pets\[0\] has the class Dog, but would arrive as Cat"),
         (app.Request(user=app.UserInDB(name="a", password_hash="x")), "user has the class UserInDB"),
+        (app.Request(status=app.Shipment.FAILED), "status has the class Shipment, but would arrive as Payment"),
+        (app.Request(carrier_status=app.Shipment.SENT), "status has the class Shipment, but would arrive as str"),
         (app.Request(cents=3), "cents would arrive with another value"),
         (app.Request(dry_run=True), "dry_run would arrive with another value"),
     ],
@@ -91,6 +95,37 @@ def test_a_partial_update_leaves_out_its_unset_none_and_keeps_its_other_defaults
     change = app.Change(user=1, name=None)
     defaults = {"id": str(change.id), "is_active": True, "tags": []}
     assert handled(client, app.CHANGES, change).result == {"user": 1, "name": None, **defaults}
+
+
+def handled_by_name(client, queue, message):
+    return queue.wait(client, client.publish(queue.name, message, keep_outcome_ms="1h").id)
+
+
+def test_a_partial_update_that_is_published_by_name_does_not_clear_its_other_fields(client):
+    change = app.Change(user=1, name=None)
+    assert handled_by_name(client, app.CHANGES, change).result == handled(client, app.CHANGES, change).result
+
+
+def test_a_model_that_is_defined_below_its_container_keeps_its_aliased_field(client):
+    parcel = app.Parcel(address=app.Address(zip_code="10115"))
+    assert handled_by_name(client, app.PARCELS, parcel).result == "10115"
+    assert handled(client, app.PARCELS, parcel).result == "10115"
+
+
+def test_a_time_arrives_with_its_instant_and_its_offset(client):
+    reminder = app.Reminder(at=datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin")))
+    assert handled(client, app.REMINDERS, reminder).result == "2027-03-27T09:00:00+01:00"
+
+
+@pytest.mark.filterwarnings("ignore:.*`ReadOnly` qualifier")
+@pytest.mark.parametrize(("kind", "message"), [(app.Json, {"a": [1, {"b": None}]}), (app.Account, {"id": 7})])
+def test_a_queue_may_have_a_recursive_alias_or_a_read_only_field(client, kind, message):
+    queue = Queue(kind.__name__, kind, kind)
+    handlers = Handlers()
+    handlers.on(queue)(lambda job: job.message)
+    published = queue.publish(client, message)
+    assert handlers.drain(client) == 1
+    assert queue.wait(client, published.id).result == message
 
 
 def test_a_step_that_would_arrive_changed_fails_the_job_that_forwards_it(client):

@@ -1,4 +1,6 @@
-"""For generated types and values, a queue's handler gets an equal value, or the publish raises."""
+"""For generated types and values, a queue's handler gets an equal value of the same class on a later day, or the
+publish raises.
+"""
 
 import dataclasses
 import enum
@@ -11,6 +13,7 @@ from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -22,11 +25,25 @@ from falconq_cluster.client import Queue
 from falconq_cluster.testing import as_result, make_job
 
 TYPES_PER_SEED, VALUES_PER_TYPE = 60, 4
+BERLIN = ZoneInfo("Europe/Berlin")
 
 
 class Colour(enum.Enum):
     RED = "red"
     BLUE = "blue"
+
+
+Payment = enum.StrEnum("Payment", "FAILED PAID")
+Shipment = enum.StrEnum("Shipment", "FAILED SENT")
+Level = enum.IntEnum("Level", "LOW")
+
+
+class Point(NamedTuple):
+    x: int
+
+
+class Size(NamedTuple):
+    x: int
 
 
 class Shape(NamedTuple):
@@ -59,6 +76,7 @@ class Computing(BaseModel):
 class Shapes:
     def __init__(self, seed):
         self.random = random.Random(seed)
+        self.today = date(2030, 1, 1)
 
     def of(self, hint, *values, is_safe=True):
         return Shape(hint, lambda: self.random.choice(values), is_safe)
@@ -72,7 +90,10 @@ class Shapes:
             self.of(Decimal, Decimal("19.90"), Decimal(2**70)),
             self.of(uuid.UUID, uuid.UUID(int=1), uuid.UUID(int=2**127)),
             self.of(date, date.min, date(2030, 1, 1)),
-            self.of(datetime, datetime(2030, 1, 1, 2, 3, 4, 5, tzinfo=UTC)),
+            self.of(datetime, datetime(2030, 1, 1, 2, 3, 4, 5, tzinfo=UTC), datetime(2030, 3, 30, tzinfo=BERLIN)),
+            *[Shape(date, lambda: self.today)] * 3,  # As a default's factory, this reads the clock.
+            self.of(int | float, 1, 1.0),
+            self.of(Shipment | int, Shipment.FAILED, 1),
             self.of(timedelta, timedelta(-9), timedelta(1, 2, 3)),
             self.of(Colour, *Colour),
             self.of(Literal["a", "b"], "a", "b"),
@@ -85,6 +106,14 @@ class Shapes:
             self.of(dict[str, Any], {"a": 2**70}, {"a": uuid.UUID(int=1)}, {"a": {1: 2}}, {"a": math.nan}),
             self.of(str | Decimal, "1", Decimal(1)),
             self.of(Decimal | str, "007", "a", Decimal(7)),
+            self.of(Decimal | float, Decimal("1.5"), 1.5),
+            self.of(Payment | Shipment, *Payment, *Shipment),
+            self.of(Shipment | str, Shipment.FAILED, "other"),
+            self.of(int | Level, Level.LOW, 2),
+            self.of(Literal[Payment.FAILED, Shipment.FAILED], Payment.FAILED, Shipment.FAILED),
+            self.of(list[Payment] | list[Shipment], [Payment.FAILED], [Shipment.FAILED]),
+            self.of(dict[Payment | Shipment, int], {Payment.FAILED: 1}, {Shipment.FAILED: 1}),
+            self.of(Point | Size, Point(1), Size(1)),
             self.of(pydantic.PositiveInt, 0, 1),
             self.of(pydantic.SecretStr, pydantic.SecretStr("secret")),
             self.of(Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)], 0, 3),
@@ -93,7 +122,7 @@ class Shapes:
         ]
         return (
             self.random.choice(safe)
-            if self.random.random() < 0.8
+            if self.random.random() < 0.7
             else self.random.choice(risky)._replace(is_safe=False)
         )
 
@@ -185,8 +214,14 @@ def facts(value):
     if dataclasses.is_dataclass(value):
         return type(value), facts(vars(value))
     if isinstance(value, dict):
-        return {key: facts(each) for key, each in value.items()}
-    return type(value)(map(facts, value)) if isinstance(value, list | tuple) else value
+        return {facts(key): facts(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value), list(map(facts, value))
+    if isinstance(value, set):
+        return set(map(facts, value))
+    if isinstance(value, datetime):
+        return value.timestamp(), value.utcoffset()
+    return type(value), value
 
 
 def own_defaults(value):
@@ -222,8 +257,11 @@ def test_a_handler_gets_an_equal_value_or_the_publish_raises(seed):
                 outcomes["refused"] += 1
             else:
                 outcomes["equal"] += 1
+                by_name = make_job(value, message_type=object).raw if is_safe else None
+                shapes.today += timedelta(days=1)
                 got = make_job(message, message_type=kind).message
                 assert (facts(got), own_defaults(got) if is_safe else []) == (before, [])
                 assert facts(as_result(value, kind)) == before
+                assert not is_safe or json.loads(by_name) == json.loads(bytes(message))
             assert facts(value) == before
     assert min(outcomes["equal"], outcomes["refused"]) >= 10

@@ -2,14 +2,16 @@
 
 import dataclasses
 import enum
+import importlib
 import json
 import math
+import sys
 import threading
 from collections import OrderedDict, deque
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, ReadOnly, TypedDict, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -334,7 +336,121 @@ def test_a_default_is_written_if_it_tells_the_classes_of_a_union_apart():
     assert (got, got.model_fields_set) == (declined(order=1), {"order", "reason"})
 
 
+Charge = enum.StrEnum("Charge", "FAILED")
+Shipment = enum.StrEnum("Shipment", "FAILED SENT")
+type Either[A, B] = A | B
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Charge | Shipment, Shipment.FAILED),
+        (Shipment | str, Shipment.FAILED),
+        (Either[Charge, Shipment], Shipment.FAILED),
+        (Box[Charge | Shipment], Box(Shipment.FAILED)),
+        (tuple[int, Charge | Shipment], (1, Shipment.FAILED)),
+        (set[Charge | Shipment], {Shipment.FAILED}),
+        (dict[Charge | Shipment, int], {Shipment.FAILED: 1}),
+        (list[Charge] | list[Shipment], [Shipment.FAILED]),
+    ],
+)
+def test_a_member_of_an_enum_is_refused_if_it_would_arrive_as_an_equal_member_of_its_union(hint, value):
+    model = model_with(hint, value)
+    with pytest.raises(TypeError, match=r"field.* has the class Shipment, but would arrive as (Charge|str)"):
+        arrived(type(model), model)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "expected"),
+    [
+        (Charge | Shipment, Shipment.SENT, Shipment.SENT),
+        (Charge | Shipment, Charge.FAILED, Charge.FAILED),
+        (Annotated[Shipment | str, Field(union_mode="left_to_right")], Shipment.FAILED, Shipment.FAILED),
+        (tuple[Shipment | int, Any], (Shipment.SENT, Shipment.SENT), (Shipment.SENT, "sent")),
+        (Shipment | dict[str, Any], {"a": Shipment.SENT}, {"a": "sent"}),
+    ],
+)
+def test_a_member_of_an_enum_is_accepted_if_no_union_reads_it_as_another(hint, value, expected):
+    model = model_with(hint, value)
+    assert repr(arrived(type(model), model).field) == repr(expected)
+
+
+def test_a_publish_by_name_leaves_out_the_same_fields_as_a_queue():
+    drawn = pydantic.create_model("Drawn", user=(str | None, Field(default_factory=lambda: None)))()
+    cart = Cart(lines={"a": (Line(note=None), Line())})
+    for value in (cart, Box(cart), drawn):
+        kind = Box[Cart] if type(value) is Box else type(value)
+        assert make_job(value).raw == make_job(value, queue=Queue("t", kind)).raw
+
+
+class Price(BaseModel):
+    currency: str = "EUR"
+    note: str | None = None
+
+
+class Offer(BaseModel, extra="allow"):
+    payload: Any = None
+    note: str | None = None
+
+    @computed_field
+    def total(self) -> Price:
+        return Price()
+
+
+def test_a_publish_by_name_keeps_the_defaults_of_models_that_no_field_declares():
+    price = {"currency": "EUR"}
+    raw = make_job({"offer": Offer(payload=[Price(), None], more=Price())}).raw
+    assert json.loads(raw) == {"offer": {"payload": [price, None], "more": price, "total": price}}
+
+
 # Types.
+
+
+@pytest.mark.parametrize("base", ["class {}(BaseModel):", "@pydantic.dataclasses.dataclass\nclass {}:"])
+def test_a_class_may_be_defined_below_the_one_that_contains_it(base, tmp_path, monkeypatch):
+    source = f"""
+from typing import Annotated
+import pydantic
+from pydantic import BaseModel, Field
+{base.format("Order")}
+    address: Annotated[Address | None, Field(serialization_alias="shipTo")] = None
+{base.format("Address")}
+    zip_code: str = Field("", serialization_alias="zipCode")
+"""
+    (tmp_path / "later_class.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "later_class", raising=False)
+    module = importlib.import_module("later_class")
+    got = make_job({"shipTo": {"zipCode": "10115"}}, message_type=module.Order).message
+    assert got.address.zip_code == "10115"
+    assert arrived(module.Order, got) == got
+    del sys.modules["later_class"]
+
+
+type Json = dict[str, Json] | list[Json] | str | int | float | bool | None
+type Positive[T] = Annotated[T, Field(gt=0)]
+
+
+class Frozen(TypedDict):
+    id: ReadOnly[UUID]
+
+
+@pytest.mark.filterwarnings("ignore:.*`ReadOnly` qualifier")
+@pytest.mark.parametrize(("kind", "value"), [(Json, {"a": [1, 1.5, {"b": None}]}), (Frozen, {"id": UUID(int=1)})])
+def test_pydantic_reads_the_types_that_msgspec_lacks(kind, value, monkeypatch):
+    assert arrived(kind, value) == arrived(Box[kind], Box(value)).content == value
+    with pytest.raises(TypeError, match="does not fit"):
+        arrived(kind, {"id": date(2030, 1, 1)})
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    with pytest.raises(TypeError, match="needs Pydantic to be installed"):
+        Queue("t", kind)
+
+
+def test_a_constraint_in_a_generic_alias_is_checked():
+    kind = dataclasses.make_dataclass("Holder", [("field", Positive[int])])
+    assert arrived(kind, kind(1)) == kind(1)
+    with pytest.raises(TypeError, match="greater than 0"):
+        arrived(kind, kind(0))
 
 
 class Hero(BaseModel):
