@@ -8,12 +8,12 @@
  * 2. The output's fields with the input's values, for a schema that converts a field, such as euros to cents.
  * 3. The fields of the input that the schema reads, for a schema that gives the whole another shape.
  *
- * If none arrives equal, the value is refused. So is one of which a union has stripped a field that it declares.
+ * Each form also gets the defaults that it lacks, as `defaults.ts` explains. If none arrives equal, the value is refused.
  */
 
+import { type Added, addedFields, offer, withDefaults } from "./defaults.js";
 import { fromJson, toJson } from "./json.js";
 import { type Checking, Misfit, outputOf, placeOf, readStored, type StandardSchema } from "./schema.js";
-import { checkUnions } from "./unions.js";
 import {
   copyOf,
   type Difference,
@@ -35,9 +35,13 @@ export interface RoundTrip {
 
 /** Throws a `Misfit` if the schema refuses the value, if JSON can't carry it, or if its reader would get another. */
 export function* roundTrip(given: unknown, schema: StandardSchema | undefined): Checking<RoundTrip> {
-  function* compared(form: unknown, value: unknown): Checking<RoundTrip> {
+  function* compared(form: unknown, value: unknown, added: Added[]): Checking<RoundTrip> {
     const text = encoded(form);
-    const arrived = schema ? yield* readBack(schema, fromJson(text)) : fromJson(text);
+    const read = fromJson(text);
+    const defaults = offer(added, read);
+    const arrived = schema ? yield* readBack(schema, read) : read;
+    // A reader gets these defaults as plain fields, which a schema may treat differently.
+    if (defaults.length > 0) return yield* compared(withDefaults(fromJson(text), defaults), value, []);
     // A handler that returns nothing has the result null, unless its schema wants `undefined`.
     const [difference] =
       given === undefined ? differences(value ?? null, arrived ?? null) : differences(value, arrived);
@@ -45,25 +49,35 @@ export function* roundTrip(given: unknown, schema: StandardSchema | undefined): 
     return { stored: fromJson(text), arrived };
   }
 
-  if (!schema) return yield* compared(given, given);
+  if (!schema) return yield* compared(given, given, []);
   // The caller may change its object while an asynchronous schema runs, and a schema may change its input.
   const input = copyOf(given);
   const output = yield* outputOf(schema, copyOf(given));
-  yield* checkUnions(schema, input, output);
-  try {
-    if (isTransparent(output)) return yield* compared(output, output);
-  } catch {
-    // The schema converts its input, or the value can't arrive. The last form tells which.
-  }
-  const declared = yield* fieldsThatAreRead(input, output, schema);
-  for (const mayBeRenamed of [false, true]) {
+
+  function* firstEqualForm(schema: StandardSchema, added: Added[]): Checking<RoundTrip> {
     try {
-      return yield* compared(inShapeOf(output, declared, mayBeRenamed), output);
+      if (isTransparent(output)) return yield* compared(output, output, added);
     } catch {
-      // The schema does not take its input in the shape of its output.
+      // The schema converts its input, or the value can't arrive. The last form tells which.
     }
+    const declared = yield* fieldsThatAreRead(input, output, schema);
+    for (const mayBeRenamed of [false, true]) {
+      try {
+        return yield* compared(inShapeOf(output, declared, mayBeRenamed), output, added);
+      } catch {
+        // The schema does not take its input in the shape of its output.
+      }
+    }
+    return yield* compared(declared, output, added);
   }
-  return yield* compared(declared, output);
+
+  const added = addedFields(input, output);
+  try {
+    if (added.length > 0) return yield* firstEqualForm(schema, added);
+  } catch {
+    // The schema converts a default, or the value can't arrive.
+  }
+  return yield* firstEqualForm(schema, []);
 }
 
 /** The wrapper gives the value a name in the errors of `toJson`. */

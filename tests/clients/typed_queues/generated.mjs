@@ -1,4 +1,5 @@
-// Generates schemas with values. Each value arrives equal as a message and as a result, or its publish throws.
+// Generates schemas with values. Each value arrives equal and with its classes, as a message and as a result, or its
+// publish throws. The clock that defaults read moves on before each of the two is read.
 // The arguments are a node's URL, the module of a release of Zod, and a seed.
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
@@ -21,6 +22,8 @@ const text = () => oneOf("", " Ada ", "17", "é😀\n", "1970-01-01T00:00:00.005
 const number = () => oneOf(0, 5, -19.9, 2 ** 53, 1e16, 1e21, 5e-324, 1799156737123 * 1e6, below(1e9) * 1e10);
 const integer = () => oneOf(0n, -5n, 2n ** 53n, 2n ** 70n, 1234567890123456800n, 1234567890123456768n + BigInt(below(256)));
 const date = () => new Date(below(2e9) * 1001);
+
+let today = 1;
 
 class Account {
   name = text();
@@ -64,6 +67,11 @@ const BRANCHES = {
     const schema = z.object({ a: one.schema, id: z.string().default(() => `drawn ${randomUUID()}`) });
     return type(schema, () => ({ a: one.make() }), true);
   },
+  dated: (one) => {
+    const fields = z.object({ a: one.schema, due_day: z.string().default(() => `day ${today}`) });
+    const schema = oneOf(fields, fields.transform(({ a, due_day }) => ({ a, dueDay: due_day })));
+    return type(schema, () => ({ a: one.make() }), one.mayChange);
+  },
   renamed: (one) => {
     const schema = z.object({ user_id: one.schema }).transform((fields) => ({ userId: fields.user_id }));
     return type(schema, () => ({ user_id: one.make(), undeclared: "secret" }), one.mayChange);
@@ -97,20 +105,26 @@ await Promise.all(
     }
   }),
 );
+const outputs = () => inputs.map((input, at) => ids.has(at) && withoutDraws(Message.parse(input)));
+const published = outputs();
+today++;
+const returned = outputs();
 const handlers = new Handlers();
 handlers.on(queue, (job) => {
   handled.set(job.message.at, job);
   return inputs[job.message.at];
 });
 assert.equal(await handlers.drain(client), ids.size);
+today++;
 for (const [at, id] of ids) {
   const { message, raw } = handled.get(at);
-  const expected = withoutDraws(Message.parse(inputs[at]));
+  const expected = published[at];
   assert.equal(withoutDraws(message), expected);
   assert.equal(shown(keyed.get(at)), shown(message));
-  assert.equal(withoutDraws((await queue.wait(client, id)).result), expected);
+  assert.equal(withoutDraws((await queue.wait(client, id)).result), returned[at]);
   // A renaming schema stores the fields that it reads, and a record that a union tries first reads all of them.
-  const readsAll = ["union", "record", "renamed"].every((branch) => types[at].branches.includes(branch));
+  const has = (branch) => types[at].branches.includes(branch);
+  const readsAll = has("union") && has("record") && (has("renamed") || has("dated"));
   assert.ok(readsAll || !raw.includes("secret") || expected.includes("secret"), `${raw} has an undeclared field`);
 }
 assert.ok(ids.size > COUNT * 0.7 && ids.size < COUNT, `${ids.size} of ${COUNT} were accepted`);

@@ -4,6 +4,7 @@ import { randomUUID } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
 import { format } from "node:util";
 import { Client, Handlers, Postpone, Queue, RetryLater } from "falconq-cluster";
+import * as v from "valibot";
 import { z } from "zod";
 
 const [url, name] = process.argv.slice(2);
@@ -56,26 +57,57 @@ const cases = {
     }
   },
 
-  async a_union_does_not_strip_a_field_that_another_of_its_members_keeps() {
-    for (const library of ["zod", "zod/v3", "zod/mini"]) {
-      const { z } = await import(library);
-      const [Refund, Partial] = [z.object({ id: z.number() }), z.object({ id: z.number(), amount: z.number() })];
-      const places = [
-        [(schema) => schema, (value) => value, "amount"],
-        [(schema) => z.object({ all: z.optional(z.array(schema)) }), (value) => ({ all: [value] }), "all.0.amount"],
-        [(schema) => z.record(z.string(), z.lazy(() => schema)), (value) => ({ a: value }), "a.amount"],
-        [(schema) => z.union([z.string(), z.tuple([schema])]), (value) => [value], "0.amount"],
-      ];
-      for (const [around, at, field] of places) {
-        const wrong = queueOf(around(z.union([Refund, Partial])));
-        await assert.rejects(wrong.publish(client, at({ id: 1, amount: 5 })), new RegExp(`^TypeError: .*: ${field} would be lost`));
-        assert.deepEqual((await delivered(wrong, at({ id: 1, undeclared: 2 }))).message, at({ id: 1 }));
-        const right = queueOf(around(z.union([Partial, Refund])));
-        assert.deepEqual((await delivered(right, at({ id: 1, amount: 5, undeclared: 2 }))).message, at({ id: 1, amount: 5 }));
-      }
+  async a_union_gives_the_handler_what_the_schema_makes_of_the_message() {
+    const [Refund, Partial] = [z.object({ id: z.number() }), z.object({ id: z.number(), amount: z.number() })];
+    const message = { id: 1, amount: 5, undeclared: 2 };
+    for (const around of [(schema) => schema, (schema) => z.preprocess((value) => value, schema)]) {
+      assert.deepEqual((await delivered(queueOf(around(z.union([Refund, Partial]))), message)).message, { id: 1 });
+      assert.deepEqual((await delivered(queueOf(around(z.union([Partial, Refund]))), message)).message, { id: 1, amount: 5 });
     }
-    const tagged = z.union([z.object({ kind: z.literal("all") }), z.object({ kind: z.literal("part"), amount: z.number() })]);
-    assert.deepEqual((await delivered(queueOf(tagged), { kind: "all", amount: 5 })).message, { kind: "all" });
+  },
+
+  async an_intersection_of_valibot_is_not_taken_for_a_union() {
+    const Both = v.intersect([v.object({ id: v.number() }), v.object({ amount: v.number() })]);
+    assert.deepEqual((await delivered(queueOf(Both), { id: 1, amount: 5, undeclared: 2 })).message, { id: 1, amount: 5 });
+  },
+
+  async a_default_is_stored_although_the_schema_renames_its_fields() {
+    let today;
+    const inCamelCase = ({ user_id, due_day }) => ({ userId: user_id, dueDay: due_day });
+    const fields = { user_id: z.number(), due_day: z.iso.date().default(() => today) };
+    const Renamed = z.object(fields).transform(inCamelCase);
+    const input = { user_id: 1 };
+    const output = { userId: 1, dueDay: "2027-01-31" };
+    const schemas = [
+      [Renamed, input, output],
+      [z.strictObject(fields).transform(inCamelCase), input, output],
+      [v.pipe(v.object({ user_id: v.number(), due_day: v.optional(v.string(), () => today) }), v.transform(inCamelCase)), input, output],
+      [z.object({ all_lines: z.array(Renamed) }).transform((all) => ({ allLines: all.all_lines })), { all_lines: [input] }, { allLines: [output] }],
+      [z.object({ user_id: z.number(), day: fields.due_day }).transform(({ user_id, day }) => ({ user: user_id, day })), input, { user: 1, day: output.dueDay }],
+      [z.object({ due_day: fields.due_day }).transform(({ due_day }) => ({ dueDay: due_day })), {}, { dueDay: output.dueDay }],
+    ];
+    for (const [schema, given, expected] of schemas) {
+      const queue = queueOf(schema);
+      today = "2027-01-31";
+      await queue.publish(client, given);
+      today = "2027-02-01";
+      const seen = [];
+      await drain(queue, (job) => void seen.push(job.message));
+      assert.deepEqual(seen, [expected]);
+    }
+  },
+
+  async a_renamed_default_that_differs_at_each_draw_is_drawn_once() {
+    let nowMs = 0;
+    const Event = z.object({ created_at: z.date().default(() => new Date(++nowMs)) });
+    const queue = queueOf(Event.transform((fields) => ({ createdAt: fields.created_at })));
+    assert.deepEqual((await delivered(queue, {})).message, { createdAt: new Date(1) });
+  },
+
+  async a_default_that_cannot_be_stored_is_refused_only_if_it_already_differs() {
+    const converted = (draw) => z.object({ price: Cents.prefault(draw) });
+    assert.deepEqual((await delivered(queueOf(converted(() => 3)), {})).message, { price: 300 });
+    await assert.rejects(queueOf(converted(Math.random)).publish(client, {}), /price would arrive with another value/);
   },
 
   async steps_and_final_jobs_make_the_same_round_trip() {
