@@ -80,7 +80,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pytest": ("testing",),
     "typer": ("cli",),
     "rich": ("cli",),
-    "pydantic": ("server/config", "cli/commands/serve", "client/typed/decoders"),
+    "pydantic": ("server/config", "cli/commands/serve", "client/typed/decoders", "client/typed/records"),
     "pydantic_settings": ("server/config",),
     "uvloop": ("server/process", "cli/bench/load"),
     "yaml": ("declarations/yaml_documents",),
