@@ -25,9 +25,9 @@ from falconq_cluster.client.connections.outages import KNOWN_ADDRESSES
 from falconq_cluster.client.log import UNNAMED_LOG
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.common import exit_codes
-from falconq_cluster.supervisor.console import log_to_console
+from falconq_cluster.supervisor.console import SafeFormatter, log_to_console
 from falconq_cluster.supervisor.host import SupervisedHost, exit_code_of
-from falconq_cluster.supervisor.program import LOG_FORMAT, Program
+from falconq_cluster.supervisor.program import Program
 from falconq_cluster.supervisor.shared import Shared
 
 
@@ -84,7 +84,7 @@ def _set_up_log(level: str) -> None:
     own.setLevel(min(logging.getLevelNamesMapping()[level], root.level or logging.DEBUG))
     if all(isinstance(each, logging.NullHandler) for each in root.handlers):
         own.addHandler(handler := logging.StreamHandler())
-        handler.setFormatter(logging.Formatter(LOG_FORMAT))
+        handler.setFormatter(SafeFormatter())
 
 
 def _call_factory(runner: asyncio.Runner, context: contextvars.Context, ends: ExitStack, factory: Any) -> Any:

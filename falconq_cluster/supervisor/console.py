@@ -3,14 +3,38 @@
 import logging
 import sys
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from queue import Full, Queue
+from typing import Any
 
+from falconq_cluster.common.text import printable
 from falconq_cluster.supervisor.program import LOG_FORMAT
 
 WAITING_MAX = 1_000
 """The most log records that may wait to be written, as when nobody reads the output. Further ones are dropped."""
+
+
+class SafeFormatter(logging.Formatter):
+    """Keeps a job's text, which an error may quote, from controlling the terminal or posing as a line of the log."""
+
+    def __init__(self) -> None:
+        super().__init__(LOG_FORMAT)
+
+    def format(self, record: logging.LogRecord) -> str:
+        own = copy(record)  # Formatters share a record's `exc_text`.
+        own.exc_text = None if record.exc_info else record.exc_text
+        return "\n".join(map(printable, super().format(own).split("\n")))
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        return super().formatMessage(record).replace("\n", "\n  ")  # A message may show a stack, so it keeps its lines.
+
+    def formatException(self, ei: Any) -> str:  # noqa: N802
+        parts = [each.removesuffix("\n") for each in traceback.format_exception(*ei)]
+        # Only the text of an exception begins at the margin and can have several lines.
+        return "\n".join(each if each[:1].isspace() else printable(each) for each in parts)
 
 
 def log_to_console(level: str) -> None:
@@ -22,7 +46,8 @@ def log_to_console(level: str) -> None:
     is_implied = found == [(sys.stderr, logging.BASIC_FORMAT)] and root.level == logging.WARNING
     handler = logging.StreamHandler()
     handler.addFilter(_is_not_printed_yet)
-    logging.basicConfig(level=level, format=LOG_FORMAT, handlers=[handler], force=is_implied)
+    handler.setFormatter(SafeFormatter())
+    logging.basicConfig(level=level, handlers=[handler], force=is_implied)
 
 
 @contextmanager

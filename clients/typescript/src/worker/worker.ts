@@ -1,10 +1,10 @@
 /** The worker as programs see it: its options, and the ways to start and to stop it. */
 
 import { hasCode } from "../only-consumer.js";
-import type { Logger } from "../types.js";
 import { inRange, onAbort } from "../waiting.js";
 import { unlessInHandler } from "./callers.js";
 import { LEASES_MAX } from "./leases.js";
+import { neverThrowing, STANDARD_ERROR } from "./log.js";
 import { consumerOf, noConsumer } from "./naming.js";
 import { Run } from "./run.js";
 import { stopOnSignals } from "./signals.js";
@@ -21,12 +21,6 @@ import type {
 export const WAIT_MS = 1000;
 const LEASE_MS_MAX = 43_200_000;
 const NAME_CHARS_MAX = 64;
-/** The standard output belongs to the program. */
-const STANDARD_ERROR: Logger = {
-  info: (text) => console.error(text),
-  warn: (text) => console.warn(text),
-  error: (text, ...cause) => console.error(text, ...cause),
-};
 
 export class Worker<T = unknown> {
   /** The name of the worker's topic. */
@@ -167,18 +161,4 @@ function batchingOf({ batch, fillMs, mixKeys }: Partial<BatchHandlerOptions>): O
     fillMs: inRange("fillMs", fillMs ?? 100, 0),
     mixKeys: mixKeys ?? false,
   };
-}
-
-/** A logger can fail, as on an error that it can't print. That must not keep a job from being settled. */
-function neverThrowing(logger: Logger): Required<Logger> {
-  const guarded =
-    (level: keyof Logger) =>
-    (text: string, ...cause: unknown[]) => {
-      try {
-        (logger[level] as (...values: unknown[]) => void)?.(text, ...cause);
-      } catch {
-        console.error(text);
-      }
-    };
-  return { info: guarded("info"), warn: guarded("warn"), error: guarded("error") };
 }
