@@ -45,8 +45,6 @@ _COUNTS_MAX = {
 NO_HEADER_S = 10.0
 _HEADER_S_MIN = 1.0
 """The least delay taken from a `Retry-After` header. Its date may be past by our clock, which would mean no delay."""
-_LIKE_MS_MIN = 5000
-"""A delay in seconds of at least this gets a warning if it looks like milliseconds: whole thousands, but not hours."""
 
 
 class RejectMessage(Exception):
@@ -92,8 +90,6 @@ def _wait_s(delay: Duration | None) -> float:
 def _read_s(delay: Duration | None) -> float:
     if delay is None:
         return NO_HEADER_S
-    if isinstance(delay, int | float) and delay >= _LIKE_MS_MIN and not delay % 1000 and delay % 3600:
-        _warn_of_unit(delay)
     if isinstance(delay, str) and (header_s := retry_after_s(delay)) is not None:
         return max(header_s, _HEADER_S_MIN)
     try:
@@ -106,16 +102,6 @@ def _read_s(delay: Duration | None) -> float:
 @lru_cache(maxsize=8)
 def _warn_of_text(delay: str) -> None:
     log.warning("The delay %r is neither a duration nor a Retry-After, so the job waits %g s.", delay, NO_HEADER_S)
-
-
-@lru_cache(maxsize=8)
-def _warn_of_unit(delay: float) -> None:
-    log.warning(
-        'A delay of %g counts seconds, so it lasts %.1f hours. Write "%gms" for milliseconds.',
-        delay,
-        delay / 3600,
-        delay,
-    )
 
 
 class Cancelled(Exception):
