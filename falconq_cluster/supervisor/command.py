@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
+from falconq_cluster.common.children import check_main_guard
 from falconq_cluster.supervisor.console import log_to_console
 from falconq_cluster.supervisor.program import Program, Script
 
@@ -74,6 +75,7 @@ def run(
     """
     from falconq_cluster.supervisor.supervisor import Supervisor  # noqa: PLC0415 (the help does not need it)
 
+    check_main_guard()
     check_log_level(log_level)
     for name in names:
         if not all(part.isidentifier() for side in name.partition(":")[::2] for part in side.split(".")):

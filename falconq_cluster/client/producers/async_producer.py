@@ -18,7 +18,8 @@ from falconq_cluster.client.calls.messages import Beside, NewMessage, new_messag
 from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.producers.accumulator import Collected, Failures, OnDelivery, Reports, deliver, is_failure
-from falconq_cluster.client.producers.exiting import QUIET_WAIT_S, this_exit, will_be_terminated
+from falconq_cluster.client.producers.exiting import QUIET_WAIT_S, this_exit
+from falconq_cluster.common.children import is_child
 
 Ask = Callable[[Call[Failures]], Awaitable[Failures]]
 
@@ -91,7 +92,7 @@ class AsyncProducer:
             self._sending.add_done_callback(self._sending_ended)
             self._unfinished[self] = self._sending.get_loop()
             this_exit().unfinished[self._flush_at_exit] = self._reports
-        if not self._is_in_block and will_be_terminated():
+        if not self._is_in_block and is_child():
             await self.flush()
 
     async def flush(self) -> None:

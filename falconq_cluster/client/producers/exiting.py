@@ -5,9 +5,8 @@ Rules:
 - If a flush fails, its error is logged and the program's exit code is 120. Python ignores what an exit handler raises,
   and `os._exit` would skip the program's other handlers and lose what its open files have buffered. So this module
   lets the last flush of `sys.stderr` fail, for which Python documents that exit code.
-- A child of `multiprocessing` runs no exit handlers, but its finalizers flush too. Its exit code stays as it is.
-- A daemonic child, such as a worker of a `Pool`, is terminated and runs neither. Its producers therefore flush after
-  each message, except inside their `with` block.
+- A child process may be terminated or run no exit handlers, and a pool tells nobody its exit code. Its producers
+  therefore flush after each message, except inside their `with` block, so that their caller gets the error.
 """
 
 import atexit
@@ -65,30 +64,14 @@ class _FailingAtExit:
             raise OSError("a producer's messages were not stored")
 
 
-def will_be_terminated() -> bool:
-    """Returns whether this process is a daemonic child of `multiprocessing`, which its parent ends with a signal."""
-    current_process = getattr(sys.modules.get("multiprocessing"), "current_process", None)
-    return current_process is not None and bool(current_process().daemon)
-
-
 def this_exit() -> Exit:
     """Returns the `Exit` of this process. That of a forked process has none of its parent's producers."""
     return _exit_of(os.getpid())
 
 
 @cache
-def _exit_of(process_id: int) -> Exit:
-    def flush_at_end_of_child(ending: Exit) -> None:
-        if os.getpid() == process_id and sys.modules["multiprocessing"].parent_process() is not None:
-            util.Finalize(None, ending.flush, exitpriority=0)
-
-    made = Exit()
-    util: Any = sys.modules.get("multiprocessing.util")
-    if util is not None:
-        flush_at_end_of_child(made)
-        # A child of a fork server imports its modules first. Only then does it get a parent, and empty finalizers.
-        util.register_after_fork(made, flush_at_end_of_child)
-    return made
+def _exit_of(_process_id: int) -> Exit:
+    return Exit()
 
 
 atexit.register(lambda: this_exit().flush())

@@ -30,8 +30,9 @@ from falconq_cluster.client.producers.accumulator import (
     deliver,
     is_failure,
 )
-from falconq_cluster.client.producers.exiting import this_exit, will_be_terminated
+from falconq_cluster.client.producers.exiting import this_exit
 from falconq_cluster.client.reserve import sending_thread
+from falconq_cluster.common.children import is_child
 
 Ask = Callable[[Call[Failures]], Failures]
 
@@ -134,7 +135,7 @@ class Sender:
             if self._timer is None:
                 self._unfinished[self] = None
                 self._exit.unfinished[self._flush] = self._reports
-            if self._exit.is_over or (not self._is_in_block and will_be_terminated()):
+            if self._exit.is_over or (not self._is_in_block and is_child()):
                 self._flush()
             elif self._timer is None or self._is_due():
                 self.send_if_due()

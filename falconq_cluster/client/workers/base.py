@@ -10,6 +10,7 @@ from falconq_cluster.client.workers.host import Host
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.plan import Plan
 from falconq_cluster.client.workers.process import run_engines
+from falconq_cluster.common.children import check_main_guard
 
 
 class BaseWorker[Body = Any]:
@@ -92,8 +93,10 @@ async def run_workers(
 ) -> int:
     """Runs the workers until one ends, which stops the others. Returns how many messages were handled successfully.
 
-    Their `async` handlers run in the caller's event loop. Raises: ProblemError, HandlersStuck, TypeError.
+    Their `async` handlers run in the caller's event loop.
+    Raises: ProblemError, HandlersStuck, TypeError, and RuntimeError if a script lacks the main guard that it needs.
     """
+    check_main_guard()
     # ruff: disable[SLF001]
     host = host or Host()
     runs = [(each, Engine(each._plan, host, is_draining=is_draining)) for each in workers]

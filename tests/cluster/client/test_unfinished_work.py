@@ -419,23 +419,50 @@ MODULES_PRODUCER = """
 import multiprocessing, sys
 from concurrent.futures import ProcessPoolExecutor
 from falconq_cluster.client import Client
+from falconq_cluster.client.errors import UnknownPriority
 url, topic, method = sys.argv[1:]
 producer = Client(url).producer(topic, linger_ms="1h")
 
-def publish(number):
-    producer.publish(number)
+def publish(number, priority="low"):
+    producer.publish(number, priority=priority)
 
 if __name__ == "__main__":
-    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as executor:
+    context = multiprocessing.get_context(method)
+    with ProcessPoolExecutor(1, context) as executor:
         list(executor.map(publish, range(3)))
+        assert isinstance(executor.submit(publish, 3, "typo").exception(), UnknownPriority)
+    (process := context.Process(target=publish, args=(4, "typo"))).start()
+    process.join()
+    assert process.exitcode == 1
 """
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-def test_a_child_flushes_a_producer_that_its_module_has_made(url, client, topic, tmp_path, method):
+def test_a_producer_in_a_child_stores_its_messages_or_raises_to_its_caller(url, client, topic, tmp_path, method):
     (program := tmp_path / "program.py").write_text(MODULES_PRODUCER)
     subprocess.run([sys.executable, program, url, topic, method], check=True, timeout=DEADLINE_SECONDS)
     assert stored(client, topic) == [0, 1, 2]
+
+
+FORK = """
+import os, sys
+from falconq_cluster.client import Client, ProblemError
+url, topic = sys.argv[1:]
+if not os.fork():
+    producer = Client(url).producer(topic, linger_ms="1h")
+    producer.publish(1)
+    try:
+        producer.publish(2, priority="typo")
+    except ProblemError:
+        os._exit(7)
+    os._exit(0)
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_a_producer_in_a_plain_fork_needs_no_exit_handler(url, client, topic):
+    assert run_program(url, topic, program=FORK).returncode == 7
+    assert stored(client, topic) == [1]
 
 
 SLOW_EXIT = """
