@@ -45,7 +45,7 @@ function comment(documented) {
 function typeText(node) {
   const text = node.getText().replace(/\/\*\*.*?\*\//gs, "");
   if (/Schemas\["\w+"\]\[|JobFilter\[/.test(text)) return checker.typeToString(checker.getTypeFromTypeNode(node), undefined, ts.TypeFormatFlags.NoTruncation);
-  return oneLine(text).replace(SCHEMA, (_, name) => (named.add(name), name)).replace(SCHEMA_ARRAY, "$1[]");
+  return oneLine(text).replace(/(^|= )\| /, "$1").replace(SCHEMA, (_, name) => (named.add(name), name)).replace(SCHEMA_ARRAY, "$1[]");
 }
 
 const propertiesOf = (name) => checker.getDeclaredTypeOfSymbol(exported.get(name)).getProperties();

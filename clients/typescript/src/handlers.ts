@@ -6,7 +6,7 @@ import type { Question } from "./question.js";
 import type { Queue } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
 import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./schema.js";
-import { type Outcomes, outcomeOf, outcomesOf } from "./worker/batches.js";
+import { type Outcomes, outcomesOf } from "./worker/batches.js";
 import { OF_QUEUE } from "./worker/naming.js";
 import { isDeliberate } from "./worker/outcomes.js";
 import { drainInRounds } from "./worker/rounds.js";
@@ -147,11 +147,7 @@ function validating(
     } catch (reason) {
       for (const job of fitting) outcomes.set(job, { status: "rejected", reason });
     }
-    return jobs.map(async (job, index) => {
-      const own = decoded[index];
-      if (own?.status === "rejected") throw own.reason;
-      return outcomeOf(outcomes, job);
-    });
+    return jobs.map((job, index) => outcomes.get(job) ?? decoded[index]);
   };
 }
 

@@ -60,7 +60,7 @@ class AsyncWorker[Body = Any](BaseWorker[Body]):
 class _Stop:
     """The awaitable that `AsyncWorker.stop` returns.
 
-    A coroutine would warn if it is not awaited, and a future would be awaited by the worker if a handler returns it.
+    A coroutine would warn if it is not awaited. Like a future, it would fail a plain handler that returns it.
     """
 
     def __init__(self, engines: Sequence[Engine]) -> None:

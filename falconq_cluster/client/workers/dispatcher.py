@@ -28,7 +28,7 @@ from falconq_cluster.client.workers.forwards import Forwards
 from falconq_cluster.client.workers.job import Job, jobs_of
 from falconq_cluster.client.workers.keeper import Keeper
 from falconq_cluster.client.workers.key_order import KeyOrder
-from falconq_cluster.client.workers.outcomes import NoRoom, Released
+from falconq_cluster.client.workers.outcomes import Cancelled, NoRoom, Released
 from falconq_cluster.client.workers.plan import RunState
 from falconq_cluster.client.workers.runners import Assignment, Ended, Runner, Tasks, Threads
 from falconq_cluster.client.workers.settings import Settings
@@ -208,6 +208,8 @@ class Dispatcher:
             elif error is None:
                 acks[job.topic].append(lease_id)
             else:
+                if isinstance(error, Cancelled) and job.is_cancelled:  # It is an item of a batch.
+                    error = Released()
                 if self._state.is_draining:
                     error = self._refused.outcome(job, error, self.done_count)
                 leases.finish(lease_id, error)
@@ -291,12 +293,13 @@ class Dispatcher:
         self._drop_waiting(lease_ids)
         for running in self.runner.running.copy().values():
             jobs = jobs_of(running[0])
-            told = [job for job in jobs if job.lease.id in lease_ids and not job.is_cancelled]
+            # Reading the property `is_cancelled` would count as the handler's look.
+            told = [job for job in jobs if job.lease.id in lease_ids and "is_cancelled" not in job.__dict__]
             for job in told:
                 text = "Message %s of topic %s was cancelled, and its handler is told."
                 log.info(text, job.id, self._state.source.topic)
                 job.__dict__.update({"cancel_requested": True, "is_cancelled": True})
-            if told and all(job.is_cancelled for job in jobs):
+            if told and all("is_cancelled" in job.__dict__ for job in jobs):
                 self.runner.cancel(running)
 
     def _drop_waiting(self, lease_ids: Collection[str]) -> None:

@@ -80,6 +80,8 @@ class JobState(TypedDict, total=False):
     """The context variables at the failure, in the handler or else in the innermost middleware that has failed."""
     is_cancelled: bool
     cancel_requested: bool
+    has_seen_cancellation: bool
+    """Whether the handler knows of the requested cancellation. One that never looks does all its work."""
 
 
 def _explained(name: str, advice: str) -> Any:
@@ -264,12 +266,14 @@ class Job[Body = Any](Message, frozen=True):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the handler should end now, as by raising `Cancelled`. An `async` handler is also cancelled.
+        """Whether the handler should return or raise `Cancelled` now. An `async` handler is also cancelled.
 
-        If someone has cancelled the job, a handler that returns still succeeds. If instead its time limit has passed, a
-        stopping worker's `stop_s` is over or the lease is lost, what it returns or raises is ignored.
+        If someone has cancelled the job, it ends as `cancelled` once its handler has seen that. If instead its time
+        limit has passed, a stopping worker's `stop_s` is over or the lease is lost, the handler's end is ignored.
         """
-        return self.__dict__.get("is_cancelled", False)
+        if is_cancelled := self.__dict__.get("is_cancelled", False):
+            note_cancellation_seen(self)
+        return is_cancelled
 
     @property
     def cancel_requested(self) -> bool:
@@ -277,7 +281,7 @@ class Job[Body = Any](Message, frozen=True):
 
         `is_cancelled` also has other causes, such as a time limit, after which the job may run again.
         """
-        return self.__dict__.get("cancel_requested", False)
+        return self.is_cancelled and "cancel_requested" in self.__dict__
 
     @property
     def result(self) -> Any:
@@ -329,6 +333,16 @@ def show_final_job_as(job: Job, given: FinalJob) -> None:
 def mark_as_question(job: Job, name: str) -> None:
     """Makes the message that was forwarded last a question with this name."""
     job.__dict__.setdefault("questions", []).append(name)
+
+
+def note_cancellation_seen(job: Job) -> None:
+    """Notes that the handler knows that it should end, provided that somebody has requested that."""
+    if "cancel_requested" in job.__dict__:
+        job.__dict__["has_seen_cancellation"] = True
+
+
+def has_seen_cancellation(job: Job) -> bool:
+    return "has_seen_cancellation" in job.__dict__
 
 
 def needs_only_ack(job: Job) -> bool:

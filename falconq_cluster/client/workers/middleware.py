@@ -5,17 +5,18 @@ So the result of every layer, which is a middleware or the handler, is kept unti
 chain awaits the coroutines that its layers return. Whatever nobody has started by the end fails the delivery, because
 an ack would lose the message.
 
-A job's result is the outermost value other than None, so middleware need not pass on what the handler returns. An
-exception that a layer returns counts as raised. Both rules apply to each item of the list that a batch handler returns.
+A job's result is the outermost value other than None, so middleware need not pass on what the handler returns. A
+failure that a layer returns counts as raised (`returns.py`). A layer that returns after the handler has seen a
+requested cancellation counts as raising `Cancelled`, because the work may have been cut short.
 """
 
 import asyncio
 import contextvars
 import inspect
-from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import CoroutineType
 from typing import Any
 
 from falconq_cluster.client.log import log
@@ -30,13 +31,20 @@ from falconq_cluster.client.workers.decoding import (
     expected_model,
     job_decoder,
 )
-from falconq_cluster.client.workers.job import Job, Work
+from falconq_cluster.client.workers.job import Job, Work, has_seen_cancellation
+from falconq_cluster.client.workers.outcomes import Cancelled
+from falconq_cluster.client.workers.returns import (
+    DEPTH_MAX,
+    PLAIN,
+    NeverRan,
+    await_futures,
+    discard,
+    judge,
+    wait_for_futures,
+)
 
 Handle = Callable[[Job], Any]
 Around = Callable[[Job, Handle], Any]
-
-
-_PLAIN = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict))
 
 
 class Handling:
@@ -129,23 +137,16 @@ class _Chain:
                 result = self._handler(message)
             else:
                 result = self._middleware[layer](message, partial(self.handle, results=results, layer=layer + 1))
-            if type(result) in _PLAIN and not (layer or results or self._takes_batches or message.keeps_outcome):
+            if type(result) not in PLAIN:
+                wait_for_futures(result)
+            elif not (
+                layer or results or self._takes_batches or message.keeps_outcome or has_seen_cancellation(message)
+            ):
                 return None  # Fast path: there is nothing to check or to keep.
-            if result is not None:
-                _add_result(results, result)
+            return self._end_layer(message, result, results, layer)
         except BaseException:
             _keep_context(message)
             raise
-        if layer:
-            return result
-        if results:
-            advice = "an async handler needs async decorators and middleware, and none may yield or return a generator"
-            _check_started(results, advice)
-        if self._takes_batches:
-            _hand_out(message, result)
-        elif message.keeps_outcome:
-            _keep_result(message, results)
-        return None
 
     async def handle_async(self, message: Job, results: list[object] | None = None, layer: int = 0) -> Any:
         """Works like `handle`."""
@@ -156,24 +157,38 @@ class _Chain:
                 result = await self._handler(message)
             else:
                 result = await self._middleware[layer](message, partial(self._coroutine, results, layer + 1))
-            while result is not None and isinstance(result, Coroutine | asyncio.Future):
-                result = await result
-            if result is not None:
-                _add_result(results, result)
+            if type(result) not in PLAIN:
+                result = await _awaited(result)
+            elif not (
+                layer or results or self._takes_batches or message.keeps_outcome or has_seen_cancellation(message)
+            ):
+                return None
+            if results and not layer and any(isinstance(judge(each, 0), NeverRan) for each in results):
+                await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
+            return self._end_layer(message, result, results, layer)
         except Exception:
             _keep_context(message)
             raise
-        if layer:
-            return result
-        if results:
-            if any(map(_is_unstarted, results)):
-                await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
-            advice = "middleware must await handle(job), and no handler may yield or return a generator"
-            _check_started(results, advice)
-        if self._takes_batches:
-            _hand_out(message, result)
-        elif message.keeps_outcome:
-            _keep_result(message, results)
+
+    def _end_layer(self, work: Work, result: object, results: list[object], layer: int) -> object:
+        """Raises the failure that a layer has returned. Otherwise it returns what the next outer layer gets."""
+        if result is not None:
+            results.append(result)
+        try:
+            if self._takes_batches:
+                _hand_out(work, result)
+            elif has_seen_cancellation(work):
+                raise Cancelled
+            elif layer:
+                with suppress(NeverRan):
+                    _checked(result)
+                return result
+            else:
+                _keep_result(work, list(map(_checked, results)))
+        finally:
+            if not layer:
+                for each in results:
+                    discard(each)
         return None
 
     def _coroutine(self, results: list[object], layer: int, message: Job) -> Coroutine[Any, Any, Any]:
@@ -182,12 +197,20 @@ class _Chain:
         return coroutine
 
 
-def _add_result(results: list[object], result: object) -> None:
-    if isinstance(result, BaseException):
+async def _awaited(result: Any) -> object:
+    """Returns the value that an `async` layer would have returned if it had awaited it."""
+    while isinstance(result, Coroutine | asyncio.Future):
+        result = await result
+    if isinstance(result, Awaitable):  # This is awaited only once, since an ORM's model may give itself again.
+        result = await result
+    await await_futures(result)
+    return result
+
+
+def _checked(value: object, depth: int = DEPTH_MAX) -> object:
+    if isinstance(result := judge(value, depth), BaseException):
         raise result
-    if isinstance(result, type) and issubclass(result, BaseException):
-        raise TypeError(f"the handler returned the class {result.__name__}; raise an instance of it")
-    results.append(result)
+    return result
 
 
 def _keep_context(work: Work) -> None:
@@ -197,62 +220,34 @@ def _keep_context(work: Work) -> None:
 
 
 def _keep_result(job: Job, results: Sequence[object]) -> None:
-    value = next((each for each in reversed(results) if not isinstance(each, CoroutineType)), None)
+    if not job.keeps_outcome:
+        return
+    given = (each for each in reversed(results) if each is not None and not isinstance(each, CoroutineType))
+    value = next(given, None)
     if value is not None or "completion" not in job.__dict__:
         job.set_result(value)
 
 
-def _hand_out(jobs: Any, outcomes: object) -> None:
+def _hand_out(jobs: list[Job], returned: object) -> None:
     """Gives each job of a batch its item of the list that the handler has returned."""
-    if outcomes is None:
-        outcomes = [None] * len(jobs)
+    if (items := _checked(returned, depth=0)) is None:
+        if any(map(has_seen_cancellation, jobs)):
+            raise Cancelled  # Nothing says that the handler has gone on with the other jobs.
+        items = [None] * len(jobs)
     expected = f"a batch handler must return None, or a list with a result or error for each of its {len(jobs)} jobs"
-    if not isinstance(outcomes, Sequence) or isinstance(outcomes, str | bytes):
-        raise TypeError(f"{expected}, not {type(outcomes).__name__}")
-    if len(outcomes) != len(jobs):
-        raise TypeError(f"{expected}, but its list has {len(outcomes)}")
-    for job, outcome in zip(jobs, outcomes, strict=True):
-        if type(outcome) not in _PLAIN and (error := _error_of(outcome)) is not None:
-            job.fail(error)
+    if not isinstance(items, Sequence) or isinstance(items, str | bytes):
+        raise TypeError(f"{expected}, not {type(items).__name__}")
+    if len(items) != len(jobs):
+        raise TypeError(f"{expected}, but its list has {len(items)}")
+    for job, item in zip(jobs, items, strict=True):
+        outcome = Cancelled() if has_seen_cancellation(job) else judge(item)
+        if isinstance(outcome, Exception):
+            job.fail(outcome)
+        elif isinstance(outcome, BaseException):  # `asyncio.gather` returns a `CancelledError` too.
+            job.fail(RuntimeError(f"the handler returned {describe(outcome)}"))
         elif job.keeps_outcome and job.failure is None:
             _keep_result(job, [outcome])
 
 
-def _error_of(item: object) -> Exception | None:
-    """Returns the failure for which an item of a batch handler's list stands, or None if the item is a result."""
-    if isinstance(item, Exception):
-        return item
-    if isinstance(item, BaseException):  # `asyncio.gather` returns a `CancelledError` too.
-        return RuntimeError(f"the handler returned {describe(item)}")
-    if isinstance(item, asyncio.Future | Future):
-        return TypeError("the handler returned a future; wait for it, and return its result")
-    results: list[object] = []
-    try:
-        _add_result(results, item)
-        _check_started(results, "await the work of each job, as with asyncio.gather, and return the results")
-    except TypeError as error:
-        return error
-    return None
-
-
 def _is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
-
-
-def _is_unstarted(result: object) -> bool:
-    if isinstance(result, CoroutineType):
-        return inspect.getcoroutinestate(result) == inspect.CORO_CREATED
-    if not isinstance(result, GeneratorType | AsyncGeneratorType):
-        return False
-    if isinstance(result, GeneratorType):
-        return inspect.getgeneratorstate(result) == inspect.GEN_CREATED
-    return result.ag_frame is not None  # An async generator has not run to its end.
-
-
-def _check_started(results: Sequence[object], advice: str) -> None:
-    """Raises `TypeError` if a result stands for code that never ran."""
-    if results and (unstarted := list(filter(_is_unstarted, results))):
-        for each in unstarted:
-            if isinstance(each, CoroutineType):
-                each.close()
-        raise TypeError(f"the handler's {type(unstarted[0]).__name__} never ran; {advice}")

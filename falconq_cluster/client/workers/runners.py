@@ -35,7 +35,7 @@ from typing import Any, NoReturn
 from falconq_cluster.client.reserve import pass_reserve_on, reserve_headers
 from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
 from falconq_cluster.client.workers import offloads
-from falconq_cluster.client.workers.job import Work, jobs_of
+from falconq_cluster.client.workers.job import Work, jobs_of, note_cancellation_seen
 from falconq_cluster.client.workers.offloads import Offloads
 from falconq_cluster.client.workers.outcomes import Failed, Released
 from falconq_cluster.client.workers.plan import RunState
@@ -366,6 +366,8 @@ class Tasks(Runner):
     def cancel(self, running: Running) -> None:
         def cancel() -> None:
             if id(running[0]) not in self.held:  # In `held`, the handler has ended, and only work that it started runs.
+                for job in jobs_of(running[0]):
+                    note_cancellation_seen(job)  # The handler may catch the `CancelledError`, and return.
                 running[2].cancel()
 
         super().cancel(running)

@@ -1,6 +1,7 @@
 // The cases of TypeScript's batch handlers. The arguments are a node's URL, and the name of a case and of its topic.
 import assert from "node:assert/strict";
 import { setTimeout } from "node:timers/promises";
+import { runInNewContext } from "node:vm";
 import { Client, Handlers, Queue, RejectMessage } from "falconq-cluster";
 import { z } from "zod";
 
@@ -50,6 +51,104 @@ const cases = {
     assert.equal((await client.job(topic, ids[2])).status, "dead");
     assert.equal(await failedCount(), 4);
     assert.match(lines.join(), /does not fit its schema/);
+  },
+
+  async all_settled_gives_each_job_its_own_outcome() {
+    const send = async ({ message }) => (message === "a1" ? 1 : Promise.reject(message === "a2" ? new Error("down") : "no"));
+    const handle = (jobs) => Promise.allSettled(jobs.map(send));
+    for (const queue of [WORDS, new Queue(`${topic}.plain`, { keepOutcomeMs: "1h" })]) {
+      const own = new Handlers({ logger });
+      own.on(queue, handle, { batch: 64 });
+      const [{ id }] = await queue.publishBatch(client, ["a1", "a2", "a3"]);
+      assert.equal(await own.drain(client), 1);
+      assert.deepEqual([(await queue.wait(client, id)).result, (await client.consumer(queue.name)).failed], [1, 2]);
+    }
+  },
+
+  async single_jobs_and_items_are_judged_alike() {
+    const fail = () => Promise.reject(new Error("down"));
+    const failures = {
+      realm: () => runInNewContext("new Error('down')"),
+      exception: () => new DOMException("down"),
+      errorClass: () => RejectMessage,
+      generator: function* () {},
+      asyncGenerator: async function* () {},
+      iterator: () => [1].values().map(fail),
+      promises: () => [1, setTimeout(20).then(fail)],
+      nested: () => [[new Error("down")]],
+      settled: () => Promise.allSettled([1, Promise.reject("no")]),
+      settledError: () => Promise.allSettled([new Error("down")]),
+      rejection: async () => (await Promise.allSettled([fail()]))[0],
+    };
+    const results = {
+      awaited: [() => [1, setTimeout(20, 2)], [1, 2]],
+      fulfilled: [() => Promise.allSettled([1]), [{ status: "fulfilled", value: 1 }]],
+      verdict: [() => ({ status: "rejected", reason: "late", id: 1 }), { status: "rejected", reason: "late", id: 1 }],
+      no: [() => false, false],
+    };
+    const handle = ({ message }) => (failures[message] ?? results[message][0])();
+    const names = [...Object.keys(failures), ...Object.keys(results)];
+    for (const batch of [undefined, 64]) {
+      const [queue, own] = [new Queue(`${topic}.${batch}`, { keepOutcomeMs: "1h" }), new Handlers({ logger })];
+      await client.putTopic(queue.name, { maxDeliveries: 1 });
+      own.on(queue, batch ? (jobs) => jobs.map(handle) : handle, batch && { batch });
+      const published = await queue.publishBatch(client, names);
+      await own.drain(client);
+      for (const [index, name] of names.entries()) {
+        const job = await queue.job(client, published[index].id);
+        if (name in failures) assert.equal(job.status, "dead", name);
+        else assert.deepEqual([job.status, job.result], ["acked", results[name][1]], name);
+      }
+    }
+  },
+
+  async a_single_job_may_have_a_verdict_that_looks_like_a_rejection() {
+    const LOANS = new Queue(topic, { keepOutcomeMs: "1h" });
+    handlers.on(LOANS, () => ({ status: "rejected", reason: "no funds" }));
+    const { id } = await LOANS.publish(client, 1);
+    assert.equal(await handlers.drain(client), 1);
+    assert.equal((await LOANS.wait(client, id)).result.reason, "no funds");
+  },
+
+  async a_cancelled_job_succeeds_only_if_its_handler_never_looked() {
+    const cancel = async (job) => {
+      await client.cancelJobs(topic, [job.id]);
+      job.setProgress(1); // The response to this tells the worker.
+      await until(async () => (await client.job(topic, job.id)).progress === 1);
+      job.setProgress(2);
+      await until(async () => (await client.job(topic, job.id)).progress === 2);
+    };
+    handlers.on(WORDS, async (job) => (await cancel(job), job.message === "looks" && job.signal.aborted ? 0 : 1));
+    const published = await WORDS.publishBatch(client, ["looks", "blind"]);
+    assert.equal(await handlers.drain(client), 1);
+    const jobs = await Promise.all(published.map(({ id }) => client.job(topic, id)));
+    assert.deepEqual(jobs.map(({ status }) => status), ["cancelled", "acked"]);
+  },
+
+  async after_a_cancellation_only_an_array_finishes_the_others() {
+    for (const [returned, expected] of [[[0, 0], ["a1,a2"]], [undefined, ["a1,a2", "a2"]]]) {
+      const seen = [];
+      const [{ id }] = await WORDS.publishBatch(client, ["a1", "a2"]);
+      const handle = async (jobs) => {
+        seen.push(messagesOf(jobs).join());
+        if (jobs.length === 1) return [1];
+        await client.cancelJobs(topic, [id]);
+        await until(() => jobs[0].signal.aborted);
+        return returned;
+      };
+      const own = new Handlers({ logger });
+      own.on(WORDS, handle, { batch: 64, leaseMs: 2000 });
+      assert.equal(await own.drain(client), 1);
+      assert.deepEqual([seen, (await client.job(topic, id)).status, await failedCount()], [expected, "cancelled", 0]);
+    }
+  },
+
+  async the_default_log_escapes_what_an_error_quotes() {
+    console.error = (...values) => lines.push(...values);
+    await client.publish(topic, "\x1b[2J\nforged");
+    await client.worker(topic, (job) => Promise.reject(new Error(job.message))).drain();
+    assert.match(lines.join("\n"), /\\u001b\[2J\n +forged\n +at /);
+    assert.doesNotMatch(lines.join("\n"), /\x1b|^forged/m);
   },
 
   async a_throw_or_a_wrong_array_fails_all_jobs_and_is_logged_once() {

@@ -608,11 +608,12 @@ def test_the_last_progress_of_a_crashed_process_is_stored(stage):
 
 
 @not_for("supervised_asyncio", because="A supervisor treats both kinds of handler alike here.")
-def test_each_outcome_has_the_last_progress_and_a_cancelled_job_ends_unless_it_succeeds(stage):
+def test_each_outcome_has_the_last_progress_and_a_handler_that_sees_its_cancellation_ends_as_cancelled(stage):
     target = f"{stage.topic}-next"
     ends = {"failed": ["fail", 0], "forwarded": ["forward", target], "stray": ["cancelled"], "plain": ["sleep", 0]}
     ids = {name: stage.publish(["count", 3], end, is_kept=True, key="k")[0] for name, end in ends.items()}
     told = {"heeds": [["heed"], ["cancelled"]], "fails": [["heed"], ["fail", 0]], "returns": [["heed"]]}
+    told["forwards"] = [["forward", target], ["heed"]]
     ids |= {name: stage.publish(["count", 3], *steps, is_kept=True)[0] for name, steps in told.items()}
     worker = stage.start(leaseMs=LEASE_MS, concurrency=len(ids))
     worker.wait_for_starts(len(ids))
@@ -622,7 +623,7 @@ def test_each_outcome_has_the_last_progress_and_a_cancelled_job_ends_unless_it_s
 
     jobs = {name: stage.client.job(stage.topic, each) for name, each in ids.items()}
     statuses = {"failed": "retrying", "forwarded": "acked", "stray": "retrying", "plain": "acked"}
-    statuses |= {"heeds": "cancelled", "fails": "cancelled", "returns": "acked"}
+    statuses |= {"heeds": "cancelled", "fails": "cancelled", "returns": "cancelled", "forwards": "cancelled"}
     assert {name: (job.status, job.progress) for name, job in jobs.items()} == {
         name: (status, 3) for name, status in statuses.items()
     }

@@ -10,11 +10,16 @@
 
 import { performance } from "../clock.js";
 import { kindOf } from "../values.js";
+import { Cancelled } from "./outcomes.js";
+import { isError, judgeOutcome } from "./returns.js";
 import type { BatchHandler, Job, Pulled } from "./types.js";
 
 /** An idle worker pulls after each rest. If its rests are shorter than this, it uses long polls instead. */
 const POLL_MS_MIN = 50;
 const SHORT_KEYS_MAX = 1000;
+
+/** The outcome of a job whose handler has returned no array. All copies of this package share its value. */
+const NO_ITEM = { status: "fulfilled", value: Symbol.for("falconq-cluster.no-item") } as const;
 
 export type Outcomes<T> = Map<Job<T>, PromiseSettledResult<unknown>>;
 
@@ -22,20 +27,22 @@ export type Outcomes<T> = Map<Job<T>, PromiseSettledResult<unknown>>;
 export async function outcomesOf<T>(handler: BatchHandler<T>, jobs: Job<T>[]): Promise<Outcomes<T>> {
   const given = [...jobs]; // The handler may sort its array, and its results then have that order.
   const returned: unknown = await handler(given);
-  if (returned === undefined) return new Map();
-  if (returned instanceof Error) throw returned;
+  if (returned === undefined) return new Map(jobs.map((job) => [job, NO_ITEM]));
+  if (isError(returned)) throw returned;
   const expected = `a batch handler must return nothing, or an array with a result or error for each of its ${given.length} jobs`;
   if (!Array.isArray(returned)) throw new TypeError(`${expected}, not a value of type ${kindOf(returned)}`);
-  const settled = await Promise.allSettled(returned);
+  const settled = await Promise.allSettled(Array.from(returned, judgeOutcome));
   if (settled.length !== given.length) throw new TypeError(`${expected}, but its array has ${settled.length}`);
   return new Map(settled.map((outcome, index) => [given[index] as Job<T>, outcome]));
 }
 
 /** Returns or throws what a handler for this one job would have. */
-export function outcomeOf<T>(outcomes: Outcomes<T>, job: Job<T>): unknown {
+export function outcomeOf<T>(outcomes: Outcomes<T>, job: Job<T>, hasSeenCancellation: boolean): unknown {
   const outcome = outcomes.get(job);
   if (outcome?.status === "rejected") throw outcome.reason;
-  return outcome?.value;
+  if (outcome?.value !== NO_ITEM.value) return outcome?.value;
+  if (hasSeenCancellation) throw new Cancelled(); // Nothing says that the handler has gone on with the other jobs.
+  return undefined;
 }
 
 /** The rests of one worker with a batch handler. */

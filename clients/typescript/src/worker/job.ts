@@ -21,7 +21,10 @@ export interface Asking {
 export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, queue: StepReader): Job<T> {
   const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
   const job = Object.defineProperty(delivery, "signal", {
-    get: () => lease.signal,
+    get() {
+      lease.isWatched = true;
+      return lease.signal;
+    },
     set,
     enumerable: true,
     configurable: true,

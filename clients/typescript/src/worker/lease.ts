@@ -55,8 +55,10 @@ export class Lease {
   readonly id: string;
   /** Whether the handler's outcome no longer counts. */
   isAborted = false;
-  /** Whether the job was cancelled. It then ends, unless its handler succeeds. */
+  /** Whether the job was cancelled. It then ends, unless a handler that can't know of that succeeds. */
   isCancelled = false;
+  /** Whether the handler has read `job.signal`. One that never does so does all its work. */
+  isWatched = false;
   /** The target and the JSON of the messages that are published with the acknowledgement. */
   forwarded: Forwarded | undefined;
   readonly #table: LeaseTable;
@@ -81,6 +83,10 @@ export class Lease {
   /** Whether the worker has neither given the lease an outcome nor lost it. */
   get isOpen(): boolean {
     return Atomics.load(this.#table.states, this.#index) < STATE.ended;
+  }
+
+  get hasSeenCancellation(): boolean {
+    return this.isCancelled && this.isWatched;
   }
 
   get isAckedByGuard(): boolean {

@@ -120,7 +120,7 @@ export const JOB_ACTIONS = {
     label: cancelLabel,
     text: ({ consumer, sole, status }) =>
       status === "running"
-        ? "The worker is asked to stop, and keeps its lease until it does. The job then ends without a retry or a dead letter, unless the worker finishes it first."
+        ? "The worker is asked to stop, and keeps its lease until it does. The job then ends without a retry or a dead letter, unless its handler succeeds without seeing the cancellation."
         : sole
           ? "A cancelled job ends without a retry, and does not count as dead."
           : `A cancelled job ends for ${consumer}, without a retry or a dead letter.${status === "delayed" ? " One that its publisher has delayed ends for every consumer." : ""}`,

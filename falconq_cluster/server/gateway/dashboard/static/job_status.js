@@ -36,7 +36,7 @@ const STATUSES = {
   delayed: ["Delayed", "warn", ({ nextTryAt, postponedFor }) => (nextTryAt ? `It is due ${fromNow(nextTryAt)}.${postponedFor ? ` Its worker has postponed it: ${postponedFor}` : ""}` : "It is not due yet.")],
   waiting: ["Waiting", "warn", whyWaiting],
   running: ["Running", "info", ({ leaseExpiresAt }) => `A worker holds it.${leaseExpiresAt ? ` The lease expires ${fromNow(leaseExpiresAt)}.` : ""}`],
-  cancelling: ["Cancelling", "warn", () => "Its cancellation was requested. It ends when its worker stops or its lease expires, and still succeeds if the worker finishes it first."],
+  cancelling: ["Cancelling", "warn", () => "Its cancellation was requested. It ends when its worker stops or its lease expires, and may succeed if its handler does not see the cancellation."],
   retrying: ["Retrying", "warn", (job) => `${job.leaseExpired ? "Its worker let the lease expire" : "It has failed"}, and the next try is due ${fromNow(job.nextTryAt)}.`],
   acked: ["Succeeded", "good", ({ forwarded }) => `A worker has acknowledged it${forwarded ? `, and forwarded ${count(forwarded.ids.length, "step")}` : ""}.`],
   dead: ["Dead", "bad", (job) => `${job.leaseExpired ? "Its worker let the last lease expire, as after a crash. " : ""}It has failed for good, and is not tried again by itself.`],
