@@ -7,7 +7,7 @@ from contextvars import Context
 from functools import partial
 from itertools import chain
 from types import UnionType
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypedDict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypedDict
 
 import msgspec
 from msgspec.structs import astuple, force_setattr, replace
@@ -82,6 +82,10 @@ class JobState(TypedDict, total=False):
     cancel_requested: bool
     has_seen_cancellation: bool
     """Whether the handler knows of the requested cancellation. One that never looks does all its work."""
+
+
+SEEN: Final = "has_seen_cancellation"
+"""The hot path looks for this key of a `JobState` itself, because a call would cost one percent of a quick job."""
 
 
 def _explained(name: str, advice: str) -> Any:
@@ -338,11 +342,11 @@ def mark_as_question(job: Job, name: str) -> None:
 def note_cancellation_seen(job: Job) -> None:
     """Notes that the handler knows that it should end, provided that somebody has requested that."""
     if "cancel_requested" in job.__dict__:
-        job.__dict__["has_seen_cancellation"] = True
+        job.__dict__[SEEN] = True
 
 
 def has_seen_cancellation(job: Job) -> bool:
-    return "has_seen_cancellation" in job.__dict__
+    return SEEN in job.__dict__
 
 
 def needs_only_ack(job: Job) -> bool:

@@ -31,7 +31,7 @@ from falconq_cluster.client.workers.decoding import (
     expected_model,
     job_decoder,
 )
-from falconq_cluster.client.workers.job import Job, Work, has_seen_cancellation
+from falconq_cluster.client.workers.job import SEEN, Job, Work, has_seen_cancellation
 from falconq_cluster.client.workers.outcomes import Cancelled
 from falconq_cluster.client.workers.returns import (
     DEPTH_MAX,
@@ -139,9 +139,7 @@ class _Chain:
                 result = self._middleware[layer](message, partial(self.handle, results=results, layer=layer + 1))
             if type(result) not in PLAIN:
                 wait_for_futures(result)
-            elif not (
-                layer or results or self._takes_batches or message.keeps_outcome or has_seen_cancellation(message)
-            ):
+            elif not (layer or results or self._takes_batches or message.keeps_outcome or SEEN in message.__dict__):
                 return None  # Fast path: there is nothing to check or to keep.
             return self._end_layer(message, result, results, layer)
         except BaseException:
@@ -159,9 +157,7 @@ class _Chain:
                 result = await self._middleware[layer](message, partial(self._coroutine, results, layer + 1))
             if type(result) not in PLAIN:
                 result = await _awaited(result)
-            elif not (
-                layer or results or self._takes_batches or message.keeps_outcome or has_seen_cancellation(message)
-            ):
+            elif not (layer or results or self._takes_batches or message.keeps_outcome or SEEN in message.__dict__):
                 return None
             if results and not layer and any(isinstance(judge(each, 0), NeverRan) for each in results):
                 await asyncio.sleep(0)  # Middleware may have handed the message to a task of its own.
