@@ -483,7 +483,6 @@ class Broker:
 
     async def delete_topic(self, topic: str, *, if_version: int, deadline_ms: int, letters: str = "") -> TopicDeletion:
         """Deletes the topic and its messages. If `letters` names its dead-letter topic, that is deleted too."""
-        await self.confirm_read(deadline_ms)
         contents = contents_of(self._engine.views().state, topic)
         operation = DeleteTopic(NO_DEADLINE, topic, if_version)
         if letters:

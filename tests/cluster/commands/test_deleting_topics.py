@@ -40,7 +40,7 @@ def test_a_successor_neither_lists_nor_retries_the_dead_jobs_that_stay(node, cli
     assert client.dead_letters(topic).dead_letters == []
     kill(client, topic, ["own"])
     assert [each.message for each in client.dead_letters(topic, count=10).dead_letters] == ["own"]
-    assert len(client.jobs(topic, status="dead").jobs) == client.topic(topic).dead_letter_count == 1
+    assert len(list(client.jobs(topic, status="dead"))) == client.topic(topic).dead_letter_count == 1
     with pytest.raises(errors.ProblemError, match="500 dead letters of a deleted topic"):
         client.purge_dead_letters(topic)
     assert client.redrive(topic).count == 1

@@ -421,6 +421,7 @@ class TopicRoutes(Routes):
         if_version = condition_of(request)
         await refuse_body(request)
         await self._wait_min_index(request)
+        await self._service.confirm_read(request.deadline_ms)  # The response counts what the topic has on this node.
         letters = await self._deletable_letters(request) if request.parameters.choice(DEAD_LETTERS) == "true" else ""
         found = await self._service.delete_topic(
             topic, if_version=if_version, letters=letters, deadline_ms=request.deadline_ms
@@ -432,7 +433,6 @@ class TopicRoutes(Routes):
 
     async def _deletable_letters(self, request: Request) -> str:
         """Returns the name of the topic's dead-letter topic. Raises: forbidden unless the caller may empty that."""
-        await self._service.confirm_read(request.deadline_ms)
         config = (await self._service.topic(request.topic)).config
         may_manage = partial(request.caller.may, Role.MANAGE)
         if config.dead_letter_topic and not may_manage(config.dead_letter_topic):

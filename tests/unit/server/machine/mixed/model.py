@@ -401,7 +401,7 @@ class Model:
         if isinstance(operation, ChangeRoles):
             old, new = before[operation.name], self._tokens[operation.name]
             assert set(new.roles) == set(old.roles) - set(operation.removed) | set(operation.added)
-            assert replace(new, roles=old.roles) == old, f"{operation} has changed more than roles"
+            assert replace_struct(new, roles=old.roles) == old, f"{operation} has changed more than roles"
         if isinstance(operation, CreateToken) and (old := self._revoked.pop(operation.digest, None)) is not None:
             new = self._tokens[operation.name]
             is_changed = (set(old.roles), old.quotas) != (set(new.roles), new.quotas)
