@@ -13,7 +13,7 @@ from falconq_cluster.server.machine.commands.deliver import LeaseEach, LeasePull
 from falconq_cluster.server.machine.commands.directory import DirectoryOperation
 from falconq_cluster.server.machine.commands.topics import NeedRoom, SetTopic, TopicSet
 from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, REJECT, Retention
-from falconq_cluster.server.machine.versions import KEPT_MESSAGES_VERSION
+from falconq_cluster.server.machine.versions import KEPT_LETTERS_VERSION, KEPT_MESSAGES_VERSION
 
 TWO_WEEKS_MS = 14 * 86_400_000
 
@@ -91,7 +91,12 @@ class Keeping:
         elif topic.may_drop is None:
             topic.may_drop = is_sqs
             assert drops == is_sqs, f"the new topic {state.name} has the overflow {config.overflow}"
-        awaits_conversion = has_old_default(config) and not topic.may_drop
+        # A dead-letter topic that has the old overflow and no limits has never been able to drop anything.
+        has_unused_overflow = config.overflow == DROP_OLDEST and config.retention == Retention()
+        is_old_holder = state.is_dead_letters and has_unused_overflow and not state.drops_by_choice
+        if is_old_holder and not is_sqs and self._tx.state.cluster.version >= KEPT_LETTERS_VERSION:
+            topic.may_drop = False
+        awaits_conversion = (has_old_default(config) or is_old_holder) and not topic.may_drop
         assert drops == topic.may_drop or awaits_conversion, f"nobody gave {state.name} the overflow {config.overflow}"
         if is_set:
             assert bool(state.later.is_work_queue) == is_work_queue(config), f"{state.name} has a wrong `workQueue`"
