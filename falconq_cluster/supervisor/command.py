@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
+from falconq_cluster.common.children import check_main_guard
+from falconq_cluster.common.single_options import Once
 from falconq_cluster.supervisor.console import log_to_console
 from falconq_cluster.supervisor.program import Program, Script
 
@@ -74,6 +76,7 @@ def run(
     """
     from falconq_cluster.supervisor.supervisor import Supervisor  # noqa: PLC0415 (the help does not need it)
 
+    check_main_guard()
     check_log_level(log_level)
     for name in names:
         if not all(part.isidentifier() for side in name.partition(":")[::2] for part in side.split(".")):
@@ -120,7 +123,7 @@ def add_options(to: argparse.ArgumentParser) -> None:
         ("log_level", str, "LEVEL"),
     ):
         flag = f"--{name.replace('_', '-')}"
-        to.add_argument(flag, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
+        to.add_argument(flag, action=Once, type=kind, metavar=metavar, default=argparse.SUPPRESS, help=HELP[name])
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -80,7 +80,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pytest": ("testing",),
     "typer": ("cli",),
     "rich": ("cli",),
-    "pydantic": ("server/config", "cli/commands/serve", "client/typed/decoders"),
+    "pydantic": ("server/config", "cli/commands/serve", "client/typed/decoders", "client/typed/records"),
     "pydantic_settings": ("server/config",),
     "uvloop": ("server/process", "cli/bench/load"),
     "yaml": ("declarations/yaml_documents",),
@@ -90,7 +90,8 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "cronsim": ("server/broker/schedules/cron",),
     "cryptography": ("cli/certificate_authority", "server/tls"),
     "google_crc32c": ("server/storage/checksums",),
-    "opentelemetry": ("server/gateway/telemetry/tracing", "client/tracing"),
+    "opentelemetry": ("server/gateway/telemetry/tracing", "server/gateway/telemetry/exporter", "client/tracing"),
+    "requests": ("server/gateway/telemetry/exporter",),
     "dramatiq": ("tasks/dramatiq",),
     "taskiq": ("tasks/taskiq",),
     "django": ("tasks/django",),
@@ -121,7 +122,9 @@ MACHINE_MAY_IMPORT = frozenset(
         "zlib",
     ]
 ) | {"msgspec", PACKAGE}
-MACHINE_MAY_IMPORT_OF_OURS = frozenset(("server.defaults", "common.errors", "__version__", "server.storage.store"))
+MACHINE_MAY_IMPORT_OF_OURS = frozenset(
+    ("server.defaults", "common.errors", "common.idempotency", "__version__", "server.storage.store")
+)
 """Any other module outside `machine/` could hand it a clock, a setting or a file, which differ between nodes."""
 NOT_IN_MACHINE = frozenset(("hash", "id", "open", "input", "eval", "exec", "__import__"))
 CALLBACK_LAYERS = ("server/machine", "server/storage", "server/broker", "server/raft")

@@ -238,6 +238,16 @@ FLOW_LIVES_VERSION = 14
 """A flow is kept until it has ended, and only its steps make a final job due (machine/delivery/flow_lives.py)."""
 KEY_LIMITS_VERSION = 14
 """A key can have limits of its own, a limit counts only its running messages, and a batch can count as one delivery."""
+LASTING_KEYS_VERSION = 15
+"""An idempotency key that a program has chosen is remembered for a day (machine/operations/lasting_keys.py)."""
+WITHDRAWN_SECRETS_VERSION = 15
+"""The secret of a withdrawn token is remembered by the token's name, so that it can still be revoked."""
+ROLE_CHANGES_VERSION = 15
+"""A token can gain and lose roles, and keep all else."""
+LEFT_BEHIND_VERSION = 15
+"""A topic does not inherit the dead letters of a deleted one (machine/operations/dead_letters/left_behind.py)."""
+KEPT_LETTERS_VERSION = 15
+"""A dead-letter topic from before version 14 that has no limits drops nothing once it gets some."""
 
 
 def require_readable(version: int, reads: int = LATEST_VERSION) -> None:

@@ -6,6 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
+from falconq_cluster.common.idempotency import GENERATED_KEY_PREFIX
 from falconq_cluster.server.machine.commands.base import KeysWritten, Operation, Refused, TopicRequest
 from falconq_cluster.server.machine.versions import APPEND_EACH_VERSION, JOBS_VERSION, UNIQUE_JOBS_VERSION
 
@@ -14,6 +15,8 @@ DEDUPE_KEYS_MAX = 4
 
 They are its own dedupe row, the row that it replaces, and two keys for dropping a group of expired dedupe rows.
 """
+_LASTING_DROP_KEYS = 2
+"""An append drops at most one group of lasting idempotency keys, which writes this many keys to the store."""
 DROPPED_MAX = 4
 """To make room, an append with an idempotency key for each message drops at most this many groups of expired keys."""
 KEYED_COUNT_MAX = 256
@@ -87,12 +90,31 @@ class AppendDeduped(Append, frozen=True, kw_only=True, tag=7):
 
     def keys_written(self, partitions: int) -> KeysWritten:
         del partitions
-        return KeysWritten(1 + DEDUPE_KEYS_MAX, 3, (self.topic, self.partition))
+        return KeysWritten(1 + _dedupe_keys(self.dedupe_id), 3, (self.topic, self.partition))
 
 
 def key_in_batch(key: str, position: int) -> str:
     """Derives one message's idempotency key from the key of its batch. No other key has a space, so none collides."""
     return f"{key} {position}"
+
+
+def is_chosen(key: str) -> bool:
+    """Whether a program has chosen this idempotency key, and neither a client nor a node has generated it.
+
+    Only the keys that nodes make begin with a space. They stand for forwards and for SQS's deduplication ids.
+    """
+    return not key.startswith((GENERATED_KEY_PREFIX, " "))
+
+
+def _copy_keys(chosen_count: int) -> int:
+    """Returns how many keys of the store it takes to remember so many chosen idempotency keys for a day."""
+    return chosen_count + _LASTING_DROP_KEYS if chosen_count else 0
+
+
+def _dedupe_keys(dedupe_id: DedupeId | None) -> int:
+    """Returns how many keys of the store it takes to remember one append."""
+    is_lasting = dedupe_id is not None and not dedupe_id.sequence and is_chosen(dedupe_id.name)
+    return DEDUPE_KEYS_MAX + _copy_keys(is_lasting)
 
 
 class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
@@ -115,7 +137,8 @@ class AppendKeyed(Append, frozen=True, kw_only=True, tag=52):
         Each group of expired idempotency keys that is dropped adds two keys.
         """
         del partitions
-        return KeysWritten(2 * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
+        copies = _copy_keys(self.count if is_chosen(self.key) else 0)
+        return KeysWritten(2 * self.count + 2 * DROPPED_MAX + copies, 3, (self.topic, self.partition))
 
 
 class AppendEach(Append, frozen=True, kw_only=True, tag=80):
@@ -138,7 +161,8 @@ class AppendEach(Append, frozen=True, kw_only=True, tag=80):
         """Counts as `AppendKeyed` does, and a due time for each message that may be delayed."""
         del partitions
         each = 3 if any(self.timing) else 2
-        return KeysWritten(each * self.count + 2 * DROPPED_MAX, 3, (self.topic, self.partition))
+        copies = _copy_keys(sum(map(is_chosen, self.keys)))
+        return KeysWritten(each * self.count + 2 * DROPPED_MAX + copies, 3, (self.topic, self.partition))
 
 
 class AppendEachKept(AppendEach, frozen=True, kw_only=True, tag=151):
@@ -241,7 +265,7 @@ class AppendMany(TopicRequest, frozen=True, tag=30):
     def keys_written(self, partitions: int) -> KeysWritten:
         """Counts a record batch and a partition's row for each part, the topic, and the keys for deduplication."""
         del partitions
-        return KeysWritten(2 * len(self.parts) + 2 + DEDUPE_KEYS_MAX)
+        return KeysWritten(2 * len(self.parts) + 2 + _dedupe_keys(self.dedupe_id))
 
 
 class AppendManyKept(AppendMany, frozen=True, kw_only=True, tag=152):
