@@ -19,6 +19,8 @@ from falconq_cluster.tasks.queues import Levels
 
 OF_WORKER = "falconq_is_of_worker"
 """The attribute that marks a `kombu.Connection` through which a worker consumes."""
+SCREEN = "falconq_screen"
+"""The attribute of such a connection with the function that passes each message on to its consumer's callback."""
 WITHOUT_BUFFER = "falconq_is_without_buffer"
 """The attribute that says that this worker prefetches only one task for each of its processes."""
 

@@ -48,6 +48,7 @@ class Feed:
         if self._untaken_count:  # They were overdue, so the tasks have become slower.
             self._ahead.pace.forget()
             self._untaken_count = 0
+            self.leases.wait_until_settled(self.source)  # This pull would overtake their release.
         count, was_idle = min(1 + self._ahead.count(time.monotonic()), LEASES_MAX), not self._running
         count = max(count, self.leases.unanswered_count(self.source))
         try:

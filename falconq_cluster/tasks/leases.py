@@ -20,10 +20,10 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import ClassVar
 
-from falconq_cluster.client import Client, Extend, Message
+from falconq_cluster.client import Client, Extend, Message, ProblemError
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_key
-from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers
+from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers, settle_groups
 from falconq_cluster.client.identity import with_early_acks, with_header, worker_header
 from falconq_cluster.client.workers.ahead import OVERDUE_S
 from falconq_cluster.client.workers.key_order import OrderingKey, ordering_key
@@ -89,7 +89,7 @@ class LeaseKeeper:
         self._unanswered = {} if unanswered is None else unanswered
         self.lease_ms = _valid_lease_ms(lease_ms)
         self._new_client = new_client
-        self.is_detached = False
+        self.is_detached = self._isolates = False
         self._carries_from = 0.0
         self._batching: set[Source] = set()
         """The ordered consumers that have delivered several messages of a key in one pull."""
@@ -103,7 +103,7 @@ class LeaseKeeper:
 
     def _begin(self) -> None:
         self._lock = _thread.RLock()
-        self._name = worker_header()
+        self._name = worker_header(isolates=self._isolates)
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
 
@@ -166,6 +166,20 @@ class LeaseKeeper:
                 if lane.is_idle:
                     lane.is_idle = False
                     lane.wakeups.put(None)
+
+    def promise_isolation(self) -> None:
+        """Makes pulls say that this worker runs suspects alone. Its expired leases then use up no tries."""
+        if not self._isolates:
+            self._isolates, self._name = True, worker_header(isolates=True)
+
+    def withdraw_alone(self, source: Source, lease_id: str) -> None:
+        """Tells the cluster that a kill is no longer the fault of a task that runs alone. It does not wait."""
+
+        def send(client: Client) -> None:
+            with suppress(ProblemError), client:
+                client.ask(settle_groups(*source, {"stopping": [lease_id]}))
+
+        _start_os_thread(partial(send, self._new_client()))
 
     def set_aside(self, source: Source, messages: Sequence[Message]) -> None:
         """Keeps pulled messages for `take_spare`, and releases those that are still there after `OVERDUE_S`."""

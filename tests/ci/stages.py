@@ -143,6 +143,15 @@ OUTSIDE = (
         packages=(*BASICS, "redis-server"),
     ),
     Stage(
+        name="celery-endings",
+        about="Each way in which a Celery task can end, in each pool and beside Redis",
+        command=" && ".join(
+            f"{venv}/bin/python -m pytest -q tests/cluster/tasks/celery_endings.py"
+            for venv in (".venv", ".venv-lowest")
+        ),
+        packages=(*BASICS, "redis-server"),
+    ),
+    Stage(
         name="pods",
         about="The rendered pods and their scripts in network namespaces, and the systemd units",
         tests=within("tests/deploy", "test_pods.py test_rolling.py test_scripts.py test_systemd.py"),

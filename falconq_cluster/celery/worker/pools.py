@@ -20,12 +20,13 @@ from typing import Any
 from billiard.einfo import ExceptionInfo
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.concurrency.thread import TaskPool as ThreadPool
-from celery.exceptions import WorkerTerminate
+from celery.exceptions import WorkerShutdown, WorkerTerminate
 from celery.utils.log import current_process_index
 from celery.worker import state
 from kombu.asynchronous import get_event_loop
 
 from falconq_cluster.celery.outages import keep_through_outages
+from falconq_cluster.celery.worker.crashes import lost_worker
 from falconq_cluster.client.workers.leases import Source
 from falconq_cluster.tasks.accepted import AcceptedTask, left_s, processing, running_task
 from falconq_cluster.tasks.leases import source_of_lease
@@ -130,6 +131,10 @@ def _run_and_report_error(on_failure: Callable[[Any], None], run: Callable[..., 
         return run(*args)
     except Exception:
         on_failure(ExceptionInfo())
+        raise
+    except (WorkerShutdown, WorkerTerminate) as error:
+        if not is_terminating():  # The task has raised it itself, and would end each worker in turn.
+            on_failure(lost_worker(repr(error)))
         raise
 
 

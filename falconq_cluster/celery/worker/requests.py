@@ -5,16 +5,21 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-import celery
-from billiard.einfo import ExceptionInfo
+from celery import signals
+from celery.concurrency.solo import TaskPool as SoloPool
 from celery.exceptions import NotRegistered, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
+from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
-from falconq_cluster.celery.channel import TopicChannel, note_failure
+from falconq_cluster.celery.channel import FAILURE, OUTCOME, TopicChannel, TopicMessage, note_failure
 from falconq_cluster.celery.differences import acks_on_failure
 from falconq_cluster.celery.outages import keep_through_outages
+from falconq_cluster.celery.worker.crashes import is_kill, is_last_run, kills_max, lost_worker
+from falconq_cluster.celery.worker.pools import is_terminating
 from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle, write
+from falconq_cluster.client import ProblemError
+from falconq_cluster.client.workers.outcomes import Crashed, Failed, Released
 
 log = logging.getLogger(__name__)
 
@@ -41,14 +46,20 @@ def _refuse(handle: Callable[..., Any], body: Any, message: Any, error: Exceptio
 
 
 class RequestMixin(Request):
-    """Notes why a task has failed, takes over its chord, and lets Celery record its end, in that order."""
+    """Notes why a task has failed, takes over its chord, and lets Celery record its end, in that order.
+
+    Celery requeues every task whose process has ended, and records nothing for a task that it requeues. So while it
+    handles a failure, its wish to requeue is only noted, and `_requeue_or_end` then decides.
+    """
+
+    _is_failing = _wants_requeue = False
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
         keep_through_outages(self.message)
         super().on_accepted(*args, **kwargs)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
-        error = getattr(exc_info.exception, "exc", None) or exc_info.exception  # A pool adds the traceback.
+        error = _error_of(exc_info)
         has_cause = isinstance(error, Reject) and isinstance(error.reason, BaseException)
         note_failure(self.message, error.reason if has_cause else error, exc_info.traceback)
         with handling(self.message):
@@ -60,9 +71,71 @@ class RequestMixin(Request):
                     self.acknowledge()
                 else:
                     self.reject(requeue=False)
-            if isinstance(error, SystemExit | KeyboardInterrupt) and celery.VERSION < (5, 7):
-                exc_info = _as_lost_process(error, was_ended=self._already_revoked or self._already_cancelled)
-            super().on_failure(exc_info, *args, **kwargs)
+            was_ended = self._already_revoked or self._already_cancelled
+            if isinstance(error, SystemExit | KeyboardInterrupt):
+                # Billiard 4.3 reports an exit as the task's exception, which Celery before 5.7 does not expect.
+                kind = Terminated if was_ended else WorkerLostError
+                exc_info = lost_worker(f"Worker exited prematurely: {error!r}.", kind)
+            is_ours = isinstance(self.message, TopicMessage)  # Otherwise only the result backend is FalconQ.
+            self._is_failing = is_ours and not was_ended and isinstance(_error_of(exc_info), WorkerLostError | Reject)
+            try:
+                super().on_failure(exc_info, *args, **kwargs)
+            finally:
+                self._is_failing = False
+            if self._wants_requeue and not self.acknowledged:
+                self._requeue_or_end(exc_info, is_killed=is_kill(error) and not kwargs.get("return_ok"))
+
+    def _requeue_or_end(self, exc_info: Any, *, is_killed: bool) -> None:
+        message = self.message
+        if is_terminating() or (is_killed and message.channel.is_stopping):
+            setattr(message, OUTCOME, Released())  # A deployment is no fault of the task.
+        elif is_killed:
+            self._count_kill(exc_info)
+        elif not isinstance(_error_of(exc_info), Reject):  # The task's own exit is an ordinary failure.
+            self._record_failure(exc_info)
+            if acks_on_failure(self.task):
+                self.acknowledge()
+            else:
+                self.reject(requeue=False)
+            return
+        elif message.is_last_try:
+            self._record_failure(exc_info)
+        self.reject(requeue=True)
+
+    def _count_kill(self, exc_info: Any) -> None:
+        try:
+            is_last = is_last_run(self.message, kills_max(self.message))
+        except ProblemError:  # If this kill counted, it might be the last without a record.
+            setattr(self.message, OUTCOME, Released())
+            return
+        text, traceback = getattr(self.message, FAILURE)
+        setattr(self.message, OUTCOME, Crashed(Failed(text, traceback=traceback), is_alone=True))
+        if is_last:
+            self._record_failure(exc_info)
+
+    def give_up(self, exc_info: Any) -> None:
+        """Records the failure of a task that has killed too many workers, and rejects it."""
+        with handling(self.message):
+            if not self.revoked():
+                _take_over_chord(self)
+                self._record_failure(exc_info)
+                self.reject(requeue=False)
+
+    def _record_failure(self, exc_info: Any) -> None:
+        """Does what Celery does for a lost task that it does not requeue. That runs the errbacks, and ends a chord."""
+        task, error, traceback = self.task, _error_of(exc_info), exc_info.traceback
+        log.error("Task %s[%s] has failed, and will not run again: %r", self.name, self.id, error)
+        try:
+            task.backend.mark_as_failure(self.id, error, request=self._context, store_result=self.store_errors)
+        except Exception:  # The task must still be settled. Celery before 5.7 passes on the error of an errback.
+            log.exception("The failure of task %s could not be recorded.", self.id)
+        details = {"task_id": self.id, "args": self.args, "kwargs": self.kwargs, "einfo": exc_info}
+        task.request_stack.push(self._context)
+        try:
+            signals.task_failure.send(sender=task, exception=error, traceback=traceback, **details)
+        finally:
+            task.request_stack.pop()
+        self.send_event("task-failed", exception=safe_repr(error), traceback=traceback)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 (Celery)
         if not soft:
@@ -78,6 +151,8 @@ class RequestMixin(Request):
         """Cancels the task, and releases its lease, which a running task would keep after a lost connection."""
         channel = self.message.channel
         is_held = isinstance(channel, TopicChannel) and self.task.acks_late and self.time_start
+        if is_held and isinstance(pool, SoloPool):
+            return  # That pool can't cancel, and its error would be raised inside the task, which would then fail.
         if is_held and pool.is_green:
             channel.release(self.message.delivery_tag)  # A greenlet that is killed reports a success.
         with handling(self.message):
@@ -93,19 +168,15 @@ class RequestMixin(Request):
         settle(self.message, super().acknowledge)
 
     def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (Celery)
-        settle(self.message, partial(super().reject, requeue=requeue))
+        if requeue and self._is_failing:
+            self._wants_requeue = True
+        else:
+            settle(self.message, partial(super().reject, requeue=requeue))
 
 
-def _as_lost_process(error: BaseException, *, was_ended: bool) -> Any:
-    """Billiard 4.3 reports the exit of a pool process as its task's failure, which an older Celery acknowledges.
-
-    `was_ended` says whether the worker itself has ended the process, to revoke or cancel the task.
-    """
-    kind = Terminated if was_ended else WorkerLostError
-    try:
-        raise kind(f"Worker exited prematurely: {error!r}.")
-    except kind:
-        return ExceptionInfo()
+def _error_of(exc_info: Any) -> Any:
+    """Returns the exception without the wrapper in which a pool adds its traceback."""
+    return getattr(exc_info.exception, "exc", None) or exc_info.exception
 
 
 def _take_over_chord(request: Request) -> None:

@@ -23,8 +23,9 @@ from falconq_cluster.celery.differences import (
 from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.patches import require_patched_names
 from falconq_cluster.celery.secrets import without_tokens
-from falconq_cluster.celery.session import OF_WORKER, WITHOUT_BUFFER
+from falconq_cluster.celery.session import OF_WORKER, SCREEN, WITHOUT_BUFFER
 from falconq_cluster.celery.worker.batches import adapt_batches
+from falconq_cluster.celery.worker.crashes import screen
 from falconq_cluster.celery.worker.pools import adapt_pool, is_terminating
 from falconq_cluster.celery.worker.requests import adapt_requests
 from falconq_cluster.celery.writer import POLL_S, writer
@@ -111,6 +112,7 @@ def _revoke_briefly(handlers: Any, *args: Any, **kwargs: Any) -> Any:
 def _connect_for_worker(consumer: Any, connect: Any, *args: Any, **kwargs: Any) -> Any:
     connection = connect(*args, **kwargs)
     setattr(connection, OF_WORKER, True)
+    setattr(connection, SCREEN, partial(screen, consumer))
     setattr(connection, WITHOUT_BUFFER, consumer.prefetch_multiplier == 1)
     return connection
 
@@ -147,6 +149,9 @@ class ReleasePrefetched(bootsteps.StartStopStep):
         for request in {*state.reserved_requests, *scheduled_requests(), *rate_limited}:
             if _withdraw(request):
                 request.message.channel.release(request.message.delivery_tag)
+        channel = getattr(worker.consumer.task_consumer, "channel", None)
+        if channel is not None and (suspect := channel.suspect) is not None and not suspect.has_begun:
+            channel.release(suspect.message.delivery_tag)
 
     def _stop_consuming(self, **_: Any) -> None:
         """This runs in the signal handler, since a task may be blocking the loop of a solo, gevent or eventlet pool."""

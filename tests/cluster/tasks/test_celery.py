@@ -231,6 +231,16 @@ def test_a_publisher_outlives_the_deletion_of_its_topic(broker: str, node: Node)
         assert bodies(connection, queue_of("deleted")) == ["urgent"]
 
 
+def test_a_deleted_fanout_topic_returns_with_its_settings(broker: str, node: Node) -> None:
+    with Connection(broker) as connection, Client(node.url) as client:
+        producer = Producer(connection.channel(), Exchange("news", type="fanout"))
+        producer.publish("first")
+        settings = client.topic("news.exchange").settings
+        client.delete_topic("news.exchange")
+        producer.publish("second")
+        assert client.topic("news.exchange").settings == settings
+
+
 async def test_unread_replies_and_events_expire_in_topics_that_keep_everything(
     broker: str, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,11 +93,11 @@ async def test_a_stopping_worker_releases_its_prefetched_tasks_while_its_last_ta
 
 @pytest.mark.parametrize("pool", ["threads", "gevent", "eventlet"])
 async def test_a_task_whose_error_escapes_celery_frees_its_place_in_the_worker(application, pool):
-    for task in ("lacks_memory", "loses_backend", "exits_once", "note"):
+    for task in ("lacks_memory", "loses_backend", "exits", "note"):
         application.send(task, task)
     with application.worker(f"-P {pool} -c 1 --prefetch-multiplier 1 --without-mingle"):
         await application.until("all are settled", lambda: not application.client.topic(application.topic).stored_count)
-    assert sorted(application.ran()) == ["exits_once", "exits_once", "lacks_memory", "loses_backend", "note"]
+    assert sorted(application.ran()) == ["exits", "lacks_memory", "loses_backend", "note"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
@@ -149,14 +149,6 @@ async def test_the_task_of_a_killed_worker_runs_again_unless_it_asks_for_early_a
 
     await application.until("the node has sampled the jobs", lambda: timings() and timings().wait.median_ms is not None)
     assert timings().run.median_ms is None  # The leases of such a worker don't show how long its tasks run.
-
-
-async def test_a_task_whose_pool_process_exits_runs_again(application):
-    """With billiard 4.3.0, a pool process that gets SIGTERM reports the same SystemExit."""
-    application.send("exits_once", "kept")
-    with application.worker("-P prefork -c 1"):
-        await application.until("all is settled", lambda: not application.client.topic(application.topic).stored_count)
-    assert application.ran() == ["kept", "kept"]
 
 
 def test_a_task_that_is_due_in_more_than_a_year_is_refused(application):

@@ -137,6 +137,18 @@ async def test_a_task_that_blocks_its_worker_keeps_no_others_leased_ahead(librar
 
 
 @pytest.mark.usefixtures("quick")
+def test_a_pull_does_not_overtake_the_release_of_overdue_tasks(url, client, queue, monkeypatch):
+    monkeypatch.setattr("falconq_cluster.tasks.leases.LINGER_S", 600)
+    monkeypatch.setattr("falconq_cluster.tasks.leases.OVERDUE_S", 0)
+    source = Source(queue, "tasks")
+    client.put_consumer(*source)
+    client.publish_batch(queue, list(range(100)))
+    with closing(LeaseKeeper(partial(Client, url), 600_000)) as keeper:
+        feed = Feed(client, keeper, source, lease_ahead=True)
+        assert [(feed.take() or feed.pull(1)).message for _ in range(3)] == [0, 1, 2]
+
+
+@pytest.mark.usefixtures("quick")
 async def test_tasks_whose_worker_has_died_are_not_leased_ahead_again(url, client, queue):
     source = Source(queue, "tasks")
     client.put_consumer(*source)

@@ -92,11 +92,10 @@ def lacks_memory(name):
     raise MemoryError
 
 
-@app.task(name="exits_once", bind=True)
-def exits_once(self, name):
+@app.task(name="exits")
+def exits(name):
     record(name)
-    if not self.request.delivery_info["redelivered"]:
-        sys.exit(1)
+    sys.exit(1)
 
 
 class UnreachableBackend(DisabledBackend):
