@@ -42,6 +42,13 @@ def acks_on_failure(task: Any) -> bool:
     return bool(task.acks_on_failure if celery.VERSION >= (5, 7) else task.acks_on_failure_or_timeout)
 
 
+def is_exit(error: BaseException) -> bool:
+    """Returns whether a task's exception must be recorded as a lost process."""
+    if celery.VERSION < (5, 7):
+        return not isinstance(error, Exception)  # Its backends can store no other.
+    return isinstance(error, SystemExit | KeyboardInterrupt)
+
+
 def send_body(app: Any, body: Any, results: list[Any]) -> None:
     """Sends a chord's body as Celery does, which from 5.7 on pauses between the retries of that publish."""
     if (retrying := getattr(app.amqp, "_retry_publish", None)) is None:

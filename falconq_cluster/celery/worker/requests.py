@@ -13,7 +13,7 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
 from falconq_cluster.celery.channel import FAILURE, OUTCOME, TopicChannel, TopicMessage, note_failure
-from falconq_cluster.celery.differences import acks_on_failure
+from falconq_cluster.celery.differences import acks_on_failure, is_exit
 from falconq_cluster.celery.outages import keep_through_outages
 from falconq_cluster.celery.worker.crashes import is_kill, is_last_run, kills_max, lost_worker
 from falconq_cluster.celery.worker.pools import is_terminating
@@ -72,8 +72,7 @@ class RequestMixin(Request):
                 else:
                     self.reject(requeue=False)
             was_ended = self._already_revoked or self._already_cancelled
-            if isinstance(error, SystemExit | KeyboardInterrupt):
-                # Billiard 4.3 reports an exit as the task's exception, which Celery before 5.7 does not expect.
+            if is_exit(error):  # Billiard 4.3 reports an exit as the task's exception.
                 kind = Terminated if was_ended else WorkerLostError
                 exc_info = lost_worker(f"Worker exited prematurely: {error!r}.", kind)
             is_ours = isinstance(self.message, TopicMessage)  # Otherwise only the result backend is FalconQ.

@@ -9,6 +9,7 @@ import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
+import celery
 import pytest
 
 from falconq_cluster.celery.worker.crashes import CRASHES_MAX
@@ -21,6 +22,7 @@ from tests.cluster.support.waiting import wait_for
 pytestmark = pytest.mark.needs("redis-server")
 
 POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
+TERMINATING = "prefork,eventlet,gevent" if celery.VERSION >= (5, 5) else "prefork,eventlet"
 LIMITS = {"maxCrashes": CRASHES_MAX, "maxDeliveries": 5}
 TASKS = {
     "It returns, or replaces itself.": "returns replaces",
@@ -33,9 +35,9 @@ TASKS = {
     "It raises `Reject(requeue=True)` once.": "requeues_once",
     "It always raises `Reject(requeue=True)`.": "requeues",
     "It has expired, or is revoked before it starts.": "expires",
-    "It is revoked with `terminate=True`.": "terminated:prefork,gevent,eventlet",
+    "It is revoked with `terminate=True`.": f"terminated:{TERMINATING}",
     "It calls `sys.exit`, or raises another `BaseException`.": (
-        "exits_with_0 exits_with_2 exits_with_minus_1 interrupts cancels stops_its_worker"
+        "exits_with_0 exits_with_2 exits_with_minus_1 interrupts cancels stops_its_worker:prefork,threads,solo"
     ),
     "It calls `os._exit` in the prefork pool.": "os_exit_0:prefork os_exit_1:prefork",
     "A signal ends its process of the prefork pool once.": "sigterm_once:prefork sigkill_once:prefork",
@@ -47,7 +49,7 @@ TASKS = {
         "worker_killed os_exit_0:threads,solo,gevent,eventlet"
     ),
 }
-"""The tasks of each row. One that names pools can't end in that way in the others."""
+"""The tasks of each row. One that names pools can't end in that way in the others, or breaks Celery with Redis."""
 
 
 def rows_of(pool):
@@ -105,11 +107,12 @@ def test_each_task_ends_as_the_manual_says_and_as_with_redis_unless_it_is_interr
     with ThreadPoolExecutor() as threads:
         running = threads.submit(ends_of, redis, pool, [name for name in rows if "endless" not in rows[name][2]])
         ours, theirs = ends_of(falconq, pool, rows), running.result()
+    is_exit_recorded = pool == "prefork" and celery.VERSION >= (5, 7)
     dead, wrong = falconq.dead_letters(), []
     for name, (runs, state, with_redis) in rows.items():
         end, other = ours[name], theirs.get(name)
         is_right = end.runs == int(LIMITS.get(runs.strip("`"), runs)) and end.state in states_in(state)
-        if with_redis.startswith("the same") and (pool == "prefork" or "other pools" not in with_redis):
+        if with_redis.startswith("the same") and (is_exit_recorded or "otherwise" not in with_redis):
             is_right &= end == other
         else:
             is_right &= end.errbacks == (end.state == "FAILURE")
