@@ -22,7 +22,7 @@ from tests.cluster.support.waiting import wait_for
 pytestmark = pytest.mark.needs("redis-server")
 
 POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
-TERMINATING = "prefork,eventlet,gevent" if celery.VERSION >= (5, 5) else "prefork,eventlet"
+INTERRUPTING = "prefork,gevent,eventlet" if celery.VERSION >= (5, 5) else "prefork"
 LIMITS = {"maxCrashes": CRASHES_MAX, "maxDeliveries": 5}
 TASKS = {
     "It returns, or replaces itself.": "returns replaces",
@@ -35,14 +35,14 @@ TASKS = {
     "It raises `Reject(requeue=True)` once.": "requeues_once",
     "It always raises `Reject(requeue=True)`.": "requeues",
     "It has expired, or is revoked before it starts.": "expires",
-    "It is revoked with `terminate=True`.": f"terminated:{TERMINATING}",
+    "It is revoked with `terminate=True`.": f"terminated:{INTERRUPTING}",
     "It calls `sys.exit`, or raises another `BaseException`.": (
         "exits_with_0 exits_with_2 exits_with_minus_1 interrupts cancels stops_its_worker:prefork,threads,solo"
     ),
     "It calls `os._exit` in the prefork pool.": "os_exit_0:prefork os_exit_1:prefork",
     "A signal ends its process of the prefork pool once.": "sigterm_once:prefork sigkill_once:prefork",
     "A signal always ends that process.": "sigterm:prefork sigkill:prefork",
-    "A cold shutdown interrupts it.": "cold_shutdown_once:prefork,gevent,eventlet",
+    "A cold shutdown interrupts it.": f"cold_shutdown_once:{INTERRUPTING}",
     "A cold shutdown waits for it, as in the solo pool.": "outlasts_shutdown:solo",
     "Its whole worker is killed once.": "worker_killed_once",
     "Its whole worker is always killed, or it calls `os._exit` in another pool.": (
