@@ -18,19 +18,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from billiard.einfo import ExceptionInfo
 from celery.exceptions import WorkerLostError
 from celery.worker import state
 from kombu.utils.imports import symbol_by_name
 
-from falconq_cluster.celery.channel import OUTCOME, TopicMessage
+from falconq_cluster.celery.channel import FAILURE, OUTCOME, TopicMessage
 from falconq_cluster.celery.outages import briefly
-from falconq_cluster.celery.writer import INLINE_S
+from falconq_cluster.celery.worker.failures import lost_worker, record_failure, take_over_chord
+from falconq_cluster.celery.writer import INLINE_S, handling
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.queues import settle_groups
 from falconq_cluster.client.workers.isolation import ALONE_WAIT_S
-from falconq_cluster.client.workers.outcomes import Rejected
+from falconq_cluster.client.workers.outcomes import Crashed, Failed, Rejected, Released
 
 log = logging.getLogger(__name__)
 
@@ -49,14 +49,6 @@ def is_kill(error: BaseException) -> bool:
     return isinstance(error, WorkerLostError) and KILLED.match(str(error)) is not None
 
 
-def lost_worker(text: str, kind: type[Exception] = WorkerLostError) -> Any:
-    """Returns the failure that Celery's handlers expect for a task whose process has ended."""
-    try:
-        raise kind(text)
-    except kind:
-        return ExceptionInfo()
-
-
 def kills_max(message: TopicMessage) -> float:
     """Returns the number of kills after which the message is dead. Raises: ProblemError."""
     with briefly(INLINE_S):
@@ -67,6 +59,20 @@ def kills_max(message: TopicMessage) -> float:
 def is_last_run(message: TopicMessage, most: float) -> bool:
     """Returns whether the cluster makes the message a dead letter if it crashes alone in this delivery."""
     return message.is_last_try or message.crashes.count + 1 >= most
+
+
+def count_kill(request: Any, exc_info: Any) -> None:
+    """Chooses the outcome of a task whose pool process was killed, and records its failure after the last kill."""
+    message = request.message
+    try:
+        is_last = is_last_run(message, kills_max(message))
+    except ProblemError:  # If this kill counted, it might be the last without a record.
+        setattr(message, OUTCOME, Released())
+        return
+    text, traceback = getattr(message, FAILURE)
+    setattr(message, OUTCOME, Crashed(Failed(text, traceback=traceback), is_alone=True))
+    if is_last:
+        record_failure(request, exc_info)
 
 
 def screen(consumer: Any, deliver: Callable[[Any], Any], message: TopicMessage) -> None:
@@ -154,5 +160,9 @@ class Suspect:
         except Exception:  # It may be for another consumer of this worker, or have an invalid body.
             log.exception("A message is a dead letter, because %s. Celery can't record that.", text)
             message.reject()
-        else:
-            request.give_up(lost_worker(f"The task is a dead letter, because {text}."))
+            return
+        with handling(message):
+            if not request.revoked():
+                take_over_chord(request)
+                record_failure(request, lost_worker(f"The task is a dead letter, because {text}."))
+                request.reject(requeue=False)

@@ -1,27 +1,22 @@
 """The one mixin for Celery's requests, whose handlers run in the worker's main process."""
 
-import logging
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from celery import signals
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.exceptions import NotRegistered, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
-from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
-from falconq_cluster.celery.channel import FAILURE, OUTCOME, TopicChannel, TopicMessage, note_failure
+from falconq_cluster.celery.channel import OUTCOME, TopicChannel, TopicMessage, note_failure
 from falconq_cluster.celery.differences import acks_on_failure, is_exit
 from falconq_cluster.celery.outages import keep_through_outages
-from falconq_cluster.celery.worker.crashes import is_kill, is_last_run, kills_max, lost_worker
+from falconq_cluster.celery.worker.crashes import count_kill, is_kill
+from falconq_cluster.celery.worker.failures import error_of, lost_worker, record_failure, take_over_chord
 from falconq_cluster.celery.worker.pools import is_terminating
-from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle, write
-from falconq_cluster.client import ProblemError
-from falconq_cluster.client.workers.outcomes import Crashed, Failed, Released
-
-log = logging.getLogger(__name__)
+from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle
+from falconq_cluster.client.workers.outcomes import Released
 
 
 def adapt_requests(consumer: Any) -> None:
@@ -59,12 +54,12 @@ class RequestMixin(Request):
         super().on_accepted(*args, **kwargs)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
-        error = _error_of(exc_info)
+        error = error_of(exc_info)
         has_cause = isinstance(error, Reject) and isinstance(error.reason, BaseException)
         note_failure(self.message, error.reason if has_cause else error, exc_info.traceback)
         with handling(self.message):
             if isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt):
-                _take_over_chord(self)
+                take_over_chord(self)
             elif isinstance(error, MemoryError) and self.task.acks_late:
                 # Celery raises this error again without settling the task, which would then end each worker in turn.
                 if kwargs.get("return_ok") and acks_on_failure(self.task):
@@ -76,65 +71,13 @@ class RequestMixin(Request):
                 kind = Terminated if was_ended else WorkerLostError
                 exc_info = lost_worker(f"Worker exited prematurely: {error!r}.", kind)
             is_ours = isinstance(self.message, TopicMessage)  # Otherwise only the result backend is FalconQ.
-            self._is_failing = is_ours and not was_ended and isinstance(_error_of(exc_info), WorkerLostError | Reject)
+            self._is_failing = is_ours and not was_ended and isinstance(error_of(exc_info), WorkerLostError | Reject)
             try:
                 super().on_failure(exc_info, *args, **kwargs)
             finally:
                 self._is_failing = False
             if self._wants_requeue and not self.acknowledged:
-                self._requeue_or_end(exc_info, is_killed=is_kill(error) and not kwargs.get("return_ok"))
-
-    def _requeue_or_end(self, exc_info: Any, *, is_killed: bool) -> None:
-        message = self.message
-        if is_terminating() or (is_killed and message.channel.is_stopping):
-            setattr(message, OUTCOME, Released())  # A deployment is no fault of the task.
-        elif is_killed:
-            self._count_kill(exc_info)
-        elif not isinstance(_error_of(exc_info), Reject):  # The task's own exit is an ordinary failure.
-            self._record_failure(exc_info)
-            if acks_on_failure(self.task):
-                self.acknowledge()
-            else:
-                self.reject(requeue=False)
-            return
-        elif message.is_last_try:
-            self._record_failure(exc_info)
-        self.reject(requeue=True)
-
-    def _count_kill(self, exc_info: Any) -> None:
-        try:
-            is_last = is_last_run(self.message, kills_max(self.message))
-        except ProblemError:  # If this kill counted, it might be the last without a record.
-            setattr(self.message, OUTCOME, Released())
-            return
-        text, traceback = getattr(self.message, FAILURE)
-        setattr(self.message, OUTCOME, Crashed(Failed(text, traceback=traceback), is_alone=True))
-        if is_last:
-            self._record_failure(exc_info)
-
-    def give_up(self, exc_info: Any) -> None:
-        """Records the failure of a task that has killed too many workers, and rejects it."""
-        with handling(self.message):
-            if not self.revoked():
-                _take_over_chord(self)
-                self._record_failure(exc_info)
-                self.reject(requeue=False)
-
-    def _record_failure(self, exc_info: Any) -> None:
-        """Does what Celery does for a lost task that it does not requeue. That runs the errbacks, and ends a chord."""
-        task, error, traceback = self.task, _error_of(exc_info), exc_info.traceback
-        log.error("Task %s[%s] has failed, and will not run again: %r", self.name, self.id, error)
-        try:
-            task.backend.mark_as_failure(self.id, error, request=self._context, store_result=self.store_errors)
-        except Exception:  # The task must still be settled. Celery before 5.7 passes on the error of an errback.
-            log.exception("The failure of task %s could not be recorded.", self.id)
-        details = {"task_id": self.id, "args": self.args, "kwargs": self.kwargs, "einfo": exc_info}
-        task.request_stack.push(self._context)
-        try:
-            signals.task_failure.send(sender=task, exception=error, traceback=traceback, **details)
-        finally:
-            task.request_stack.pop()
-        self.send_event("task-failed", exception=safe_repr(error), traceback=traceback)
+                _requeue_or_end(self, exc_info, is_killed=is_kill(error) and not kwargs.get("return_ok"))
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 (Celery)
         if not soft:
@@ -163,7 +106,7 @@ class RequestMixin(Request):
         may_be_skipped = self.app.conf.worker_deduplicate_successful_tasks and self.delivery_info.get("redelivered")
         if may_be_skipped and self.task.acks_late and not hasattr(self.message, SETTLEMENTS):
             with handling(self.message):
-                _take_over_chord(self)
+                take_over_chord(self)
         settle(self.message, super().acknowledge)
 
     def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (Celery)
@@ -173,19 +116,19 @@ class RequestMixin(Request):
             settle(self.message, partial(super().reject, requeue=requeue))
 
 
-def _error_of(exc_info: Any) -> Any:
-    """Returns the exception without the wrapper in which a pool adds its traceback."""
-    return getattr(exc_info.exception, "exc", None) or exc_info.exception
-
-
-def _take_over_chord(request: Request) -> None:
-    """Tells a chord of its task whose process has died, perhaps between its SUCCESS and its report.
-
-    Celery takes that state to mean that nothing is left to do. It does so when a process of the pool is lost, and when
-    `worker_deduplicate_successful_tasks` skips the redelivered task of a worker that has died as a whole.
-    """
-    if request.group and request.chord and hasattr(request.task.backend, "take_over_chord"):
-        try:
-            write(partial(request.task.backend.take_over_chord, request))
-        except Exception:  # Celery must still settle the task.
-            log.exception("The chord %s may never end, since it was not told of task %s.", request.group, request.id)
+def _requeue_or_end(request: Request, exc_info: Any, *, is_killed: bool) -> None:
+    message = request.message
+    if is_terminating() or (is_killed and message.channel.is_stopping):
+        setattr(message, OUTCOME, Released())  # A deployment is no fault of the task.
+    elif is_killed:
+        count_kill(request, exc_info)
+    elif not isinstance(error_of(exc_info), Reject):  # The task's own exit is an ordinary failure.
+        record_failure(request, exc_info)
+        if acks_on_failure(request.task):
+            request.acknowledge()
+        else:
+            request.reject(requeue=False)
+        return
+    elif message.is_last_try:
+        record_failure(request, exc_info)
+    request.reject(requeue=True)

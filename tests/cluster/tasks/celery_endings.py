@@ -66,10 +66,13 @@ def states_in(cell):
 
 
 def ends_of(application, pool, names):
+    """Reads each state at once. With Redis, a later cold shutdown would cancel the tasks that have exited."""
+    states = {}
     with application.workers(f"-P {pool} -c 1"):
         for name in names:
             application.run(name)
-    return {name: application.end_of(name) for name in names}
+            states[name] = application.end_of(name).state
+    return {name: application.end_of(name)._replace(state=states[name]) for name in names}
 
 
 @pytest.fixture

@@ -1,10 +1,15 @@
 """Celery tasks that exit or are killed. celery_endings.py compares all endings with Redis, in each pool."""
 
+import os
+import signal
+
 import pytest
 from celery import chord
 
 from tests.cluster.support.celery_endings import End, on_falconq
 from tests.cluster.support.single import single_node
+from tests.cluster.support.task_apps.work import recorded
+from tests.cluster.support.waiting import stays
 
 SUCCEEDS_AGAIN, FAILS_AT_ONCE, IS_GIVEN_UP = End(2, "SUCCESS", 0), End(1, "FAILURE", 1), End(3, "FAILURE", 1)
 
@@ -46,6 +51,27 @@ def test_a_task_that_kills_whole_workers_fails_and_the_tasks_that_they_held_succ
         assert application.end_of("body") == End(0, "FAILURE", 0)
         [(name, reason)] = application.dead_letters().items()
         assert (name, reason.partition(":")[0]) == ("worker_killed", "maxCrashes")
+
+
+async def test_a_suspect_runs_alone_and_is_not_blamed_for_the_kill_that_follows_a_stop(node, tmp_path):
+    async def is_alone():
+        return "returns" not in recorded(tmp_path)
+
+    with on_falconq(node.url, tmp_path) as application:
+        client, topic = application.client, application.topic
+        application.signature("waits").delay()
+        for _ in range(2):  # These pulls stand for two workers that are killed.
+            application.until("it is leased", lambda: client.pull(topic, "celery", lease_ms=100))
+        with application.workers("-P threads -c 2") as workers:
+            application.until("it runs", lambda: "waits" in recorded(tmp_path))
+            application.signature("returns").delay()
+            await stays("no other task runs", is_alone, seconds=1)
+            os.killpg(workers.pid, signal.SIGTERM)
+            await stays("the worker waits for it", is_alone, seconds=3)  # Meanwhile it reports its stop.
+        (tmp_path / "go").touch()
+        with application.workers("-P threads -c 2"):
+            application.settle()
+        assert application.end_of("waits") == SUCCEEDS_AGAIN
 
 
 @pytest.mark.parametrize(("name", "limit"), [("sigkill", "maxCrashes"), ("requeues", "maxDeliveries")])

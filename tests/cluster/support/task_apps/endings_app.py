@@ -70,6 +70,7 @@ ENDINGS = {
     "sigterm": lambda _: kill(os.getpid(), signal.SIGTERM),
     "sigkill": lambda _: kill(os.getpid(), signal.SIGKILL),
     "worker_killed": lambda _: kill(worker_pid, signal.SIGKILL),
+    "waits": lambda _: wait_for_file("go"),
     "cold_shutdown": lambda _: kill(worker_pid, signal.SIGQUIT),
     "outlasts_shutdown": lambda _: signal.raise_signal(signal.SIGQUIT),
 }
