@@ -145,10 +145,8 @@ OUTSIDE = (
     Stage(
         name="celery-endings",
         about="Each way in which a Celery task can end, in each pool and beside Redis",
-        command=" && ".join(
-            f"{venv}/bin/python -m pytest -q tests/cluster/tasks/celery_endings.py"
-            for venv in (".venv", ".venv-lowest")
-        ),
+        command="for venv in .venv .venv-lowest; do"
+        " $venv/bin/python -m pytest -q tests/celery_endings.py || exit; done",
         packages=(*BASICS, "redis-server"),
     ),
     Stage(

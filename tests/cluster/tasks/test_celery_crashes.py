@@ -1,4 +1,4 @@
-"""Celery tasks that exit or are killed. celery_endings.py compares all endings with Redis, in each pool."""
+"""Celery tasks that exit or are killed. tests/celery_endings.py compares all endings with Redis, in each pool."""
 
 import os
 import signal

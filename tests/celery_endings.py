@@ -1,7 +1,7 @@
 """`.ci/run celery-endings`: the table "How a task ends" of the manual holds in each pool, for FalconQ and for Redis.
 
 One worker for each pool and broker runs all endings, and is replaced when one of them ends it.
-test_celery_crashes.py has the part that every run of CI includes.
+tests/cluster/tasks/test_celery_crashes.py has the part that every run of CI includes.
 """
 
 import re
