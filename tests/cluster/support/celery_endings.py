@@ -43,6 +43,9 @@ class Application:
             self.until(f"{name} runs", lambda: name in recorded(self.folder))
         if name == "terminated":
             self.app.control.revoke(name, terminate=True)
+        if name.startswith("cold_shutdown"):  # Celery cancels only the tasks that it knows to have started.
+            self.until(f"{name} is active", lambda: any((self.app.control.inspect(limit=1).active() or {}).values()))
+            (self.folder / "active").touch()
         self.settle()
         self._pass_queue()
         self._pass_queue()  # The first may have been ahead of a retry.

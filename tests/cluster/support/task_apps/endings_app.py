@@ -71,7 +71,7 @@ ENDINGS = {
     "sigkill": lambda _: kill(os.getpid(), signal.SIGKILL),
     "worker_killed": lambda _: kill(worker_pid, signal.SIGKILL),
     "waits": lambda _: wait_for_file("go"),
-    "cold_shutdown": lambda _: kill(worker_pid, signal.SIGQUIT),
+    "cold_shutdown": lambda _: wait_for_file("active") or kill(worker_pid, signal.SIGQUIT),
     "outlasts_shutdown": lambda _: signal.raise_signal(signal.SIGQUIT),
 }
 
