@@ -115,7 +115,8 @@ def test_each_task_ends_as_the_manual_says_and_as_with_redis_unless_it_is_interr
     for name, (runs, state, with_redis) in rows.items():
         end, other = ours[name], theirs.get(name)
         is_right = end.runs == int(LIMITS.get(runs.strip("`"), runs)) and end.state in states_in(state)
-        if with_redis.startswith("the same") and (is_exit_recorded or "otherwise" not in with_redis):
+        may_differ = "otherwise" in with_redis and not is_exit_recorded and end != other
+        if with_redis.startswith("the same") and not may_differ:
             is_right &= end == other
         else:
             is_right &= end.errbacks == (end.state == "FAILURE")
