@@ -66,13 +66,11 @@ def states_in(cell):
 
 
 def ends_of(application, pool, names):
-    """Reads each state at once. With Redis, a later cold shutdown would cancel the tasks that have exited."""
-    states = {}
+    """The cold shutdown comes first, because with Redis it would also cancel the tasks that have exited."""
     with application.workers(f"-P {pool} -c 1"):
-        for name in names:
+        for name in sorted(names, key=lambda name: not name.startswith("cold_shutdown")):
             application.run(name)
-            states[name] = application.end_of(name).state
-    return {name: application.end_of(name)._replace(state=states[name]) for name in names}
+    return {name: application.end_of(name) for name in names}
 
 
 @pytest.fixture
