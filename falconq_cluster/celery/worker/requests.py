@@ -1,22 +1,22 @@
 """The one mixin for Celery's requests, whose handlers run in the worker's main process."""
 
-import logging
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-import celery
-from billiard.einfo import ExceptionInfo
+from celery.concurrency.solo import TaskPool as SoloPool
 from celery.exceptions import NotRegistered, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
-from falconq_cluster.celery.channel import TopicChannel, note_failure
-from falconq_cluster.celery.differences import acks_on_failure
+from falconq_cluster.celery.channel import OUTCOME, TopicChannel, TopicMessage, note_failure
+from falconq_cluster.celery.differences import acks_on_failure, is_exit
 from falconq_cluster.celery.outages import keep_through_outages
-from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle, write
-
-log = logging.getLogger(__name__)
+from falconq_cluster.celery.worker.crashes import count_kill, is_kill
+from falconq_cluster.celery.worker.failures import error_of, lost_worker, record_failure, take_over_chord
+from falconq_cluster.celery.worker.pools import is_terminating
+from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle
+from falconq_cluster.client.workers.outcomes import Released
 
 
 def adapt_requests(consumer: Any) -> None:
@@ -41,28 +41,43 @@ def _refuse(handle: Callable[..., Any], body: Any, message: Any, error: Exceptio
 
 
 class RequestMixin(Request):
-    """Notes why a task has failed, takes over its chord, and lets Celery record its end, in that order."""
+    """Notes why a task has failed, takes over its chord, and lets Celery record its end, in that order.
+
+    Celery requeues every task whose process has ended, and records nothing for a task that it requeues. So while it
+    handles a failure, its wish to requeue is only noted, and `_requeue_or_end` then decides.
+    """
+
+    _is_failing = _wants_requeue = False
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
         keep_through_outages(self.message)
         super().on_accepted(*args, **kwargs)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
-        error = getattr(exc_info.exception, "exc", None) or exc_info.exception  # A pool adds the traceback.
+        error = error_of(exc_info)
         has_cause = isinstance(error, Reject) and isinstance(error.reason, BaseException)
         note_failure(self.message, error.reason if has_cause else error, exc_info.traceback)
         with handling(self.message):
             if isinstance(error, WorkerLostError | SystemExit | KeyboardInterrupt):
-                _take_over_chord(self)
+                take_over_chord(self)
             elif isinstance(error, MemoryError) and self.task.acks_late:
                 # Celery raises this error again without settling the task, which would then end each worker in turn.
                 if kwargs.get("return_ok") and acks_on_failure(self.task):
                     self.acknowledge()
                 else:
                     self.reject(requeue=False)
-            if isinstance(error, SystemExit | KeyboardInterrupt) and celery.VERSION < (5, 7):
-                exc_info = _as_lost_process(error, was_ended=self._already_revoked or self._already_cancelled)
-            super().on_failure(exc_info, *args, **kwargs)
+            was_ended = self._already_revoked or self._already_cancelled
+            if is_exit(error):  # Billiard 4.3 reports an exit as the task's exception.
+                kind = Terminated if was_ended else WorkerLostError
+                exc_info = lost_worker(f"Worker exited prematurely: {error!r}.", kind)
+            is_ours = isinstance(self.message, TopicMessage)  # Otherwise only the result backend is FalconQ.
+            self._is_failing = is_ours and not was_ended and isinstance(error_of(exc_info), WorkerLostError | Reject)
+            try:
+                super().on_failure(exc_info, *args, **kwargs)
+            finally:
+                self._is_failing = False
+            if self._wants_requeue and not self.acknowledged:
+                _requeue_or_end(self, exc_info, is_killed=is_kill(error) and not kwargs.get("return_ok"))
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 (Celery)
         if not soft:
@@ -78,6 +93,8 @@ class RequestMixin(Request):
         """Cancels the task, and releases its lease, which a running task would keep after a lost connection."""
         channel = self.message.channel
         is_held = isinstance(channel, TopicChannel) and self.task.acks_late and self.time_start
+        if is_held and isinstance(pool, SoloPool):
+            return  # That pool can't cancel, and its error would be raised inside the task, which would then fail.
         if is_held and pool.is_green:
             channel.release(self.message.delivery_tag)  # A greenlet that is killed reports a success.
         with handling(self.message):
@@ -89,33 +106,29 @@ class RequestMixin(Request):
         may_be_skipped = self.app.conf.worker_deduplicate_successful_tasks and self.delivery_info.get("redelivered")
         if may_be_skipped and self.task.acks_late and not hasattr(self.message, SETTLEMENTS):
             with handling(self.message):
-                _take_over_chord(self)
+                take_over_chord(self)
         settle(self.message, super().acknowledge)
 
     def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 (Celery)
-        settle(self.message, partial(super().reject, requeue=requeue))
+        if requeue and self._is_failing:
+            self._wants_requeue = True
+        else:
+            settle(self.message, partial(super().reject, requeue=requeue))
 
 
-def _as_lost_process(error: BaseException, *, was_ended: bool) -> Any:
-    """Billiard 4.3 reports the exit of a pool process as its task's failure, which an older Celery acknowledges.
-
-    `was_ended` says whether the worker itself has ended the process, to revoke or cancel the task.
-    """
-    kind = Terminated if was_ended else WorkerLostError
-    try:
-        raise kind(f"Worker exited prematurely: {error!r}.")
-    except kind:
-        return ExceptionInfo()
-
-
-def _take_over_chord(request: Request) -> None:
-    """Tells a chord of its task whose process has died, perhaps between its SUCCESS and its report.
-
-    Celery takes that state to mean that nothing is left to do. It does so when a process of the pool is lost, and when
-    `worker_deduplicate_successful_tasks` skips the redelivered task of a worker that has died as a whole.
-    """
-    if request.group and request.chord and hasattr(request.task.backend, "take_over_chord"):
-        try:
-            write(partial(request.task.backend.take_over_chord, request))
-        except Exception:  # Celery must still settle the task.
-            log.exception("The chord %s may never end, since it was not told of task %s.", request.group, request.id)
+def _requeue_or_end(request: Request, exc_info: Any, *, is_killed: bool) -> None:
+    message = request.message
+    if is_terminating() or (is_killed and message.channel.is_stopping):
+        setattr(message, OUTCOME, Released())  # A deployment is no fault of the task.
+    elif is_killed:
+        count_kill(request, exc_info)
+    elif not isinstance(error_of(exc_info), Reject):  # The task's own exit is an ordinary failure.
+        record_failure(request, exc_info)
+        if acks_on_failure(request.task):
+            request.acknowledge()
+        else:
+            request.reject(requeue=False)
+        return
+    elif message.is_last_try:
+        record_failure(request, exc_info)
+    request.reject(requeue=True)
