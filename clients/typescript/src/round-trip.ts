@@ -9,11 +9,13 @@
  * 3. The fields of the input that the schema reads, for a schema that gives the whole another shape.
  *
  * Each form also gets the defaults that it lacks, as `defaults.ts` explains. If none arrives equal, the value is refused.
+ * So is one of which a union has stripped a field that it declares.
  */
 
 import { type Added, addedFields, offer, withDefaults } from "./defaults.js";
 import { fromJson, toJson } from "./json.js";
 import { type Checking, Misfit, outputOf, placeOf, readStored, type StandardSchema } from "./schema.js";
+import { checkUnions } from "./unions.js";
 import {
   copyOf,
   type Difference,
@@ -53,6 +55,7 @@ export function* roundTrip(given: unknown, schema: StandardSchema | undefined): 
   // The caller may change its object while an asynchronous schema runs, and a schema may change its input.
   const input = copyOf(given);
   const output = yield* outputOf(schema, copyOf(given));
+  yield* checkUnions(schema, input, output);
 
   function* firstEqualForm(schema: StandardSchema, added: Added[]): Checking<RoundTrip> {
     try {

@@ -57,13 +57,40 @@ const cases = {
     }
   },
 
-  async a_union_gives_the_handler_what_the_schema_makes_of_the_message() {
-    const [Refund, Partial] = [z.object({ id: z.number() }), z.object({ id: z.number(), amount: z.number() })];
-    const message = { id: 1, amount: 5, undeclared: 2 };
-    for (const around of [(schema) => schema, (schema) => z.preprocess((value) => value, schema)]) {
-      assert.deepEqual((await delivered(queueOf(around(z.union([Refund, Partial]))), message)).message, { id: 1 });
-      assert.deepEqual((await delivered(queueOf(around(z.union([Partial, Refund]))), message)).message, { id: 1, amount: 5 });
+  async a_union_does_not_strip_a_field_that_another_of_its_members_keeps() {
+    for (const library of ["zod", "zod/v3", "zod/mini"]) {
+      const { z } = await import(library);
+      const [Refund, Partial] = [z.object({ id: z.number() }), z.object({ id: z.number(), amount: z.number() })];
+      const places = [
+        [(schema) => schema, (value) => value, "amount"],
+        [(schema) => z.object({ all: z.optional(z.array(schema)) }), (value) => ({ all: [value] }), "all.0.amount"],
+        [(schema) => z.record(z.string(), z.lazy(() => schema)), (value) => ({ a: value }), "a.amount"],
+        [(schema) => z.union([z.string(), z.tuple([schema])]), (value) => [value], "0.amount"],
+      ];
+      for (const [around, at, field] of places) {
+        const wrong = queueOf(around(z.union([Refund, Partial])));
+        await assert.rejects(wrong.publish(client, at({ id: 1, amount: 5 })), new RegExp(`^TypeError: .*: ${field} would be lost`));
+        assert.deepEqual((await delivered(wrong, at({ id: 1, undeclared: 2 }))).message, at({ id: 1 }));
+        const right = queueOf(around(z.union([Partial, Refund])));
+        assert.deepEqual((await delivered(right, at({ id: 1, amount: 5, undeclared: 2 }))).message, at({ id: 1, amount: 5 }));
+      }
     }
+    const tagged = z.union([z.object({ kind: z.literal("all") }), z.object({ kind: z.literal("part"), amount: z.number() })]);
+    assert.deepEqual((await delivered(queueOf(tagged), { kind: "all", amount: 5 })).message, { kind: "all" });
+  },
+
+  async a_union_is_checked_behind_pipes_and_in_the_rest_of_objects_and_tuples() {
+    const unionOf = (library) => library.union([library.object({ id: library.number() }), library.object({ id: library.number(), amount: library.number() })]);
+    const refund = { id: 1, amount: 5 };
+    const places = [
+      [z.preprocess((value) => value, unionOf(z)), refund],
+      [z.unknown().pipe(unionOf(z)), refund],
+      [z.object({}).catchall(unionOf(z)), { a: refund }],
+      [z.tuple([z.string()], unionOf(z)), ["a", refund]],
+      [v.pipe(v.unknown(), unionOf(v)), refund],
+      [v.objectWithRest({}, unionOf(v)), { a: refund }],
+    ];
+    for (const [schema, message] of places) await assert.rejects(queueOf(schema).publish(client, message), /amount would be lost/);
   },
 
   async an_intersection_of_valibot_is_not_taken_for_a_union() {
