@@ -118,11 +118,18 @@ const cases = {
       job.setProgress(2);
       await until(async () => (await client.job(topic, job.id)).progress === 2);
     };
-    handlers.on(WORDS, async (job) => (await cancel(job), job.message === "looks" && job.signal.aborted ? 0 : 1));
-    const published = await WORDS.publishBatch(client, ["looks", "blind"]);
-    assert.equal(await handlers.drain(client), 1);
+    const uses = {
+      looks: (job) => job.signal.aborted,
+      passes: (job) => setTimeout(60_000, 0, { signal: { ...job }.signal }).catch(() => 0),
+      joins: (job) => AbortSignal.any([job.signal]).aborted,
+      blind: () => 1,
+      logs: (job) => JSON.stringify(job),
+    };
+    handlers.on(WORDS, async (job) => (await cancel(job), await uses[job.message](job), 0));
+    const published = await WORDS.publishBatch(client, Object.keys(uses));
+    assert.equal(await handlers.drain(client), 2);
     const jobs = await Promise.all(published.map(({ id }) => client.job(topic, id)));
-    assert.deepEqual(jobs.map(({ status }) => status), ["cancelled", "acked"]);
+    assert.deepEqual(jobs.map(({ status }) => status), ["cancelled", "cancelled", "cancelled", "acked", "acked"]);
   },
 
   async after_a_cancellation_only_an_array_finishes_the_others() {

@@ -18,6 +18,12 @@ export interface Asking {
   [ASK]?: (name: string) => void;
 }
 
+/** Writing a job to a log must not count as reading its signal. */
+function fieldsWithoutSignal(this: Record<string, unknown>): Record<string, unknown> {
+  const names = Object.keys(this).filter((name) => name !== "signal");
+  return Object.fromEntries(names.map((name) => [name, this[name]]));
+}
+
 export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, queue: StepReader): Job<T> {
   const set = (value: AbortSignal) => Object.defineProperty(job, "signal", { value, writable: true });
   const job = Object.defineProperty(delivery, "signal", {
@@ -39,6 +45,7 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, qu
     awaitedResults(jobName(queue.topic, delivery.id), pageReader(queue, delivery.id, lease, options?.consumer));
   const steps: Job["steps"] = (options) => awaitedSteps(pageReader(queue, delivery.id, lease, options?.consumer));
   // These are not enumerable, because a job with a function could not be posted to another thread.
+  Object.defineProperty(job, "toJSON", { value: fieldsWithoutSignal, writable: true });
   Object.defineProperty(job, "setProgress", { value: setProgress, writable: true });
   Object.defineProperty(job, "setFinalJob", { value: setFinalJob, writable: true });
   Object.defineProperty(job, "stepResults", { value: stepResults, writable: true });
