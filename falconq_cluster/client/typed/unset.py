@@ -9,6 +9,7 @@ copied.
 
 import copy
 from collections import deque
+from contextlib import suppress
 from functools import lru_cache, partial
 from operator import is_
 from typing import Any, ForwardRef, NamedTuple, TypeVar
@@ -53,7 +54,8 @@ def builtins_without_unset(model: Any) -> Any:
     dump = partial(model.__pydantic_serializer__.to_python, mode="json", by_alias=True)
     whole = dump(model)
     if b"null" in msgspec.json.encode(whole):
-        _remove_nulls(whole, kept=dump(_marked(model), exclude_unset=True))
+        with suppress(ValueError):  # A model's own serializer may insist on all fields. The nulls then stay.
+            _remove_nulls(whole, kept=dump(_marked(model), exclude_unset=True))
     return whole
 
 

@@ -10,7 +10,7 @@ from typing import Literal
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, model_serializer
 
 from falconq_cluster.client import Client, Handlers, NoResult, Queue
 from tests.cluster.support import typed_app as app
@@ -99,6 +99,21 @@ def test_a_partial_update_leaves_out_its_unset_none_and_keeps_its_other_defaults
 
 def handled_by_name(client, queue, message):
     return queue.wait(client, client.publish(queue.name, message, keep_outcome_ms="1h").id)
+
+
+def test_a_model_whose_serializer_needs_its_unset_fields_is_published_by_name(client):
+    class Report(BaseModel):
+        note: str | None = None
+        token: str | None = None
+
+        @model_serializer(mode="wrap")
+        def without_token(self, dump):
+            fields = dump(self)
+            del fields["token"]
+            return fields
+
+    client.publish("reports-by-name", Report())
+    assert [each.message for each in client.pull("reports-by-name", "c")] == [{"note": None}]
 
 
 def test_a_partial_update_that_is_published_by_name_does_not_clear_its_other_fields(client):
