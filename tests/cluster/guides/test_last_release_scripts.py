@@ -22,7 +22,7 @@ handlers = Handlers()
 
 @handlers.on(Queue(TOPIC, int, int))
 def factorial(job):
-    print(os.getpid(), flush=True)
+    os.write(1, b"%d " % os.getpid())  # The writes of two threads in `print` could mix.
     if not METHOD:
         return math.factorial(job.message)
     with ProcessPoolExecutor(1, multiprocessing.get_context(METHOD)) as pool:

@@ -41,6 +41,7 @@ def test_a_module_imports_nothing_of_the_product(path: Path) -> None:
     name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
     imported = imports_of(path) - PROGRAMS.get(name, set())
     imported -= {"falconq_cluster.common.units"} if name in WITHOUT_LIBRARIES else set()
+    imported -= {"falconq_cluster.common.trust"}  # It only makes TLS contexts, and knows nothing of a cluster.
     tops = {module.split(".")[0] for module in imported} - {"chaos"}
     assert tops <= LIBRARIES | sys.stdlib_module_names
     if any(name == part or name.startswith(f"{part}.") for part in PURE):
