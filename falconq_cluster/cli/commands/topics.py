@@ -278,7 +278,7 @@ def delete_topic(
             found = client.topic(topic)
             messages = counted(found.stored_count + found.delayed_count, "message")
             limits = f", the limits of {counted(found.key_limit_count, 'key')}" if found.key_limit_count else ""
-            letters = f", its {counted(found.dead_letter_count, 'dead letter')}" if dead_letters else ""
+            letters = f", all dead letters in {found.settings['deadLetterTopic']}" if dead_letters else ""
             question = f"Delete topic {topic} with its {messages}{letters}{limits} and all its consumers and schedules?"
             confirm(question, yes=False)
         result = client.delete_topic(topic, dead_letters=dead_letters)
@@ -290,7 +290,7 @@ def delete_topic(
     text = f"deleted topic {topic} with {parts}" if parts else f"deleted topic {topic}"
     if kept_count := result.kept["deadLetters"]:
         holder = result.kept["deadLetterTopic"]
-        text += f"; the topic {holder} keeps {counted(kept_count, 'dead letter')}"
+        text += f"; the topic {holder} keeps {counted(kept_count, 'dead letter')} until you delete or purge it"
     show({"deleted": topic, "with": result.deleted, "kept": result.kept}, as_json=as_json, text=text)
 
 

@@ -210,7 +210,8 @@ class Selections:
             return ActionResult(count=0, failed=(), index=self._engine.raft.applied_index)
         if left_count := left_behind_count(state.topics[holder], topic):
             text = f"{holder!r} also has {left_count} dead letters of a deleted topic of this name"
-            raise FalconQError(WRONG_STATE, f"{text}; delete dead letters by their ids, or purge that topic")
+            advice = "delete this topic's own by their ids, as 'falconq job delete --status dead' does"
+            raise FalconQError(WRONG_STATE, f"{text}; {advice}, or purge that topic")
         tombstone_count = state.topics[holder].tombstone_count
         letter_count = dead_letter_count(state, state.topics[topic])
         result = await self._waits.propose(Purge(NO_DEADLINE, holder), deadline_ms)

@@ -177,7 +177,7 @@ const ACTIONS = {
     text: ({ stored, deadLetters, deadLetterTopic }) =>
       `This deletes the topic with ${count(stored.messages + stored.delayed, "message")}, its settings, its consumers and its schedules. It can't be undone.` +
       (deadLetters ? ` Dead jobs stay in the topic ${deadLetterTopic} unless you delete them too, and a new topic of this name does not get them.` : ""),
-    fields: ({ deadLetters }) => (deadLetters ? checkbox("withLetters", `Also delete ${count(deadLetters, "dead job")}`) : []),
+    fields: ({ deadLetters, deadLetterTopic }) => (deadLetters ? checkbox("withLetters", `Also delete ${deadLetterTopic} with all its dead jobs`) : []),
     async run({ topic }, { withLetters }) {
       const { kept } = await remove(topicPath(topic) + (withLetters ? "?deadLetters=true" : ""));
       location.hash = href("topics");
