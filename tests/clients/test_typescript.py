@@ -1342,10 +1342,10 @@ def test_the_jobs_of_one_key_are_listed_retried_and_given_up_beyond_one_page(scr
     await client.publishBatch(topic, keys.map((partitionKey) => ({ message: 1, partitionKey })));
     await client.worker(topic, "c", () => assert.fail("declined"), { logger, concurrency: 400 }).drain();
     const idsOf = async (filter) => (await all(client.jobs(topic, "c", filter))).map(({ id }) => id);
-    const ids = await idsOf({ status: "retrying", key: "a&b c", error: "declined" });
+    const ids = await idsOf({ status: "retrying", partitionKey: "a&b c", error: "declined" });
     const { count, failed } = await client.retryJobs(topic, "c", [...ids, "1.0"]);
     assert.deepEqual([count, failed.map(({ id }) => id)], [410, ["1.0"]]);
-    const rest = await idsOf({ status: "retrying", key: "other" });
+    const rest = await idsOf({ status: "retrying", partitionKey: "other" });
     assert.deepEqual(await client.giveUpJobs(topic, "c", rest, { reason: "closed" }), { count: 1, failed: [] });
     assert.deepEqual(await idsOf({ status: "dead", error: "closed" }), rest);
     assert.equal(await client.worker(topic, "c", () => {}).drain(), 410);
@@ -1364,7 +1364,7 @@ def test_selected_dead_letters_return_to_the_failed_consumer_or_are_deleted(scri
     await until(async () => (await idsOf()).length === 5);
     assert.deepEqual(await idsOf({ consumer: "billing" }), []);
     assert.deepEqual(await client.redrive(topic, { ids: [] }), { count: 0, failed: [] });
-    assert.equal((await client.redrive(topic, { ids: await idsOf({ key: "a" }), to: "failed" })).count, 1);
+    assert.equal((await client.redrive(topic, { ids: await idsOf({ partitionKey: "a" }), to: "failed" })).count, 1);
     assert.deepEqual([await drain("c"), await drain("billing")], [1, 0]);
     assert.equal((await client.deleteDeadLetters(topic, await idsOf({ error: "shelf b" }))).count, 1);
     await assert.rejects(connect(relay).redrive(topic, { max: 1 }), { name: "UnknownOutcome" });

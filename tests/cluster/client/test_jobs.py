@@ -200,7 +200,7 @@ def test_a_result_can_not_fail_its_job_unless_it_stands_for_work_that_never_ran(
     exiting, lazy = publish(client, topic, 0, 1)
     assert drain(client, topic, lambda job: results[job.message]) == 1
     assert client.wait(topic, exiting, timeout_s=0).result_error
-    assert "return a generator" in client.job(topic, lazy).error
+    assert "generator never ran" in client.job(topic, lazy).error
 
 
 def test_an_action_on_a_selection_leaves_the_jobs_whose_status_has_changed(client, topic, falconq, monkeypatch):
@@ -392,19 +392,18 @@ def test_job_retry_keeps_its_rate_its_filter_and_the_order(client, topic, falcon
     assert dead(client, topic, "c") == ["spared"]
 
 
-def test_the_dead_jobs_of_a_topic_that_was_deleted_are_retried_and_deleted(client, topic, falconq):
-    ids = [client.publish(topic, key).id for key in "abcd"]
+def test_the_dead_jobs_of_a_topic_that_was_deleted_are_exported_and_published_again(client, topic, falconq, tmp_path):
+    for key in "abc":
+        client.publish(topic, key, partition_key=key)
     kill(client, topic, "c")
     client.delete_topic(topic)
-    client.put_topic(topic, {})
-    for consumer in ("c", "other"):
-        client.put_consumer(topic, consumer)
-    done = falconq("job", "retry", topic, "c", ids[0], "1.999", code=65)
-    assert (done.stdout, "1.999 was not retried" in done.stderr) == ("retried 1 job\n", True)
-    falconq("job", "delete", topic, "c", ids[1], "--yes")
-    assert falconq("job", "retry", topic, "c", "--status", "dead", "--rate", "10", "-y").stdout == "retried 2 jobs\n"
-    assert [each.message for each in client.pull(topic, "c", count=10)] == list("acd")
-    assert (client.pull(topic, "other"), dead(client, topic, "c")) == ([], [])
+    client.put_topic(topic, {"partitions": 1})
+    client.put_consumer(topic, "c")
+    assert falconq("job", "retry", topic, "--status", "dead", "-y").stdout == "retried 0 jobs\n"
+    falconq("topic", "export", f"{topic}.dead", str(tmp_path / "dead"))
+    falconq("publish", topic, "--batch", "-f", str(tmp_path / "dead" / "messages.jsonl"))
+    jobs = client.pull(topic, "c", count=10)
+    assert sorted((job.message, job.partition_key) for job in jobs) == [(key, key) for key in "abc"]
 
 
 def test_the_id_of_a_publish_leads_to_the_dead_letter_also_after_a_redrive(client, topic, falconq):

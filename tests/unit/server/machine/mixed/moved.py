@@ -59,7 +59,7 @@ ERASURES_MAX = 50
 FAMILIES = sorted({family_of(name, 0) for name in (*TOPICS, "failed", "billing")})
 _OF_SHARDS = {
     *(keys.META, keys.CLUSTER, keys.ORIGIN, keys.TOKEN, keys.DIRECTORY, keys.DIRECTORY_COPY),
-    *(keys.ARRIVAL, keys.FENCE, keys.IMPORTS, keys.STAGED, keys.CLOCK, keys.REVOKED),
+    *(keys.ARRIVAL, keys.FENCE, keys.IMPORTS, keys.STAGED, keys.CLOCK, keys.REVOKED, keys.WITHDRAWN),
 }
 """These tables stay with their shard. Every other table must move, so a new one is compared without being listed."""
 MOVED_TABLES = sorted(table.name for prefix, table in keys.TABLES.items() if prefix not in {*_OF_SHARDS, keys.PARKED})
