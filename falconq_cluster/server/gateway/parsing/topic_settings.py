@@ -33,6 +33,7 @@ from falconq_cluster.server.machine.later_settings import LaterTopicSettings, Mi
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.server.machine.operations import topics as bounds
 from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX
+from falconq_cluster.server.machine.operations.lasting_keys import has_own_window
 from falconq_cluster.server.machine.operations.topics import config_mistakes
 from falconq_cluster.server.machine.operations.work_queues import changed_retention
 from falconq_cluster.server.machine.state.names import is_name
@@ -85,9 +86,7 @@ class _DedupeWindow(Setting):
     __slots__ = ()
 
     def shown(self, topic: TopicInfo) -> object:
-        window_ms = topic.config.dedupe_window_ms
-        is_set = window_ms != stored.DEDUPE_WINDOW_MS or topic.later.has_default_window_by_choice
-        return window_ms if is_set else 0
+        return topic.config.dedupe_window_ms if has_own_window(topic.config, topic.later) else 0
 
 
 def _show_scheduler(scheduler: Scheduler) -> dict[str, object]:

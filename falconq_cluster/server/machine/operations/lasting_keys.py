@@ -17,10 +17,11 @@ from msgspec.structs import replace
 from falconq_cluster.server.machine.events import Erased
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import DedupeRow
+from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.operations.generations import drop_generation, room_in
 from falconq_cluster.server.machine.state.dedupe_table import GENERATIONS_MAX, Generation, weight_of
 from falconq_cluster.server.machine.state.state import TopicState
-from falconq_cluster.server.machine.stored_settings import DEDUPE_WINDOW_MS
+from falconq_cluster.server.machine.stored_settings import DEDUPE_WINDOW_MS, TopicConfig
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.versions import LASTING_KEYS_VERSION
 
@@ -31,10 +32,14 @@ _OPEN_MS = LASTING_MS // 2
 _SHARES = 3
 
 
+def has_own_window(config: TopicConfig, later: LaterTopicSettings) -> bool:
+    """Whether somebody has set the topic's `dedupeWindowMs`."""
+    return config.dedupe_window_ms != DEDUPE_WINDOW_MS or bool(later.has_default_window_by_choice)
+
+
 def keeps_lasting_keys(tx: Transaction, topic: TopicState) -> bool:
     """Whether the topic remembers chosen keys for a day, which it does unless somebody has set its window."""
-    has_own_window = topic.config.dedupe_window_ms != DEDUPE_WINDOW_MS or topic.later.has_default_window_by_choice
-    return tx.state.cluster.version >= LASTING_KEYS_VERSION and not has_own_window
+    return tx.state.cluster.version >= LASTING_KEYS_VERSION and not has_own_window(topic.config, topic.later)
 
 
 def keep_copies(tx: Transaction, topic: TopicState, rows: Sequence[tuple[str, DedupeRow]]) -> None:

@@ -3,7 +3,7 @@
 Rules (P15, P18):
 - A topic that has exactly the old default, which is 14 days with `drop-oldest`, gets the overflow `reject`. A topic
   with other limits keeps its overflow, because a ring buffer must not begin to refuse publishes.
-- So does a dead-letter topic without any limits, as a work queue's had none. It would otherwise drop once it gets one.
+- A dead-letter topic without any limits gets `reject` too. It would otherwise begin to drop once it gets a limit.
 - A topic with `retention.acked` and `reject` becomes a work queue, even if nobody has declared it as one.
 - Each `ApplyRetention` converts the topics that it names before it trims them. So the entries are bounded, no message
   is dropped while a topic waits for its turn, and topics that arrive from an older shard are converted too.
