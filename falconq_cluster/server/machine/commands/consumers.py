@@ -15,6 +15,7 @@ from falconq_cluster.server.machine.versions import (
     JOBS_VERSION,
     KEY_QUEUES_VERSION,
     LATER_SETTINGS_VERSION,
+    PARTITION_SEEKS_VERSION,
     PAUSES_VERSION,
     RATES_VERSION,
 )
@@ -177,6 +178,18 @@ class Seek(TopicRequest, frozen=True, tag=24):
         return _consumer_keys(partitions)
 
 
+STAYS = -1
+
+
+class SeekPartitions(Seek, frozen=True, tag=209):
+    """A `Seek` to the offset that `offsets` has for each partition. Its `to` is not used.
+
+    A partition whose offset is missing or `STAYS` continues at the oldest unfinished message of each level.
+    """
+
+    since: ClassVar[int] = PARTITION_SEEKS_VERSION
+
+
 PAUSE_REASON_CHARS_MAX = 200
 
 
@@ -256,6 +269,7 @@ ConsumerOperation = (
     | ConfigureConsumer
     | DeleteConsumer
     | Seek
+    | SeekPartitions
     | PauseConsumer
     | PauseFor
 )

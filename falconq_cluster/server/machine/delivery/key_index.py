@@ -299,7 +299,8 @@ class _Indexing:
         offset, ordinal = max(batch.base, position.next_offset), position.delivered_count
         count = batch.end - offset
         self._work.reads_left -= BATCH_READS
-        if batch.is_skipped_by(consumer.name, tx.log_time_ms):
+        if skipped_count := cursor.skipped_count(batch, offset, consumer.name, tx.log_time_ms):
+            count = skipped_count
             if bits_per_step(tx, batch, offset) < count:
                 count = bits_per_step(tx, batch, offset)
                 self._work.rows_left -= 1

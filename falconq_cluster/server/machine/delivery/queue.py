@@ -183,12 +183,15 @@ class Queue:
             if self._cursor.taken_count and not self._pass_taken():
                 return None
             batch = self._batch = self._batch or self._next_batch()
-            if not batch.is_skipped_by(self._consumer.name, self._tx.log_time_ms):
+            if not (batch.expires_ms or batch.only_for or batch.is_retry):  # Fast path: all consumers get this batch.
+                return batch
+            offset = max(batch.base, self._cursor.next_offset)
+            skipped_count = self._cursor.skipped_count(batch, offset, self._consumer.name, self._tx.log_time_ms)
+            if not skipped_count:
                 return batch
             if not self._may_skip():
                 return None
-            offset = max(batch.base, self._cursor.next_offset)
-            count = self._untaken_count(batch, offset)
+            count = min(self._untaken_count(batch, offset), skipped_count)
             self._pass(batch, offset, count)
             self._tx.cursors_changed(self._topic, self._consumer, self.partition.number)
             skipped = Range(self.partition.number, self._number, batch.base, offset, count)

@@ -19,7 +19,7 @@ from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.rows import RUN
 from falconq_cluster.server.machine.state.key_store import KeyStore
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
-from falconq_cluster.server.machine.state.levels import PartitionState
+from falconq_cluster.server.machine.state.levels import Cursor, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.versions import SKIPPING_VERSION
@@ -134,8 +134,8 @@ class Fronts:
             if self.cost >= cost_end:
                 consumer.live_heads = change_count, expires_ms, partition.number
                 return False
-            for head in self._heads(consumer, partition):
-                if head.is_skipped_by(consumer.name, self._log_time_ms):
+            for cursor, head in self._heads(consumer, partition):
+                if cursor.skipped_count(head, max(head.base, cursor.next_offset), consumer.name, self._log_time_ms):
                     consumer.live_heads = -1, expires_ms, partition.number
                     return True
                 expires_ms = min(expires_ms, head.expires_ms or _NEVER_MS)
@@ -157,14 +157,14 @@ class Fronts:
         held = stored_retry(store.rows, topic, consumer, *first[1:])
         return held is not None and is_gone(topic, held, self._log_time_ms)
 
-    def _heads(self, consumer: ConsumerState, partition: PartitionState) -> Iterator[RecordBatch]:
-        """Yields the batch at each cursor. It creates no cursors for a consumer that has none in the partition."""
+    def _heads(self, consumer: ConsumerState, partition: PartitionState) -> Iterator[tuple[Cursor, RecordBatch]]:
+        """Yields each cursor with its batch. It creates no cursors for a consumer that has none in the partition."""
         has_cursors = partition.number in consumer.cursors
         cursors = consumer.cursors_of(partition) if has_cursors else [level.start() for level in partition.levels]
         for level, cursor in zip(partition.levels, cursors, strict=True):
             if cursor.left_count(level) and not cursor.is_behind and cursor.delivered_count >= level.trimmed_count:
                 self.cost += 0 if cursor.known_batch(level) else _HEAD_COST
-                yield next(cursor.batches(self._reader, level))
+                yield cursor, next(cursor.batches(self._reader, level))
 
     def is_turn_wasted(self, store: KeyStore, topic: TopicState, consumer: ConsumerState, number: int) -> bool:
         """Whether the level's next turn would begin by skipping, or find that its key may deliver nothing."""

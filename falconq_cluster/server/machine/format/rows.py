@@ -517,6 +517,17 @@ class LevelCounts(Row, frozen=True):
     erased_to: int = 0
 
 
+class History(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Where a partition's stored messages differ from what was published to it (machine/state/history.py)."""
+
+    removed_to: int = 0
+    """The offset after the last published message that was removed."""
+    removed_ms: LogTimeMs = 0
+    """The log time at which that message was published, or a later one."""
+    retried_to: int = 0
+    """The offset after the last retry."""
+
+
 class PartitionRow(Row, frozen=True):
     written_count: ClassVar[int] = 3
     first_offset: int
@@ -528,6 +539,8 @@ class PartitionRow(Row, frozen=True):
     """By level, `gap_count` of `state.LevelState`. It is empty without gaps."""
     head_bytes: tuple[int, ...] = ()
     """By level, `head_bytes` of `state.LevelState`. It is empty if all are 0."""
+    history: History | None = None
+    """It is None until something is removed or retried in cluster version 15 or later."""
 
 
 class AdditionRow(Row, frozen=True):
@@ -865,6 +878,8 @@ class CursorRow(Row, frozen=True):
     """By level, `retry_count` and `retry_from` of `state.Cursor`."""
     gaps_ahead: tuple[int, ...] = ()
     """By level, `gaps_ahead` of `state.Cursor`. It is empty if all are 0."""
+    retries_passed_to: tuple[int, ...] = ()
+    """By level, `retries_passed_to` of `state.Cursor`. It is empty if all are 0."""
 
 
 class AttemptRow(Row, frozen=True):

@@ -8,7 +8,7 @@ Rules (P12, P15):
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from falconq_cluster.server.machine.commands.base import Done, Refused
 from falconq_cluster.server.machine.commands.consumers import (
     CREATED_CONFIG,
+    STAYS,
     ConsumerConfig,
     ConsumerOperation,
     ConsumerSet,
@@ -24,6 +25,7 @@ from falconq_cluster.server.machine.commands.consumers import (
     PauseConsumer,
     PauseFor,
     Seek,
+    SeekPartitions,
     SetConsumer,
     Start,
     StartKind,
@@ -34,12 +36,14 @@ from falconq_cluster.server.machine.delivery.consumers import (
     counts_gaps,
     create_consumer,
     end_cursors,
+    is_first_worker,
     new_consumer,
     refusal_of_new,
     start_cursor,
     used,
 )
 from falconq_cluster.server.machine.delivery.key_index import drop_index, erase_index
+from falconq_cluster.server.machine.delivery.passed_retries import has_retries, pass_retries
 from falconq_cluster.server.machine.delivery.rates import set_pause, set_rates
 from falconq_cluster.server.machine.delivery.starts import note_start
 from falconq_cluster.server.machine.events import ConsumerUnlinked, InFlightChanged
@@ -50,6 +54,7 @@ from falconq_cluster.server.machine.format.rows import DeletionRow, DeliveryLimi
 from falconq_cluster.server.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings, Mistake
 from falconq_cluster.server.machine.operations.pauses import pause_for
 from falconq_cluster.server.machine.operations.preamble import expired
+from falconq_cluster.server.machine.operations.retention import needed_by
 from falconq_cluster.server.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.stored_settings import IN_FLIGHT_MAX, LEASE_MS_MAX, LEASE_MS_MIN, NO_RATE, Rate
@@ -200,7 +205,8 @@ def set_consumer(tx: Transaction, topic: TopicState, operation: SetConsumer) -> 
         consumer = create_consumer(tx, topic, operation.consumer)
         consumer.config = config
         consumer.store_later(later)
-        place(tx, topic, consumer, config.start, operation.offsets)
+        place(tx, topic, consumer, Start() if is_first_worker(tx, topic) else config.start, operation.offsets)
+        pass_retries(tx, topic, consumer)
         note_start(tx, topic, consumer)
     elif config != config_before or replace(later, rate=before.rate, key_rate=before.key_rate) != before:
         if config.start != consumer.config.start:
@@ -233,12 +239,19 @@ def _change_rates(tx: Transaction, topic: TopicState, consumer: ConsumerState, l
 
 
 def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation: Seek) -> ConsumerSet | Refused:
+    if len(operation.offsets) > len(topic.partitions) and isinstance(operation, SeekPartitions):
+        return Refused("unknown_partition", f"topic {topic.name!r} has no partition {len(operation.offsets) - 1}")
     mistakes = start_mistakes(operation.to)
     if mistakes:
         return Refused("bad_request", mistakes[0][1])
     refusal = refusal_of_deletion(tx)
     if refusal is not None:
         return refusal
+    targets = operation.offsets if isinstance(operation, SeekPartitions) else None
+    staying = [] if targets is None else [each for each in topic.partitions if _target(targets, each) == STAYS]
+    retried = list(filter(has_retries, topic.partitions))
+    unfinished = {each.number: _unfinished_from(tx, topic, consumer, each) for each in (*staying, *retried)}
+    finished = {each.number: _with_passed_retries(consumer, each, unfinished[each.number]) for each in retried}
     _unlink(tx, topic, consumer)
     # The consumer gets a new number and a new object. Changes that this entry made before the seek refer to the old
     # object, so they are still written under the old number.
@@ -255,10 +268,34 @@ def _seek(tx: Transaction, topic: TopicState, consumer: ConsumerState, operation
     moved.delivery_number, moved.stream = consumer.delivery_number, consumer.stream
     topic.consumers[consumer.name] = moved
     tx.consumer_changed(topic, moved)
-    place(tx, topic, moved, operation.to, operation.offsets)
+    if targets is None:
+        place(tx, topic, moved, operation.to, operation.offsets)
+    else:
+        _place_partitions(tx, topic, moved, targets, unfinished)
+    pass_retries(tx, topic, moved, finished)
     note_start(tx, topic, moved, before=consumer)
     tx.events.append(InFlightChanged(topic.name, consumer.name))
     return ConsumerSet(topic.name, consumer.name, is_new=False)
+
+
+def _target(offsets: Sequence[int], partition: PartitionState) -> int:
+    return max(offsets[partition.number], STAYS) if partition.number < len(offsets) else STAYS
+
+
+def _unfinished_from(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState
+) -> Sequence[int]:
+    """Returns for each level an offset below which the consumer has finished or passed all messages."""
+    return [
+        needed_by(tx.key_store.rows, topic, consumer, (partition.number, level), cursor.next_offset)
+        for level, cursor in enumerate(consumer.cursors_of(partition))
+    ]
+
+
+def _with_passed_retries(consumer: ConsumerState, partition: PartitionState, offsets: Sequence[int]) -> Sequence[int]:
+    """Raises each level's offset beyond the retries that an earlier seek has told the consumer to pass."""
+    cursors = consumer.cursors_of(partition)
+    return [max(offset, cursor.retries_passed_to) for offset, cursor in zip(offsets, cursors, strict=True)]
 
 
 def _unlink(tx: Transaction, topic: TopicState, consumer: ConsumerState) -> None:
@@ -295,10 +332,32 @@ def place(tx: Transaction, topic: TopicState, consumer: ConsumerState, start: St
                 offset = offsets[partition.number] if partition.number < len(offsets) else 0
             case _:
                 assert_never(start.kind)
-        cursors = _cursors_at(tx, partition, max(offset, 0))
-        if any(cursor != Cursor() for cursor in cursors):
-            consumer.cursors[partition.number] = cursors
-            tx.cursors_changed(topic, consumer, partition.number)
+        _set_cursors(tx, topic, consumer, partition, _cursors_at(tx, partition, max(offset, 0)))
+
+
+def _place_partitions(
+    tx: Transaction,
+    topic: TopicState,
+    consumer: ConsumerState,
+    targets: Sequence[int],
+    unfinished: Mapping[int, Sequence[int]],
+) -> None:
+    """Sets the cursors to each partition's target, or without one to the offsets in `unfinished`."""
+    for partition in topic.partitions:
+        if (offset := _target(targets, partition)) == STAYS:
+            offsets = zip(partition.levels, unfinished[partition.number], strict=True)
+            cursors = [_cursor_at(tx, level, each) for level, each in offsets]
+        else:
+            cursors = _cursors_at(tx, partition, offset)
+        _set_cursors(tx, topic, consumer, partition, cursors)
+
+
+def _set_cursors(
+    tx: Transaction, topic: TopicState, consumer: ConsumerState, partition: PartitionState, cursors: list[Cursor]
+) -> None:
+    if any(cursor != Cursor() for cursor in cursors):
+        consumer.cursors[partition.number] = cursors
+        tx.cursors_changed(topic, consumer, partition.number)
 
 
 def _cursors_at(tx: Transaction, partition: PartitionState, offset: int) -> list[Cursor]:

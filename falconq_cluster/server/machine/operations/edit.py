@@ -321,7 +321,8 @@ def blocked_consumers(tx: Transaction, topic: TopicState, found: StoredMessage) 
     """
     partition, blocked = found.partition.number, []
     # If a message was redriven to one consumer, the others skip it at once. That must not prevent its cancellation.
-    receivers = [each for each in topic.consumers.values() if not found.batch.is_skipped_by(each.name, tx.log_time_ms)]
+    message = partition, found.level, found.batch, found.offset
+    receivers = [each for each in topic.consumers.values() if not each.skips(*message, tx.log_time_ms)]
     for consumer in receivers:
         if _has_passed(consumer, partition, found.level, found.offset):
             if (held := consumer.in_flight.get(partition, found.offset)) is None or not held.row.is_blocked:

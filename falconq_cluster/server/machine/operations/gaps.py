@@ -35,9 +35,10 @@ from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.operations.keeping import may_free_early
 from falconq_cluster.server.machine.operations.retention import forget_tombstones, makes_gaps, may_remove_settled
 from falconq_cluster.server.machine.operations.splitting import Piece, note_edit, store_piece, take_apart
+from falconq_cluster.server.machine.state.history import note_removal
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction, index_of
-from falconq_cluster.server.machine.versions import JOINED_GAPS_VERSION
+from falconq_cluster.server.machine.versions import HISTORY_VERSION, JOINED_GAPS_VERSION
 
 JOINED_MAX = 1 << 31
 """The most messages in one gap, whose key has four bytes for their number."""
@@ -241,6 +242,8 @@ class _LevelChange:
     def _add_gap(self, piece: Piece) -> None:
         batch, count = piece.batch, piece.batch.record_count
         note_batch_removed(self._tx, self._topic, self._level_id[0], batch, Removal.SETTLED)
+        if self._tx.state.cluster.version >= HISTORY_VERSION:
+            note_removal(self._topic.partitions[self._level_id[0]], batch, batch.end, self._tx.log_time_ms)
         if self._topic.has_expiring and batch.is_expired(self._tx.log_time_ms):
             self._expired.append(piece)
         self._level.gap_count += count

@@ -7,7 +7,9 @@ from falconq_cluster.server.machine.operations.consumers import refusal_of_delet
 from falconq_cluster.server.machine.operations.delayed.waiting import purge_delayed
 from falconq_cluster.server.machine.operations.preamble import expired
 from falconq_cluster.server.machine.operations.retention import forget_tombstones
+from falconq_cluster.server.machine.state.history import note_purge
 from falconq_cluster.server.machine.transaction import Transaction
+from falconq_cluster.server.machine.versions import HISTORY_VERSION
 
 
 def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
@@ -25,6 +27,8 @@ def purge(tx: Transaction, operation: Purge) -> Purged | Refused:
         purge_delayed(tx, topic)
     for partition in topic.partitions:
         if any(level.retained_count for level in partition.levels):
+            if tx.state.cluster.version >= HISTORY_VERSION:
+                note_purge(partition, tx.log_time_ms)
             for level in partition.levels:
                 level.purge(partition.next_offset)
             tx.partition_changed(topic, partition)

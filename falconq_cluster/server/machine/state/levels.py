@@ -20,7 +20,14 @@ from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import read_batch_header
-from falconq_cluster.server.machine.format.rows import CursorPosition, CursorRow, KeyPosition, LevelCounts, PartitionRow
+from falconq_cluster.server.machine.format.rows import (
+    CursorPosition,
+    CursorRow,
+    History,
+    KeyPosition,
+    LevelCounts,
+    PartitionRow,
+)
 from falconq_cluster.server.machine.state.expiries import Expiries
 from falconq_cluster.server.machine.state.settlements import Settlements
 from falconq_cluster.server.storage.store import Reader
@@ -57,6 +64,8 @@ class Cursor:
     """
     gaps_ahead: int = 0
     """The number of messages ahead of the cursor that were removed and replaced by gaps. It may be too low."""
+    retries_passed_to: int = 0
+    """The cursor passes the redriven copies below this offset (machine/delivery/passed_retries.py)."""
     head: RecordBatch | None = field(default=None, compare=False)
     head_from: int = field(default=0, compare=False)
     head_splits: int = field(default=0, compare=False)
@@ -68,6 +77,12 @@ class Cursor:
     def left_count(self, level: LevelState) -> int:
         """Returns the number of undelivered messages. It may be too high if removed ones lie ahead of the cursor."""
         return min(level.appended_count - self.delivered_count - self.taken_count, level.retained_count)
+
+    def skipped_count(self, batch: RecordBatch, offset: int, consumer: str, now_ms: int) -> int:
+        """Returns how many of the batch's messages, from this offset on, the consumer passes without receiving them."""
+        if batch.is_skipped_by(consumer, now_ms):
+            return batch.end - offset
+        return max(min(batch.end, self.retries_passed_to) - offset, 0) if batch.is_retry else 0
 
     def lose(self, level: LevelState, count: int) -> int:
         """Accounts for `count` messages that were trimmed before their delivery, and returns how many of them are lost.
@@ -337,6 +352,8 @@ class PartitionState:
     number: int
     levels: list[LevelState]
     next_offset: int = 0
+    history: History | None = None
+    """Read it with `history.history_of`."""
 
     def grow(self, topic: int, level_count: int) -> None:
         """Add empty levels up to this number."""
@@ -370,7 +387,7 @@ class PartitionState:
         ]
         gap_counts = _unless_zero([level.gap_count for level in self.levels])
         head_bytes = _unless_zero([level.head_bytes for level in self.levels])
-        return PartitionRow(self.first_offset, self.next_offset, counts, gap_counts, head_bytes)
+        return PartitionRow(self.first_offset, self.next_offset, counts, gap_counts, head_bytes, self.history)
 
 
 def _unless_zero(values: list[int]) -> tuple[int, ...]:
@@ -381,15 +398,21 @@ def first_undelivered(reader: Reader, partition: PartitionState, cursors: list[C
     """The lowest offset that these cursors have not passed; `next_offset` if there is none."""
     lowest = partition.next_offset
     for level, cursor in zip(partition.levels, cursors, strict=True):
-        if cursor.delivered_count < level.trimmed_count:
-            lowest = min(lowest, level.first_offset) if level.retained_count else lowest
-        elif cursor.next_offset > cursor.batch_offset:
-            lowest = min(lowest, cursor.next_offset)
-        elif cursor.delivered_count < level.appended_count:
-            batch = cursor.known_batch(level) or level.first_batch(reader, cursor.next_offset)
-            cursor.keep_batch(level, batch)
-            lowest = min(lowest, batch.base)
+        lowest = min(lowest, next_undelivered(reader, level, cursor, lowest))
     return lowest
+
+
+def next_undelivered(reader: Reader, level: LevelState, cursor: Cursor, default: int) -> int:
+    """The offset of the level's first message that the cursor has not passed; `default` if there is none."""
+    if cursor.delivered_count < level.trimmed_count:
+        return level.first_offset if level.retained_count else default
+    if cursor.next_offset > cursor.batch_offset:
+        return cursor.next_offset
+    if cursor.delivered_count >= level.appended_count:
+        return default
+    batch = cursor.known_batch(level) or level.first_batch(reader, cursor.next_offset)
+    cursor.keep_batch(level, batch)
+    return batch.base
 
 
 def offset_at(reader: Reader, partition: PartitionState, time_ms: int, *, least: int = 0) -> int:
@@ -426,6 +449,7 @@ def cursor_row(cursors: list[Cursor]) -> CursorRow:
     by_key: tuple[KeyPosition, ...] = ()
     retries: tuple[tuple[int, int], ...] = ()
     gaps_ahead: tuple[int, ...] = ()
+    retries_passed_to: tuple[int, ...] = ()
     for cursor in cursors:
         if not by_key and (cursor.taken_count or cursor.is_behind or cursor.indexed is not None):
             by_key = tuple(map(_key_position, cursors))
@@ -433,7 +457,9 @@ def cursor_row(cursors: list[Cursor]) -> CursorRow:
             retries = tuple((each.retry_count, each.retry_from) for each in cursors)
         if cursor.gaps_ahead and not gaps_ahead:
             gaps_ahead = tuple(each.gaps_ahead for each in cursors)
-    return CursorRow(positions, by_key, retries, gaps_ahead)
+        if cursor.retries_passed_to and not retries_passed_to:
+            retries_passed_to = tuple(each.retries_passed_to for each in cursors)
+    return CursorRow(positions, by_key, retries, gaps_ahead, retries_passed_to)
 
 
 def _key_position(cursor: Cursor) -> KeyPosition:
@@ -452,4 +478,6 @@ def read_cursors(row: CursorRow) -> list[Cursor]:
         cursor.retry_count, cursor.retry_from = retries
     for cursor, gaps_ahead in zip(cursors, row.gaps_ahead, strict=False):
         cursor.gaps_ahead = gaps_ahead
+    for cursor, passed_to in zip(cursors, row.retries_passed_to, strict=False):
+        cursor.retries_passed_to = passed_to
     return cursors

@@ -146,6 +146,7 @@ def _read_partitions(scan: _Scan, topics: dict[int, TopicState]) -> None:
         row = decode_row(value, PartitionRow)
         partition = topics[number].partitions[partition_number]
         partition.next_offset = row.next_offset
+        partition.history = row.history
         for level, gap_count in zip(partition.levels, row.gap_counts, strict=False):
             level.gap_count = gap_count
         for level, head_bytes in zip(partition.levels, row.head_bytes, strict=False):

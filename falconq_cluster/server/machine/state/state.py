@@ -112,6 +112,12 @@ class ConsumerState(ConsumerRow, kw_only=True, gc=True):  # type: ignore[misc]  
         """The consumer as stored, without cursors, attempts and messages in flight."""
         return ConsumerRow(*_CONSUMER_ROW(self))
 
+    def skips(self, partition: int, level: int, batch: keys.RecordBatch, offset: int, now_ms: int) -> bool:
+        """Whether the consumer passes the batch's message at this offset without receiving it."""
+        cursors = self.cursors.get(partition, ())
+        cursor = cursors[level] if level < len(cursors) else Cursor()
+        return cursor.skipped_count(batch, offset, self.name, now_ms) > 0
+
     def cursors_of(self, partition: PartitionState) -> list[Cursor]:
         """Returns a cursor for each priority level, moved past trimmed messages. Missing cursors start at 0 (P16).
 

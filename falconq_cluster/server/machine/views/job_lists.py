@@ -235,7 +235,8 @@ class JobListScan:
         bits = TakenBits(self._views.store, self._consumer, level, cursor)
         for each in self._batches(level, least):
             batch, first = each.batch, max(least, each.batch.base)
-            if batch.is_skipped_by(self._consumer.name, self._views.passed_ms):
+            first += cursor.skipped_count(batch, first, self._consumer.name, self._views.passed_ms)
+            if first == batch.end:
                 yield batch.end - 1, None
             elif self._key is not None and self._key not in each.value:
                 self.scanned_count += batch.end - first

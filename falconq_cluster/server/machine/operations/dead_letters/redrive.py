@@ -62,7 +62,12 @@ from falconq_cluster.server.machine.state.levels import Cursor, LevelState
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import dead_letter_topic
 from falconq_cluster.server.machine.transaction import Transaction
-from falconq_cluster.server.machine.versions import CHECKED_REDRIVE_VERSION, CLOCK_STEPS_VERSION, LEGACY_DATA_VERSION
+from falconq_cluster.server.machine.versions import (
+    CHECKED_REDRIVE_VERSION,
+    CLOCK_STEPS_VERSION,
+    HISTORY_VERSION,
+    LEGACY_DATA_VERSION,
+)
 
 RATE_MAX = 10_000
 """The highest rate in messages a second. A redrive without a rate reaches about this speed."""
@@ -286,12 +291,14 @@ class _Return:
         consumer = self.job[1] if is_to_failed else ""
         self.must_stay = self.is_left_behind or (bool(consumer) and consumer not in origin.consumers)
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
+        # A letter from elsewhere is new to this topic, and so belongs to its history.
+        self._is_retry = headers.get(TOPIC) == origin.name and tx.state.cluster.version >= HISTORY_VERSION
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
         self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)
 
     def add_to(self, mover: Mover, level: int) -> None:
         level = min(level, len(self.origin.config.levels) - 1)
-        mover.add(self.origin, self._partition, level, self.record, self._then, self._only_for)
+        mover.add(self.origin, self._partition, level, self.record, self._then, self._only_for, is_retry=self._is_retry)
 
 
 def _is_foreign(tx: Transaction, origin: TopicState, dead_topic: TopicState) -> bool:

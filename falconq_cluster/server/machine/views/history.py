@@ -1,0 +1,72 @@
+"""Tells a reader which of the messages that it asks for are gone, and which stored ones are retries (P34)."""
+
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
+from typing import NamedTuple
+
+from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.records import JOB_ID, Record, read_batch_header, read_headers
+from falconq_cluster.server.machine.state.history import history_of
+from falconq_cluster.server.machine.state.levels import LevelState, PartitionState
+from falconq_cluster.server.machine.state.state import TopicState
+from falconq_cluster.server.storage.store import Reader
+
+type MessageId = tuple[int, int]
+BEFORE_ALL_IDS: MessageId = (0, 0)
+AFTER_ALL_IDS: MessageId = (1 << 64, 0)
+_DIGITS_MAX = 19
+
+
+class Retries(Enum):
+    """Which of the copies that redrives have appended a read shows."""
+
+    ALL = auto()
+    NONE = auto()
+    """The read shows what was published."""
+    WITHOUT_ORIGINAL = auto()
+    """The read shows each stored message once, and so a retry only if its original may be gone."""
+
+
+class Missing(NamedTuple):
+    """In this partition, messages at or after a reader's position were removed."""
+
+    partition: int
+    whole_from: int
+    """From this offset on, nothing is missing."""
+
+
+def missing_from_offsets(topic: TopicState, offsets: Mapping[int, int]) -> list[Missing]:
+    """Returns the partitions that lack a message from their offset on. Those that don't exist are left out."""
+    asked = (each for each in topic.partitions if each.number in offsets)
+    ends = (Missing(each.number, history_of(each, now_ms=0).removed_to) for each in asked)
+    return [each for each in ends if offsets[each.partition] < each.whole_from]
+
+
+def missing_from_time(partitions: Iterable[PartitionState], at_ms: int, now_ms: int) -> list[Missing]:
+    """Returns the partitions that lack a message which was published at this time or later."""
+    histories = ((each.number, history_of(each, now_ms)) for each in partitions)
+    return [Missing(number, each.removed_to) for number, each in histories if 0 < each.removed_to and at_ms <= each.removed_ms]
+
+
+def originals_from(reader: Reader, topic: TopicState, partition: PartitionState, level: LevelState) -> MessageId:
+    """Returns an id from which on every message that was published to this level is still stored."""
+    if not level.trimmed_count and not level.gap_count:
+        return topic.created_index, 0
+    offset = max(history_of(partition, now_ms=0).removed_to, level.trimmed_to)
+    batch = level.batch_holding(reader, offset) or next(level.batches(reader, offset), None)
+    value = None if batch is None else reader.get(keys.batch_key(level.prefix, batch))
+    if batch is None or value is None or (level.gap_count and partition.history is None):
+        return AFTER_ALL_IDS
+    if batch.log_index:  # A delayed message has an older id than the messages before it.
+        return batch.entered_index, batch.entered_id + batch.record_count
+    header = read_batch_header(value)
+    return header.log_index, header.first_id + max(offset - batch.base, 0)
+
+
+def original_of(retry: Record) -> MessageId:
+    """Returns the id of the message that the retry repeats, or `BEFORE_ALL_IDS` if it does not say."""
+    parts = read_headers(retry.headers).get(JOB_ID, "").split(".")
+    match parts:
+        case [index, number] if all(each.isascii() and each.isdigit() and len(each) < _DIGITS_MAX for each in parts):
+            return int(index), int(number)
+    return BEFORE_ALL_IDS
