@@ -273,8 +273,11 @@ def peek(
         falconq peek orders --max 3
     """
     with connection.client() as client:
-        for message in client.peek(topic, count=count, offset=offset, partition=partition).messages:
-            _print(message, is_full=as_json)
+        page = client.peek(topic, count=count, offset=offset, partition=partition)
+    for message in page.messages:
+        _print(message, is_full=as_json)
+    for missing in page.missing:
+        warn(str(missing))
 
 
 @with_connection

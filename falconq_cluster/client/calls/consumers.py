@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.answers import Consumer, Keys
+from falconq_cluster.client.answers import Consumer, Keys, Position
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads, reads_field
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.calls.topics import log_warnings
@@ -29,6 +29,14 @@ def consumer(topic: str, name: str | None = None, *, fresh: bool = True) -> Call
         return for_only_consumer(topic, lambda found: consumer(topic, found, fresh=fresh))
     target = path("v1", "topics", topic, "consumers", name, consistency="linearizable" if fresh else None)
     return Call("GET", target, reads(Consumer))
+
+
+def position(topic: str, name: str | None = None, *, fresh: bool = True) -> Call[list[Position]]:
+    """Returns where the consumer stands in each partition."""
+    if name is None:
+        return for_only_consumer(topic, lambda found: position(topic, found, fresh=fresh))
+    target = path("v1", "topics", topic, "consumers", name, "position", consistency="linearizable" if fresh else None)
+    return Call("GET", target, reads_field("partitions", list[Position]))
 
 
 def keys(topic: str, name: str | None = None, *, count: int = 20, fresh: bool = False) -> Call[Keys]:
@@ -61,7 +69,9 @@ def put_consumer(
 
 def _read_and_warn(reply: Reply) -> Consumer:
     log_warnings(msgspec.json.decode(reply.body))
-    return _read_consumer(reply)
+    found = _read_consumer(reply)
+    log_warnings({"topic": found.topic, "warnings": found.missing})
+    return found
 
 
 def delete_consumer(topic: str, name: str) -> Call[None]:
@@ -71,14 +81,18 @@ def delete_consumer(topic: str, name: str) -> Call[None]:
 
 
 def seek(topic: str, name: str | None = None, to: str | datetime | Mapping[str, Any] | None = None) -> Call[Consumer]:
-    """Moves the consumer `to` `earliest`, `latest`, `{"offset": 5}` or a `datetime`, and ends its leases."""
+    """Moves the consumer `to` `earliest`, `latest`, `{"offset": 5}` or a `datetime`, and ends its leases.
+
+    `{"offsets": {0: 5, 2: 17}}` moves only these partitions. If messages after the position have been removed, the
+    result's `missing` says so, and a warning is logged.
+    """
     if to is None:
         raise TypeError('the position is missing; pass it as to="earliest", or after the consumer\'s name')
     if name is None:
         return for_only_consumer(topic, lambda found: seek(topic, found, to))
     target = path("v1", "topics", topic, "consumers", name, "seek")
     return Call(
-        "POST", target, reads(Consumer), body(to=setting({"time": to} if isinstance(to, datetime) else to)), JSON
+        "POST", target, _read_and_warn, body(to=setting({"time": to} if isinstance(to, datetime) else to)), JSON
     )
 
 

@@ -6,7 +6,7 @@ the sizes of record batches. They are upper bounds, because a counter can includ
 order, and a batch counts whole.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import chain, islice
 from math import ceil
@@ -155,14 +155,20 @@ def _batches(engine: BrokerEngine, level: LevelState, number: int, *, drops_lowe
                 yield _Batch(rank, message_count, batch.size - level.trimmed_size(batch))
 
 
-async def _positions(engine: BrokerEngine, waits: AsyncEngine, name: str, start: Start) -> _Positions:
+async def _positions(
+    engine: BrokerEngine, waits: AsyncEngine, name: str, start: Start | Mapping[int, int]
+) -> _Positions:
     """Finds the start in each level of the topic. Each partition is read in its own loop iteration."""
-    offsets = await offsets_at(engine.views, name, start)
-    everywhere = {StartKind.LATEST: OFFSET_MAX, StartKind.OFFSET: start.value}.get(start.kind, 0)
+    if isinstance(start, Start):
+        offsets = dict(enumerate(await offsets_at(engine.views, name, start)))
+        everywhere = {StartKind.LATEST: OFFSET_MAX, StartKind.OFFSET: start.value}.get(start.kind, 0)
+    else:
+        offsets = dict(start)
+        everywhere = 0  # Nothing is skipped in a partition that the seek does not name.
     found: list[list[int]] = []
     while (topic := engine.views().state.topics.get(name)) is not None and len(found) < len(topic.partitions):
         partition = topic.partitions[len(found)]
-        offset = offsets[partition.number] if partition.number < len(offsets) else everywhere
+        offset = offsets.get(partition.number, everywhere)
         is_at_end = offset >= partition.next_offset
         reader = engine.machine.reader
         found.append(

@@ -1,12 +1,14 @@
 """Requests and responses about consumers."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Start
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.server.machine.views.consumers import ConsumerView
+from falconq_cluster.server.machine.views.history import Missing
+from falconq_cluster.server.machine.views.positions import Position
 
 
 class ConsumerRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -26,8 +28,17 @@ class SeekRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     topic: str
     consumer: str
-    to: Start
+    to: Start | Mapping[int, int]
+    """A mapping has an offset for one or more partitions. The others continue at their oldest unfinished messages."""
     deadline_ms: int
+
+
+class Positions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A consumer's position in each partition."""
+
+    levels: Sequence[str]
+    partitions: Sequence[Position]
+    index: int
 
 
 class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -40,6 +51,8 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
     """Log index of the state shown."""
     is_new: bool = False
+    missing: Sequence[Missing] = ()
+    """After a seek or a creation, the partitions that no longer have all messages from the new position on."""
     error_job_ids: Sequence[str | None] = ()
     """For each error in `view.errors`, the id of the last job that had it, or None if that job is no longer stored.
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import msgspec
 
 from falconq_cluster.server.machine.format.rows import Crashes
+from falconq_cluster.server.machine.views.history import Missing
 from falconq_cluster.server.machine.views.reading import RecordSlice
 
 REASONS = EMPTY, PAUSED, IN_FLIGHT_FULL, RATE_LIMITED = "empty", "paused", "in_flight_full", "rate_limited"
@@ -97,6 +98,8 @@ class Deliveries(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """For a consume, the lowest offset that is still undelivered. For a peek or replay, where the next page starts."""
     has_more: bool = False
     """Whether a peek or replay has a next page."""
+    missing: Sequence[Missing] = ()
+    """For a peek from an offset or a time, the partitions that no longer have all messages from there on."""
     cursor: dict[str, int] | None = None
     """For a consume, the offset after the last delivered message of each level."""
     pending: dict[str, int] | None = None

@@ -31,3 +31,10 @@ class ReplayRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     at_ms: int | None = None
     """Start at messages published then or later. Without `offset` and `at_ms`: at the oldest retained message."""
     limit: int
+    is_of_retained: bool = False
+    """Whether `offset` only continues a replay that began at the oldest retained message."""
+
+    @property
+    def is_of_history(self) -> bool:
+        """Whether the caller has chosen a position, and so expects every message that was published after it."""
+        return (self.offset is not None or self.at_ms is not None) and not self.is_of_retained

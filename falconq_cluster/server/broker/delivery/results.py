@@ -1,4 +1,4 @@
-"""Builds `Deliveries` from the store for consume, pull, peek and replay, and looks up topics.
+"""Builds `Deliveries` from the store for consume and pull, and looks up topics.
 
 Messages, cursors and the log index are read in one loop iteration, so that they belong together (P13).
 """
@@ -8,7 +8,7 @@ from itertools import groupby
 
 from msgspec.structs import astuple, replace
 
-from falconq_cluster.common.errors import FalconQError, bad_field
+from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.deliveries import (
     EMPTY,
     IN_FLIGHT_FULL,
@@ -18,7 +18,6 @@ from falconq_cluster.server.broker.api.deliveries import (
     lease_id,
 )
 from falconq_cluster.server.broker.api.pulls import PullRequest
-from falconq_cluster.server.broker.api.reading import ORDER_DELIVERY, PeekRequest, ReplayRequest
 from falconq_cluster.server.broker.api.topics import PartitionInfo, TopicInfo
 from falconq_cluster.server.broker.delivery.lease_ids import joint_lease_ids
 from falconq_cluster.server.broker.publish.partitioner import level_of
@@ -30,7 +29,6 @@ from falconq_cluster.server.machine.format.records import skip_records
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.stored_settings import TopicConfig
-from falconq_cluster.server.machine.views.reading import Order, Searched
 from falconq_cluster.server.machine.views.topics import TopicView, Views
 
 
@@ -43,7 +41,7 @@ def consumed(views: Views, request: PullRequest, pulled: Pulled | None, index: i
         return replace(empty, partition=request.partition or 0, start_offset=0, next_offset=0)
     # While the request waited, a snapshot may have brought another topic of this name.
     config = config_with_partition(views, name, request.partition)
-    levels, partition = config.levels, _single_partition(config, request.partition)
+    levels, partition = config.levels, single_partition(config, request.partition)
     read = [] if pulled is None else views.read_slices(name, pulled.ranges)
     slices = [DeliveredSlice(stored, levels[stored.level], 1) for parts in read for stored in parts]
     start_offset = next_offset = cursor = None
@@ -184,74 +182,6 @@ def _why_empty(views: Views, request: PullRequest) -> str:
     )
 
 
-def peeked(
-    views: Views, request: PeekRequest, *, bytes_max: int, index: int, searched: Searched | None = None
-) -> Deliveries:
-    """Returns the result of a peek. Raises: topic_not_found, unknown_partition."""
-    name, start, at_ms = request.topic, request.offset or 0, request.at_ms or 0
-    config = config_with_partition(views, name, request.partition)
-    partition = _single_partition(config, request.partition)
-    if at_ms and partition is not None:
-        start = views.offset_at(name, partition, at_ms, least=start)
-    order: Order = "delivery" if request.order == ORDER_DELIVERY else "offset"
-    found = views.peek_slices(
-        name,
-        partition=request.partition,
-        offset=start,
-        count=request.batch,
-        order=order,
-        bytes_max=bytes_max,
-        at_ms=at_ms,
-        searched=searched,
-    )
-    page = Deliveries(
-        topic=name, slices=[DeliveredSlice(each, config.levels[each.level]) for each in found], index=index
-    )
-    if partition is None:
-        return page
-    if order == "delivery":  # In this order, no offset can mark the next page's start.
-        return replace(page, partition=partition, start_offset=start)
-    next_offset = found[-1].offset + found[-1].count if found else start
-    has_more = page.count == request.batch or _has_message(views, name, partition, next_offset)
-    return replace(page, partition=partition, start_offset=start, next_offset=next_offset, has_more=has_more)
-
-
-def replayed(views: Views, request: ReplayRequest, *, bytes_max: int, index: int) -> Deliveries:
-    """Returns one page of a replay. Raises: topic_not_found, unknown_partition, bad_request, offset_gone."""
-    name = request.topic
-    config = config_with_partition(views, name, request.partition)
-    partition = _single_partition(config, request.partition)
-    if partition is None:
-        text = f"topic {name!r} has {config.partitions} partitions, each with its own order"
-        raise bad_field("partitionID", f"{text}; choose one with 'partitionID'")
-    status = views.partition(name, partition)
-    start = status.first_offset
-    if request.offset is not None:
-        start = request.offset
-    elif request.at_ms is not None:
-        start = views.offset_at(name, partition, request.at_ms)
-    if start < status.first_offset:
-        text = f"offset {start} of partition {partition} is no longer retained; the lowest is {status.first_offset}"
-        details: dict[str, object] = {"field": "from", "firstOffset": status.first_offset, "partitionID": partition}
-        raise FalconQError("offset_gone", text, details=details)
-    found = views.peek_slices(name, partition=partition, offset=start, count=request.limit, bytes_max=bytes_max)
-    next_offset = found[-1].offset + found[-1].count if found else start
-    has_more = _has_message(views, name, partition, next_offset)
-    return Deliveries(
-        topic=name,
-        slices=[DeliveredSlice(each, config.levels[each.level]) for each in found],
-        index=index,
-        partition=partition,
-        # After the last page, skip the offsets whose messages are no longer retained.
-        next_offset=next_offset if has_more else max(next_offset, status.next_offset),
-        has_more=has_more,
-    )
-
-
-def _has_message(views: Views, name: str, partition: int, offset: int) -> bool:
-    return bool(views.peek_slices(name, partition=partition, offset=offset, count=1))
-
-
 def partition_statuses(views: Views, name: str, leader: str | None) -> Sequence[PartitionInfo]:
     """Returns all partitions of a topic. Raises: topic_not_found."""
     levels = known_topic(views, name).config.levels
@@ -317,5 +247,5 @@ def least_level(views: Views, name: str, priority: str | int | None) -> int:
     return 0 if priority is None else level_of(priority, topic.config.levels, topic.default_priority)
 
 
-def _single_partition(config: TopicConfig, partition: int | None) -> int | None:
+def single_partition(config: TopicConfig, partition: int | None) -> int | None:
     return 0 if partition is None and config.partitions == 1 else partition

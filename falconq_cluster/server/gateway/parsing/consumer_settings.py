@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from falconq_cluster.common.errors import bad_field, quoted
-from falconq_cluster.server.gateway.declarations import describe
+from falconq_cluster.server.gateway.declarations import PARTITION_MAX, describe
 from falconq_cluster.server.gateway.parsing.query import read_time_ms
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings
@@ -41,6 +41,24 @@ class PlaceBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 Place = Annotated[PlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1, "maxProperties": 1})]
+
+
+class SeekPlaceBody(PlaceBody, forbid_unknown_fields=True, frozen=True):
+    """A position in the topic: an offset, a time, or the offsets of some partitions."""
+
+    offsets: Annotated[
+        Annotated[
+            dict[
+                Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)], Annotated[int, msgspec.Meta(ge=0, le=START_MAX)]
+            ],
+            msgspec.Meta(min_length=1),
+        ]
+        | None,
+        describe("An offset by partition number. Other partitions continue at their oldest unfinished messages."),
+    ] = None
+
+
+SeekPlace = Annotated[SeekPlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1, "maxProperties": 1})]
 
 
 class RateBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel", omit_defaults=True):
@@ -186,6 +204,16 @@ def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:
     if value is msgspec.UNSET:
         return None
     return of_topic if value is None else value
+
+
+def read_seek_position(value: str | SeekPlaceBody) -> Start | dict[int, int]:
+    """Converts the position of a seek. Raises: bad_request."""
+    if isinstance(value, str):
+        return read_position(value, "to")
+    if sum(each is not None for each in msgspec.structs.astuple(value)) != 1:
+        names = ", ".join(map(repr, value.__struct_fields__))
+        raise bad_field("to", f"field 'to' must have exactly one of {names}")
+    return value.offsets or read_position(value, "to")
 
 
 def read_position(value: str | PlaceBody, field: str) -> Start:

@@ -33,7 +33,7 @@ from falconq_cluster.server.gateway.parsing.cloudevents import (
 from falconq_cluster.server.gateway.parsing.fields import media_type
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.deliveries import encode_compact, json_array, json_messages
-from falconq_cluster.server.gateway.rendering.shapes import BatchAnswer
+from falconq_cluster.server.gateway.rendering.shapes import BatchAnswer, shown_missing
 from falconq_cluster.server.machine.format.records import JOB_ID
 
 RAW = "application/octet-stream"
@@ -165,6 +165,7 @@ def batch_envelope(batch: Deliveries, messages: list[Any]) -> BatchAnswer:
         pending=batch.pending,
         following=batch.next_offset if batch.has_more else None,
         reason=batch.reason,
+        missing=shown_missing(batch.missing),
     )
 
 

@@ -5,6 +5,7 @@ For all of them:
 - Every struct and field has a description, which /v1/openapi.json shows.
 """
 
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from falconq_cluster.server.broker.api.deliveries import REASONS
 from falconq_cluster.server.gateway.declarations import describe, reference
 from falconq_cluster.server.gateway.rendering.jobs import JobAddressAnswer
+from falconq_cluster.server.machine.views.history import Missing
 
 COMMITTED = "message committed"
 Headers = Annotated[
@@ -66,6 +68,17 @@ class MessageAnswer(msgspec.Struct, frozen=True, rename="camel"):
     delivery_count: Annotated[int, describe("Number of deliveries to the consumer, including this one.")]
 
 
+class MissingAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """A partition from which messages after the requested position have been removed."""
+
+    partition: Annotated[int, describe("Partition number.")] = msgspec.field(name="partitionID")
+    whole_from: Annotated[int, describe("The offset from which on no message is missing.")]
+
+
+def shown_missing(missing: Sequence[Missing]) -> list[MissingAnswer] | msgspec.UnsetType:
+    return [MissingAnswer(*each) for each in missing] or msgspec.UNSET
+
+
 class BatchAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """Messages of a topic; for several partitions, partition, offsets and cursor are null."""
 
@@ -96,6 +109,10 @@ class BatchAnswer(msgspec.Struct, frozen=True, rename="camel"):
     reason: Annotated[
         str | None, describe("Why there are no messages; null if there are, and in a peek.", enum=[*REASONS, None])
     ]
+    missing: Annotated[
+        list[MissingAnswer] | msgspec.UnsetType,
+        describe("Only in a peek from an offset or a time, and only if messages after that have been removed."),
+    ] = msgspec.UNSET
 
 
 class Problem(msgspec.Struct, frozen=True):

@@ -121,7 +121,7 @@ def take_from_level(
     pieces = take_apart(tx, topic, level_id, batch, value, (position, position + 1) if batch.record_count > 1 else ())
     for index, (own, header, records) in enumerate(pieces):
         if own.base == offset:
-            tombstone = RecordBatch(*own[:4], CANCELLED_MS, *own[5:])
+            tombstone = own._replace(expires_ms=CANCELLED_MS)
             record, pieces[index] = records, Piece(tombstone, header, records if is_read else b"")
         store_piece(tx, topic, level_id, pieces[index])
     level.replace([batch], [piece.batch for piece in pieces])

@@ -114,9 +114,8 @@ def find_placed(last_key: LastKey, topic: int, log_index: int, number: int) -> b
 
 
 def _part(batch: RecordBatch, first: int, end: int, size: int) -> RecordBatch:
-    base, _, _, stamp_ms, expires_ms, log_index, first_id, *rest = batch
-    first_id += first if log_index else 0
-    return RecordBatch(base + first, end - first, size, stamp_ms, expires_ms, log_index, first_id, *rest)
+    first_id = batch.first_id + (first if batch.log_index else 0)
+    return batch._replace(base=batch.base + first, record_count=end - first, size=size, first_id=first_id)
 
 
 def _header(header: BatchHeader, first: int, end: int) -> BatchHeader:

@@ -1,6 +1,6 @@
 """Tells a reader which of the messages that it asks for are gone, and which stored ones are retries (P34)."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -35,17 +35,24 @@ class Missing(NamedTuple):
     """From this offset on, nothing is missing."""
 
 
-def missing_from_offsets(topic: TopicState, offsets: Mapping[int, int]) -> list[Missing]:
-    """Returns the partitions that lack a message from their offset on. Those that don't exist are left out."""
-    asked = (each for each in topic.partitions if each.number in offsets)
+def missing_from_offsets(partitions: Iterable[PartitionState], offsets: Mapping[int, int]) -> list[Missing]:
+    """Returns those partitions in `offsets` that lack a message from their offset on."""
+    asked = (each for each in partitions if each.number in offsets)
     ends = (Missing(each.number, history_of(each, now_ms=0).removed_to) for each in asked)
     return [each for each in ends if offsets[each.partition] < each.whole_from]
+
+
+def missing_from_offset(partitions: Sequence[PartitionState], offset: int) -> list[Missing]:
+    """Works like `missing_from_offsets`, with the same offset in each partition."""
+    return missing_from_offsets(partitions, {each.number: offset for each in partitions})
 
 
 def missing_from_time(partitions: Iterable[PartitionState], at_ms: int, now_ms: int) -> list[Missing]:
     """Returns the partitions that lack a message which was published at this time or later."""
     histories = ((each.number, history_of(each, now_ms)) for each in partitions)
-    return [Missing(number, each.removed_to) for number, each in histories if 0 < each.removed_to and at_ms <= each.removed_ms]
+    return [
+        Missing(number, each.removed_to) for number, each in histories if each.removed_to and at_ms <= each.removed_ms
+    ]
 
 
 def originals_from(reader: Reader, topic: TopicState, partition: PartitionState, level: LevelState) -> MessageId:

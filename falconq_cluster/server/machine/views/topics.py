@@ -91,6 +91,11 @@ class Views(StoredMessages):
         return self._machine.cluster.version
 
     @property
+    def log_time_ms(self) -> int:
+        """The log time of the last applied entry."""
+        return self._machine.log_time_ms
+
+    @property
     def tokens(self) -> Mapping[str, TokenRow]:
         """The access tokens by name. Each change replaces the whole mapping with a new object."""
         return self._machine.state.tokens

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.deliveries import Deliveries
 from falconq_cluster.server.broker.api.reading import PeekRequest, ReplayRequest
-from falconq_cluster.server.broker.delivery.results import peeked, replayed
+from falconq_cluster.server.broker.delivery.reads import peeked, replayed
 from falconq_cluster.server.machine.commands.topics import Purge, SetTopic
 from falconq_cluster.server.machine.stored_settings import (
     DROP_LOWEST,

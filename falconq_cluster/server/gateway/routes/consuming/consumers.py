@@ -3,6 +3,7 @@
 PUT and PATCH keep the settings that they do not name. PUT creates a missing consumer, and PATCH refuses it.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Annotated, Literal, assert_never
 
@@ -32,23 +33,25 @@ from falconq_cluster.server.gateway.parsing.consumer_settings import (
     ORDERS,
     ConsumerBody,
     LaterAnswer,
-    Place,
+    SeekPlace,
     Word,
     read_consumer_settings,
     read_later_settings,
-    read_position,
+    read_seek_position,
     shown_later_settings,
 )
 from falconq_cluster.server.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
 from falconq_cluster.server.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.jobs import PauseAnswer, shown_pause
+from falconq_cluster.server.gateway.rendering.shapes import MissingAnswer, shown_missing
 from falconq_cluster.server.gateway.routes.base import DRY_RUN, READ, Routes, is_dry_run, next_page, refuse_body
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, PauseFor, Start, StartKind
 from falconq_cluster.server.machine.delivery.failures import ERRORS_MAX
 from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.server.machine.views.pauses import PauseView
+from falconq_cluster.server.machine.views.positions import Position
 
 MAX = page_size("consumers", most=1000, default=100)
 AFTER = Name(name="after", text="Last name on the previous page.")
@@ -59,7 +62,7 @@ DELETED = "consumer deleted"
 class SeekBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """The new position of a consumer."""
 
-    to: Annotated[Word | Place, describe('New position: `"earliest"`, `"latest"`, an offset or a time.')]
+    to: Annotated[Word | SeekPlace, describe('New position: `"earliest"`, `"latest"`, offsets or a time.')]
 
 
 class ResumeBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
@@ -158,6 +161,28 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
         int | msgspec.UnsetType,
         describe("Only for a seek with `dryRun`: the unfinished messages that it would skip. It may be too high."),
     ] = msgspec.field(name="wouldSkip", default=msgspec.UNSET)
+    missing: Annotated[
+        list[MissingAnswer] | msgspec.UnsetType,
+        describe("Only for a seek or a new consumer, and only if messages after its offset or time have been removed."),
+    ] = msgspec.UNSET
+
+
+class PartitionPositionAnswer(msgspec.Struct, frozen=True, rename="camel"):
+    """Where a consumer stands in one partition."""
+
+    partition: Annotated[int, describe("Partition number.")] = msgspec.field(name="partitionID")
+    offset: Annotated[int, describe("Offset of its oldest unfinished message, or `nextOffset` if it has none.")]
+    offsets: Annotated[dict[str, int], describe("The same for each level.")]
+    lag: Annotated[dict[str, int], describe("For each level, the number of undelivered messages.")]
+    next_offset: Annotated[int, describe("The offset of the partition's next message.")]
+
+
+class PositionAnswer(msgspec.Struct, frozen=True):
+    """A consumer's position. A seek to each partition's `offset` returns to it."""
+
+    topic: Annotated[str, describe("Topic name.")]
+    consumer: Annotated[str, describe("Consumer name.")]
+    partitions: Annotated[list[PartitionPositionAnswer], describe("Partitions in order of number.")]
 
 
 class ConsumerPageAnswer(msgspec.Struct, frozen=True):
@@ -244,6 +269,17 @@ CONSUMER: dict[str, HttpOperation] = {
         problems=("request_timeout", "body_too_large", *_PROBLEMS),
     ),
 }
+POSITION = HttpOperation(
+    id="getConsumerPosition",
+    summary="Get a consumer's position in each partition",
+    tag="Consumers",
+    role=Role.CONSUME,
+    has_large_responses=True,
+    parameters=(CONSISTENCY,),
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The position.", body=PositionAnswer),),
+    problems=("topic_not_found", "consumer_not_found", *PROBLEMS_OF_READS),
+)
 SEEK = HttpOperation(
     id="seekConsumer",
     summary="Move a consumer to another position",
@@ -254,7 +290,7 @@ SEEK = HttpOperation(
     headers=(MIN_INDEX,),
     body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}, hint=_SEEK_HINT),
     replies=(_SHOWN,),
-    problems=_PROBLEMS,
+    problems=("unknown_partition", *_PROBLEMS),
 )
 PAUSE = HttpOperation(
     id="pauseConsumer",
@@ -288,6 +324,7 @@ class ConsumerRoutes(Routes):
         return [
             Route(READ, consumers, self.listed, LIST),
             Route((*READ, "PUT", "PATCH", "DELETE"), f"{consumers}/{{consumer}}", self.consumer, CONSUMER),
+            Route(READ, f"{consumers}/{{consumer}}/position", self.position, POSITION),
             Route(("POST",), f"{consumers}/{{consumer}}/seek", self.seek, SEEK),
             Route(("POST",), f"{consumers}/{{consumer}}/pause", self._pause, PAUSE),
             Route(("POST",), f"{consumers}/{{consumer}}/resume", self._resume, RESUME),
@@ -335,10 +372,18 @@ class ConsumerRoutes(Routes):
         )
         return _response(request, await self._service.set_consumer(asked))
 
+    async def position(self, request: Request) -> Response:
+        """Returns where the consumer stands in each partition."""
+        topic, consumer = request.topic, request.variable("consumer")
+        async with self._large_read(request, 1):
+            found = await self._service.positions(topic, consumer)
+            partitions = [_shown_position(each, found.levels) for each in found.partitions]
+            return Response(encode(PositionAnswer(topic, consumer, partitions)), index=found.index)
+
     async def seek(self, request: Request) -> Response:
         """Moves the consumer to a position and ends its leases."""
         topic, consumer = request.topic, request.variable("consumer")
-        to = read_position((await self._read_body(request, SeekBody)).to, "to")
+        to = read_seek_position((await self._read_body(request, SeekBody)).to)
         await self._wait_min_index(request)
         asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
         if is_dry_run(request):
@@ -402,11 +447,22 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         returned_count=view.returned_count,
         lost=dict(zip(info.levels, view.lost, strict=True)),
         failed_count=view.failed_count,
+        missing=shown_missing(info.missing),
         workload=msgspec.UNSET if info.workload is None else info.workload,
         errors=[
             LastErrorAnswer(each.text, rfc3339(each.at_ms), each.count, job_id)
             for each, job_id in zip(view.errors, info.error_job_ids or [None] * len(view.errors), strict=True)
         ],
+    )
+
+
+def _shown_position(position: Position, levels: Sequence[str]) -> PartitionPositionAnswer:
+    return PartitionPositionAnswer(
+        partition=position.partition,
+        offset=min(position.offsets),
+        offsets=dict(zip(levels, position.offsets, strict=False)),
+        lag=dict(zip(levels, position.lag, strict=False)),
+        next_offset=position.next_offset,
     )
 
 

@@ -129,13 +129,13 @@ class Replicas:
             last_read[:] = level.prefix, offset
             return read(mover, level, base, offset)
 
-        def followed_add(mover, topic, partition, level, record, then, only_for=0):
+        def followed_add(mover, topic, partition, level, record, then, only_for=0, *, is_retry=False):
             def note(stored):
                 move.stored = stored
                 then(stored)
 
             self.model.outcomes.moves.append(move := Move(*last_read, topic))
-            add(mover, topic, partition, level, record, note, only_for)
+            add(mover, topic, partition, level, record, note, only_for, is_retry=is_retry)
 
         return {"read": followed_read, "add": followed_add}
 
