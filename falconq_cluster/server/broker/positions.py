@@ -1,4 +1,4 @@
-"""Reads a consumer's position, turns a seek into an operation, and finds what a new position lacks (P34)."""
+"""Reads a consumer's position, turns a seek into an operation, and finds what a new position lacks (P35)."""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,4 @@
-"""Builds `Deliveries` for the reads that move no consumer, which are peek and replay (P34).
+"""Builds `Deliveries` for the reads that move no consumer, which are peek and replay (P35).
 
 A replay from an offset or a time shows the partition's history, or is refused if a part of that is gone. Without such a
 position it shows each stored message once, as a peek does. An export relies on that, because a retry may be all that is

@@ -1,4 +1,4 @@
-"""A consumer that reads a partition again passes its retries, so that it gets a retried message only once (P34).
+"""A consumer that reads a partition again passes its retries, so that it gets a retried message only once (P35).
 
 Rules:
 - A consumer that starts before the partition's whole history passes all retries that exist by then, because it gets

@@ -1,4 +1,4 @@
-"""Tells a reader which of the messages that it asks for are gone, and which stored ones are retries (P34)."""
+"""Tells a reader which of the messages that it asks for are gone, and which stored ones are retries (P35)."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto

@@ -34,16 +34,20 @@ def page(
     limit: int = 100,
     partition: int | None = None,
     bytes_max: int = MIB,
+    is_of_retained: bool = False,
 ) -> Deliveries:
-    request = ReplayRequest(topic="t", partition=partition, offset=offset, at_ms=at_ms, limit=limit)
+    request = ReplayRequest(
+        topic="t", partition=partition, offset=offset, at_ms=at_ms, limit=limit, is_of_retained=is_of_retained
+    )
     return replayed(node.views, request, bytes_max=bytes_max, index=node.machine.applied_index)
 
 
 def pages(node: Node, offset: int | None = None, *, limit: int) -> list[str]:
     """All texts, page by page."""
     texts: list[str] = []
+    is_of_retained = offset is None
     while True:
-        found = page(node, offset, limit=limit)
+        found = page(node, offset, limit=limit, is_of_retained=is_of_retained)
         texts += [message.message.decode() for message in found.messages]
         offset = found.next_offset
         if not found.has_more:
@@ -110,7 +114,8 @@ def test_what_is_not_kept_is_gone_and_the_lowest_offset_is_told():
     error = refused(node, offset=3)
     assert (error.code.code, error.code.status, error.details["firstOffset"]) == ("offset_gone", 410, 4)
     assert [m.message for m in page(node, 4).messages] == [b"e", b"f"]
-    assert [m.message for m in page(node, at_ms=0).messages] == [b"e", b"f"]
+    assert refused(node, at_ms=0).details["firstOffset"] == 4
+    assert [m.message for m in page(node).messages] == [b"e", b"f"]
     node.result(Purge(0, "t"))
     assert refused(node, offset=5).details["firstOffset"] == 6
     assert page(node).next_offset == 6
@@ -137,7 +142,11 @@ def test_with_gaps_pages_of_any_size_give_all_that_is_kept_once_and_the_same_aga
     kept = sorted((low + high)[-messages:])
     assert pages(node, limit=limit) == [str(number) for number in kept]
     node.reload()
-    assert pages(node, kept[0], limit=limit) == [str(number) for number in kept]
+    assert pages(node, limit=limit) == [str(number) for number in kept]
+    whole_from = max((number + 1 for number in range(len(levels)) if number not in kept), default=0)
+    assert pages(node, whole_from, limit=limit) == [str(number) for number in range(whole_from, len(levels))]
+    if whole_from:
+        assert refused(node, offset=whole_from - 1).details["firstOffset"] == whole_from
 
 
 def test_a_peek_that_is_cut_short_by_bytes_has_a_next_page() -> None:

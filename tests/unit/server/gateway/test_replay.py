@@ -47,7 +47,7 @@ async def test_a_page_with_more_behind_it_names_the_next_one(rig: Rig) -> None:
     for _ in range(2):
         await rig.session.post(rig.url + PATH, json={"message": 1, "partitionID": 2})
     _, _, headers = await ask(rig, "?max=1&partitionID=2&consistency=linearizable")
-    following = "/v1/topics/orders/messages?from=offset:1&max=1&partitionID=2&consistency=linearizable"
+    following = "/v1/topics/orders/messages?from=retained:1&max=1&partitionID=2&consistency=linearizable"
     assert headers["Link"] == f'<{following}>; rel="next"'
     status, _, _ = await ask(rig, following.partition("messages")[2])
     assert status == 200
@@ -63,7 +63,7 @@ async def test_lines_are_the_same_messages_one_a_line(rig: Rig) -> None:
     assert [json.loads(line) for line in lines.splitlines()] == json.loads(body)["messages"]
     assert lines.endswith(b"\n")
     assert lines.count(b"\n") == 3
-    assert headers["Link"].startswith("</v1/topics/orders/messages?from=offset:7&max=3>")
+    assert headers["Link"].startswith("</v1/topics/orders/messages?from=retained:7&max=3>")
 
 
 async def test_a_removed_offset_is_410_with_the_lowest_offset(rig: Rig) -> None:

@@ -25,7 +25,13 @@ from falconq_cluster.server.machine.commands.edit import RedriveMessage, Redrive
 from falconq_cluster.server.machine.delivery.rates import wait_ms
 from falconq_cluster.server.machine.events import LeftUndone
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.records import pack_record, read_batch_header, read_headers, write_headers
+from falconq_cluster.server.machine.format.records import (
+    JOB_ID,
+    pack_record,
+    read_batch_header,
+    read_headers,
+    write_headers,
+)
 from falconq_cluster.server.machine.format.rows import RedriveRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
@@ -292,7 +298,8 @@ class _Return:
         self.must_stay = self.is_left_behind or (bool(consumer) and consumer not in origin.consumers)
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
         # A letter from elsewhere is new to this topic, and so belongs to its history.
-        self._is_retry = headers.get(TOPIC) == origin.name and tx.state.cluster.version >= HISTORY_VERSION
+        is_back = headers.get(TOPIC) == origin.name and JOB_ID in kept
+        self._is_retry = is_back and tx.state.cluster.version >= HISTORY_VERSION
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
         self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)
 

@@ -17,6 +17,7 @@ from tests.sim.ablations.ablations import guard_disabled
 from tests.unit.server.machine.mixed.large import LargeRun
 from tests.unit.server.machine.mixed.limited import KeyLimitRun, MovedKeyLimitRun, UpgradedKeyLimitRun
 from tests.unit.server.machine.mixed.moved import MovedFlowRun, MovedRun
+from tests.unit.server.machine.mixed.retried import MovedRetriedRun, RetriedRun
 from tests.unit.server.machine.mixed.run import (
     OPERATIONS,
     ExpiringRun,
@@ -43,7 +44,15 @@ RUNS = {
     9: OutcomeRun,
 }
 """The special runs, by the last digit of the seed."""
-RARER_RUNS = {14: UpgradedFlowRun, 34: MovedFlowRun, 25: KeyLimitRun, 21: UpgradedKeyLimitRun, 30: MovedKeyLimitRun}
+RARER_RUNS = {
+    14: UpgradedFlowRun,
+    34: MovedFlowRun,
+    25: KeyLimitRun,
+    21: UpgradedKeyLimitRun,
+    30: MovedKeyLimitRun,
+    6: RetriedRun,
+    26: MovedRetriedRun,
+}
 """These take the place of some of those, by the seed's remainder of 40."""
 
 

@@ -60,6 +60,7 @@ from falconq_cluster.server.machine.commands.consumers import (
     Redrive,
     RedriveToFailed,
     Seek,
+    SeekPartitions,
     Start,
     StartKind,
 )
@@ -152,6 +153,7 @@ from falconq_cluster.server.machine.versions import (
     UNGROUPED_ORDER_VERSION,
     WITHDRAWN_SECRETS_VERSION,
 )
+from tests.unit.server.machine.mixed import history
 from tests.unit.server.machine.mixed.flows import KEEP_FLOW_MS, NEVER_MS, Flows, first_of
 from tests.unit.server.machine.mixed.keeping import Keeping, Sizes, is_finished, sizes_of
 from tests.unit.server.machine.mixed.key_limits import KeyLimits, check_batch
@@ -189,6 +191,7 @@ class Message:
     headers: bytes | None = None
     only_for: int = 0
     """This is as in `keys.RecordBatch`."""
+    is_retry: bool = False
 
     def is_for(self, consumer):
         return self.only_for in (0, keys.consumer_hash(consumer))
@@ -315,6 +318,7 @@ class Topic:
     left_to_run: dict[str, Job | None] = field(default_factory=dict)
     """By unique key, the job before the latest one, if it may still wait."""
     redrives_to_failed: bool = False
+    was_purged: bool = False
     deleted_ms: int = -1
     """The elapsed time of the last deletion of its outcomes."""
     deleted_at_ms: int = -1
@@ -502,14 +506,18 @@ class Model:
                 state = topic.state.consumers[name]
                 start = operation.to if isinstance(operation, Seek) else state.config.start
                 start = Start(StartKind.LATEST) if isinstance(operation, PurgeQueue) else start
+                if name not in before and history.gets_all_jobs(topic, self._version):
+                    start = Start(StartKind.EARLIEST)
                 offsets = dict(enumerate(getattr(operation, "offsets", ())))
                 owed = (each for each in topic.retained if _is_owed(each, start, offsets))
+                if isinstance(operation, SeekPartitions):
+                    owed = history.owed_after_partition_seek(topic, before[name], state, operation.offsets)
                 if follows_deleted:
                     owed = (each for each in topic.retained if not each.is_cancelled)
                     owed = (each for each in owed if each not in topic.of_deleted_queues)
-                topic.consumers[name] = Consumer(
-                    state, self._version, {each: None for each in owed if each.is_for(name)}
-                )
+                owed = [each for each in owed if each.is_for(name)]
+                owed = history.without_passed_retries(topic, before.get(name), state, owed, self._tx.log_time_ms)
+                topic.consumers[name] = Consumer(state, self._version, dict.fromkeys(owed))
                 if isinstance(operation, Seek) and name in before:  # Only the pauses of keys end with a seek.
                     topic.consumers[name].paused_until[None] = before[name].paused_until.get(None, 0)
                 if isinstance(operation, DirectoryOperation):
@@ -1076,6 +1084,7 @@ class Model:
                     message.size = len(pack_record(record.message, record.key, record.headers))
                     message.expires_ms, message.has_ttl = batch.expires_ms, batch.expires_ms > 0
                     message.headers, message.only_for = record.headers, batch.only_for
+                    message.is_retry = batch.is_retry
                     self._store(topic, message, operation)
 
     def _store(self, topic, message, operation):
@@ -1124,6 +1133,7 @@ class Model:
         else:
             assert isinstance(operation, Purge | PurgeQueue), f"{live} have vanished"
             assert operation.topic == state.name
+            topic.was_purged = True
         for message in trimmed:
             if not message.is_cancelled:
                 self.outcomes.removed(self._tx, topic, message, self._removal(message, operation))
@@ -1163,6 +1173,7 @@ class Model:
             or each in replayable
             or each.is_cancelled
             or each.only_for
+            or each.is_retry
             or each.is_expired(now_ms)
         }
 

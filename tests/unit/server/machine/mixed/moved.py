@@ -170,7 +170,7 @@ class MovedRun(Run):
         mirrored = [self._renumbered(operation, home) for operation in operations]
         results = super()._apply(*operations, **header)
         theirs = home.command(*mirrored).results
-        assert list(map(_comparable, theirs)) == list(map(_comparable, results))
+        assert list(map(_comparable, theirs)) == list(map(_comparable, results)), f"{theirs} differ from {results}"
         for result in results:
             if isinstance(result, Pulled | Leased) and self._outlives_entry(result.topic):
                 ranges = [getattr(each, "messages", each) for each in result.ranges]

@@ -544,6 +544,13 @@ def seek(w, kind):
     return kind(*w.head(), w.consumer(), *_start(w))
 
 
+@generates(consumers.SeekPartitions, weight=0)
+def seek_partitions(w, kind):
+    partitions = w.topic_state.partitions if w.topic_state else []
+    offsets = (w.pick(consumers.STAYS, 0, w.random.randint(0, each.next_offset)) for each in partitions)
+    return kind(*w.head(), w.consumer(), Start(), tuple(offsets)[: w.pick(1, len(partitions))])
+
+
 def _start(w):
     kind, partitions = w.pick(*StartKind), w.topic_state.partitions if w.topic_state else []
     if kind is StartKind.TIME:

@@ -19,9 +19,10 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS, JobsRow
 from falconq_cluster.server.machine.format.records import JOB_ID, read_headers
 from falconq_cluster.server.machine.format.rows import decode_row
-from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID, TOPIC
 from falconq_cluster.server.machine.versions import (
     FLOW_LIVES_VERSION,
+    HISTORY_VERSION,
     JOB_FACTS_VERSION,
     JOBS_VERSION,
     OUTCOME_ROOM_VERSION,
@@ -240,6 +241,9 @@ class Outcomes:
             if new.first is not None and new.first.published_ms:
                 assert headers[JOB_ID] == "{}.{}".format(*new.first.message.id), f"{new.message} has lost its job's id"
             assert new.message.only_for == only_for, f"{new.message} is for the wrong consumers"
+            is_back = new.death is None and JOB_ID in headers
+            is_back = is_back and read_headers(old.message.headers).get(TOPIC) == new.topic.state.name
+            assert new.message.is_retry == (is_back and tx.state.cluster.version >= HISTORY_VERSION)
         self.moves.clear()
 
     def _put_back(self, letter, again, name):

@@ -113,7 +113,7 @@ from falconq_cluster.server.machine.versions import (
 from falconq_cluster.server.machine.views.settled_scan import WAIT_MS
 from tests.unit.server.machine.edits import position_of
 from tests.unit.server.machine.helpers import problems_of, stray_gaps
-from tests.unit.server.machine.mixed import keeping
+from tests.unit.server.machine.mixed import history, keeping
 from tests.unit.server.machine.mixed.flows import NEVER_MS, Leader
 from tests.unit.server.machine.mixed.operations import (
     GENERATORS,
@@ -186,9 +186,11 @@ class Run:
         }
         self.replicas = w.replicas = Replicas(MachineLimits(**limits))
         self.node, self.model = self.replicas.node, self.replicas.model
+        # An operation with the weight 0 occurs only in special runs, so it does not change what the kept seeds draw.
         self.weights = {
             kind: generator.weight * (w.pick(1, 2) if kind in ESSENTIAL else w.pick(0, 1, 1, 4))
             for kind, generator in GENERATORS.items()
+            if generator.weight
         }
         self.entry_size_max = w.pick(2, 4, 8, 16)
         self.restart_rate = w.pick(0.03, 0.2, 1)
@@ -421,8 +423,10 @@ class Run:
         """Does the leader's upkeep for retention, and checks that no topic keeps finished messages for too long."""
         state = self.node.machine.state
         for name, topic in self.model.topics.items():
+            history.check_reads(topic, self.node.views)
             if state.cluster.version >= KEPT_MESSAGES_VERSION:
                 self._trim(name)
+                history.check_reads(topic, self.node.views)
                 self._check_log(topic)
             elif removes_settled(state, topic.state):
                 self._trim(name)
@@ -466,7 +470,7 @@ class Run:
         for each in oldest.values() if not self.node.machine.state.clock.set_back_ms else ():
             is_old = 0 < config.retention.ms <= self.node.now_ms - each.stamp_ms
             # A consumer needs the other kinds until it has skipped them.
-            is_plain = not (each.has_ttl or each.is_cancelled or each.only_for)
+            is_plain = not (each.has_ttl or each.is_cancelled or each.only_for or each.is_retry)
             assert not (is_old and is_plain and self._is_passed(topic, each)), f"{each} is old and finished, and stays"
         if self._lookups.random() < 0.5:
             self._trim(state.name, is_room_short=True)
@@ -489,7 +493,12 @@ class Run:
             batch = message.partition, level.last_batch(self.node.store, message.offset).base
             is_owed = not keeping.is_finished(topic, message)
             needed[batch] = (
-                needed.get(batch) or is_owed or message in replayed or message.is_cancelled or message.only_for
+                needed.get(batch)
+                or is_owed
+                or message in replayed
+                or message.is_cancelled
+                or message.only_for
+                or message.is_retry
             )
         assert all(needed.values()), f"settled batches of {name} are left: {needed}"
         for message in topic.retained if topic.first_version >= MOVED_IDS_VERSION else ():
