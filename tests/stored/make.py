@@ -59,6 +59,7 @@ from falconq_cluster.server.machine.commands.consumers import (
     Redrive,
     RedriveToFailed,
     Seek,
+    SeekPartitions,
     SetBatchingConsumer,
     SetConsumer,
     SetRatedConsumer,
@@ -565,6 +566,11 @@ def _version_15(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     assert len(machine.state.lasting_keys) == 1
     later = LaterTopicSettings(has_default_window_by_choice=True)
     yield 0, [ConfigureTopic(0, "notices", ANY_VERSION, True, TopicSettings(), later=later)]
+    yield 0, [append("retried", "1", "2"), lease("retried", "c", 1)]
+    yield 0, [Settle(0, "retried", "c", [SettleItem(SettleKind.REJECT, 0, 0, NONCE)])]
+    yield 0, [RedriveToFailed(0, "retried", 0, 0)]
+    yield 0, [SeekPartitions(0, "retried", "c", Start(), (0,))]
+    assert machine.state.topics["retried"].consumers["c"].cursors[0][0].retries_passed_to == 3
     yield 0, [append("reborn", "1"), lease("reborn", "c", 1)]
     yield 0, [Settle(0, "reborn", "c", [SettleItem(SettleKind.REJECT, 0, 0, NONCE)])]
     yield 0, [DeleteTopic(0, "reborn", ANY_VERSION)]

@@ -47,6 +47,7 @@ from falconq_cluster.server.machine.stored_settings import (
     Retry,
     TopicSettings,
 )
+from falconq_cluster.server.machine.versions import PARTITION_SEEKS_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
@@ -253,6 +254,8 @@ class SharedTopics(BrokerClients):
         """Pulls for a consumer that comes and goes, or moves, pauses or deletes it."""
         name, random = topic.name, self._random
         to, is_paused = Start(StartKind.OFFSET, random.randrange(100)), random.random() < 0.5
+        if to.value % 2 and self._cluster.version >= PARTITION_SEEKS_VERSION:
+            to = {0: to.value}
         requests: list[BrokerCall] = [
             _pull(topic, VISITOR, count=5, lease_ms=500),
             lambda node, ms: node.broker.seek_consumer(

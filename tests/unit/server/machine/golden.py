@@ -112,6 +112,8 @@ ROWS = [
     (rows.ImportsRow(9, rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),
     (rows.StagedRow(4, None), "019204c0"),
     (rows.PartitionRow(0, 3, [], (2,)), "01940003909102"),
+    (rows.PartitionRow(0, 3, [], history=rows.History(1, 2, 3)), "0196000390909093010203"),
+    (rows.CursorRow([], retries_passed_to=(4,)), "0195909090909104"),
     (
         rows.ConsumerRow(1, 2, -1, open_turns=((0, 3),)),
         "01dc00100102ff9090959200000000ce240c840000c20000c4000001c0900091920003",

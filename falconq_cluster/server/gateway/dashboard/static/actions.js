@@ -58,8 +58,9 @@ async function saveSettings({ topic, version, body }) {
 }
 
 async function seek(target) {
-  await post(consumerPath(target, "seek"), { to: target.position });
-  return `Moved ${nameOf(target)} to the new position.`;
+  const { missing } = await post(consumerPath(target, "seek"), { to: target.position });
+  const warnings = missing?.map(({ partitionID, wholeFrom }) => `Partition ${partitionID} no longer has all messages below offset ${wholeFrom}.`);
+  return withWarnings(`Moved ${nameOf(target)} to the new position`, warnings);
 }
 
 // Resolves to the number of unfinished jobs that the consumer would pass, and to whether its topic then deletes them.

@@ -7,7 +7,7 @@ import { make } from "./dom.js";
 import { ago, count, dateTime, duration, fromNow, number, rate } from "./format.js";
 import { pauseText } from "./job_status.js";
 import { catchUp } from "./lists.js";
-import { priorityTable } from "./partitions.js";
+import { positionCard, priorityTable } from "./partitions.js";
 import { waitText } from "./room.js";
 import { jobHref, tabHref } from "./route.js";
 import { card, columns, dimZero, empty, facts, link, muted, table, tile, tiles, time, userText, workerName } from "./widgets.js";
@@ -40,7 +40,7 @@ export const consumerTab = {
   load({ owner: { topic, consumer } }) {
     const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, part), parameters);
     const limits = get(topicPath(topic, "key-limits"), { max: KEYS_SHOWN });
-    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), limits]);
+    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), limits, own("position")]);
   },
   view: overview,
 };
@@ -67,7 +67,7 @@ function pausesNotice(owner, pauses) {
   return pauses.length > 0 && make("div", { class: "notice", role: "note", "aria-label": "Pauses" }, pauses.slice(0, PAUSES_SHOWN).map(line), more);
 }
 
-function overview([leases, keys, workers, activity, ownLimits], { owner, info, state, row }) {
+function overview([leases, keys, workers, activity, ownLimits, position], { owner, info, state, row }) {
   const oldest = { title: "Oldest", class: "n", cell: (level) => duration(state.oldestAgeMs[level]) };
   const lost = { title: "Lost to retention", class: "n", cell: (level) => dimZero(state.lost[level]) };
   const maxInFlight = state.maxInFlight ?? info.maxInFlight;
@@ -110,6 +110,7 @@ function overview([leases, keys, workers, activity, ownLimits], { owner, info, s
     keys.byKey ? keysCard(owner, keys, state.ordering) : null,
     ownLimits.limits?.length ? limitsCard(owner, ownLimits, info.stored.keyLimits) : null,
     leasesCard(owner, leases),
+    positionCard(position),
   ];
 }
 

@@ -1,11 +1,11 @@
-// Shows how a topic's messages are spread over its partitions and priorities.
+// Shows how a topic's messages are spread over its partitions and priorities, and where a consumer stands in them.
 
 import { track } from "./charts.js";
 import { make } from "./dom.js";
 import { bytes, exact } from "./format.js";
 import { tabHref } from "./route.js";
 import { store } from "./store.js";
-import { card, dimZero, link, muted, table } from "./widgets.js";
+import { card, dimZero, empty, link, muted, table } from "./widgets.js";
 
 export const sum = (values) => values.reduce((total, value) => total + value, 0);
 
@@ -19,6 +19,19 @@ export function priorityTable(levels, title, countOf, tone, ...moreColumns) {
     ...moreColumns,
   ];
   return table(columns, levels.toReversed(), { key: (level) => level });
+}
+
+export function positionCard({ partitions, error }) {
+  const behind = ({ offsets, nextOffset }) => Object.entries(offsets).filter(([, offset]) => offset < nextOffset);
+  const byLevel = (row) => behind(row).map(([level, offset]) => `${level} ${exact(offset)}`).toReversed().join(", ") || muted("–");
+  const columns = [
+    { title: "Partition", class: "first", cell: (row) => `Partition ${row.partitionID}` },
+    { title: "Position", class: "n", cell: (row) => exact(row.offset) },
+    { title: "Next offset", class: "n", cell: (row) => exact(row.nextOffset) },
+    { title: "Undelivered", class: "n", cell: (row) => dimZero(sum(Object.values(row.lag))) },
+    { title: "Position by priority", class: "text", cell: byLevel },
+  ];
+  return card("Position", muted("The offset of the oldest unfinished message"), error ? empty(error) : table(columns, partitions, { key: (row) => row.partitionID }));
 }
 
 export function partitionCards(partitions, { topic, levels, stored: { outcomeBytes } }) {

@@ -39,6 +39,7 @@ from falconq_cluster.server.machine.commands.consumers import (
     Redrive,
     RedriveToFailed,
     Seek,
+    SeekPartitions,
     SetConsumer,
     Start,
     StartKind,
@@ -329,6 +330,7 @@ JOB_OPERATIONS = [
     (UseReserve(50, "t", is_circular=True, consumer="c"), "96ccbf32a174c3c2a163"),
     (NeedRoom(["t"]), "92ccc791a174"),
     (ForgetLastingKeys(), "91ccce"),
+    (SeekPartitions(1000, "t", "c", Start(), (-1, 5)), "96ccd1cd03e8a174a16392000092ff05"),
     (DeleteTopicWithLetters(1000, "t", 0, "d"), "95ccd0cd03e8a17400a164"),
     (
         ForwardSteps(1000, "t", "c", [(1, 2, b"n")], KEPT, {}, (1, 0), (0, 0), KEPT, steps_max=9),
