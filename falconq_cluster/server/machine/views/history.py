@@ -56,13 +56,17 @@ def missing_from_time(partitions: Iterable[PartitionState], at_ms: int, now_ms: 
 
 
 def originals_from(reader: Reader, topic: TopicState, partition: PartitionState, level: LevelState) -> MessageId:
-    """Returns an id from which on every message that was published to this level is still stored."""
-    if not level.trimmed_count and not level.gap_count:
+    """Returns an id from which on every message of the partition is still stored, by a look at this level."""
+    if any(each.gap_count for each in partition.levels):
+        return AFTER_ALL_IDS
+    if not any(each.trimmed_count for each in partition.levels):
         return topic.created_index, 0
-    offset = max(history_of(partition, now_ms=0).removed_to, level.trimmed_to)
+    # For a topic from before cluster version 15, the partition's record may lack what was trimmed then.
+    trimmed_to = max(each.trimmed_to for each in ([level] if topic.created_index else partition.levels))
+    offset = max(history_of(partition, now_ms=0).removed_to, trimmed_to)
     batch = level.batch_holding(reader, offset) or next(level.batches(reader, offset), None)
     value = None if batch is None else reader.get(keys.batch_key(level.prefix, batch))
-    if batch is None or value is None or (level.gap_count and partition.history is None):
+    if batch is None or value is None:
         return AFTER_ALL_IDS
     if batch.log_index:  # A delayed message has an older id than the messages before it.
         return batch.entered_index, batch.entered_id + batch.record_count

@@ -25,13 +25,7 @@ from falconq_cluster.server.machine.commands.edit import RedriveMessage, Redrive
 from falconq_cluster.server.machine.delivery.rates import wait_ms
 from falconq_cluster.server.machine.events import LeftUndone
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.records import (
-    JOB_ID,
-    pack_record,
-    read_batch_header,
-    read_headers,
-    write_headers,
-)
+from falconq_cluster.server.machine.format.records import pack_record, read_batch_header, read_headers, write_headers
 from falconq_cluster.server.machine.format.rows import RedriveRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
@@ -40,6 +34,7 @@ from falconq_cluster.server.machine.operations.dead_letters.dead_letters import 
     TOPIC,
     MovedMessage,
     Mover,
+    is_retry,
     job_of,
     without_marks,
 )
@@ -68,12 +63,7 @@ from falconq_cluster.server.machine.state.levels import Cursor, LevelState
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import dead_letter_topic
 from falconq_cluster.server.machine.transaction import Transaction
-from falconq_cluster.server.machine.versions import (
-    CHECKED_REDRIVE_VERSION,
-    CLOCK_STEPS_VERSION,
-    HISTORY_VERSION,
-    LEGACY_DATA_VERSION,
-)
+from falconq_cluster.server.machine.versions import CHECKED_REDRIVE_VERSION, CLOCK_STEPS_VERSION, LEGACY_DATA_VERSION
 
 RATE_MAX = 10_000
 """The highest rate in messages a second. A redrive without a rate reaches about this speed."""
@@ -297,9 +287,7 @@ class _Return:
         consumer = self.job[1] if is_to_failed else ""
         self.must_stay = self.is_left_behind or (bool(consumer) and consumer not in origin.consumers)
         self._partition = _known_partition(origin, headers.get(PARTITION, ""))
-        # A letter from elsewhere is new to this topic, and so belongs to its history.
-        is_back = headers.get(TOPIC) == origin.name and JOB_ID in kept
-        self._is_retry = is_back and tx.state.cluster.version >= HISTORY_VERSION
+        self._is_retry = is_retry(tx, origin, self._partition, headers)
         self._only_for = keys.consumer_hash(consumer) if consumer else 0
         self._then = partial(note_redriven, tx, origin, self.job, letter.id, self.record, only_for=self._only_for)
 

@@ -30,6 +30,7 @@ from falconq_cluster.server.machine.operations.consumers import refusal_of_delet
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     TOPIC,
     Mover,
+    is_retry,
     job_of,
     source_queue_topic,
     without_marks,
@@ -225,5 +226,6 @@ def _move(tx: Transaction, topic: TopicState, message: Range, named: str, mover:
         return MoveStatus.OVER_QUOTA
     partition = message.partition % len(destination.partitions)
     then = partial(note_redriven, tx, destination, job_of(headers), letter.id, packed)
-    mover.add(destination, partition, min(message.level, len(destination.config.levels) - 1), packed, then)
+    number = min(message.level, len(destination.config.levels) - 1)
+    mover.add(destination, partition, number, packed, then, is_retry=is_retry(tx, destination, partition, headers))
     return destination

@@ -19,7 +19,7 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS, JobsRow
 from falconq_cluster.server.machine.format.records import JOB_ID, read_headers
 from falconq_cluster.server.machine.format.rows import decode_row
-from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID, TOPIC
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID
 from falconq_cluster.server.machine.versions import (
     FLOW_LIVES_VERSION,
     HISTORY_VERSION,
@@ -241,9 +241,13 @@ class Outcomes:
             if new.first is not None and new.first.published_ms:
                 assert headers[JOB_ID] == "{}.{}".format(*new.first.message.id), f"{new.message} has lost its job's id"
             assert new.message.only_for == only_for, f"{new.message} is for the wrong consumers"
-            is_back = new.death is None and JOB_ID in headers
-            is_back = is_back and read_headers(old.message.headers).get(TOPIC) == new.topic.state.name
-            assert new.message.is_retry == (is_back and tx.state.cluster.version >= HISTORY_VERSION)
+            if new.message.is_retry:
+                assert tx.state.cluster.version >= HISTORY_VERSION
+                assert new.death is None, f"the dead letter {new.message} is a retry"
+            elif new.death is None and old.death is not None and tx.state.cluster.version >= HISTORY_VERSION:
+                died = old.death[0]
+                is_back = died.topic is new.topic and died.message.partition == new.message.partition
+                assert not is_back or JOB_ID not in read_headers(old.message.headers), f"{new.message} is no retry"
         self.moves.clear()
 
     def _put_back(self, letter, again, name):
