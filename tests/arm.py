@@ -63,7 +63,7 @@ def build_as_the_image(python: Path, folder: Path) -> Path:
 def test_the_image_builds_from_wheels_and_its_node_runs_the_job_of_the_readme_after_a_stall(python, tmp_path):
     falconq, (port,) = build_as_the_image(python, tmp_path), free_ports(1)
     readme = re.sub(r"localhost:808\d", f"127.0.0.1:{port}", (ROOT / "README.md").read_text())
-    (tmp_path / "builder.py").write_text(FENCED.findall(readme)[0][1])
+    (tmp_path / "builder.py").write_text(dict(FENCED.findall(readme))["python"])
     (url, work), (_, publish) = re.findall(r"^ {4}(FALCONQ_URL=\S+)? ?\.venv/bin/falconq (.*)", readme, re.MULTILINE)
     serve = [falconq, "serve", "--data-dir", tmp_path / "data", "--http-address", f"127.0.0.1:{port}"]
     with (log := tmp_path / "log").open("wb") as output, subprocess.Popen(serve, stdout=output, stderr=output) as node:

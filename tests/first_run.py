@@ -10,7 +10,7 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -18,7 +18,7 @@ import pytest
 from packaging.utils import canonicalize_name
 
 from tests import readme_job
-from tests.cluster.guides.reader import SQS_URL, STRICT_CURL, with_local_aws
+from tests.cluster.guides.reader import SQS_URL, STRICT_CURL, is_part_of, with_local_aws
 from tests.cluster.support.make_run import DEMO_END, FRESH, LEADER, NODES, ROOT, curl, ports_in_a_row
 from tests.cluster.support.pages import FENCED
 from tests.cluster.support.processes import LIKE_MACOS
@@ -111,7 +111,7 @@ def make_run(home: Path, *variables: str) -> Iterator[tuple[subprocess.Popen[byt
 def follow_readme(home: Path, port: int) -> None:
     """Runs the README's commands word for word, but for the ports."""
     text = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", README)
-    program, of_curl, _ = (block for _, block in FENCED.findall(text))
+    *_, program, of_curl, _ = (block for _, block in FENCED.findall(text))
     work, publish = re.findall(r"^ {4}((?:FALCONQ_URL=\S+ )?\.venv/bin/falconq .*)", text, re.MULTILINE)
     (home / "builder.py").write_text(program)
     printed = output_of(home, ".venv/bin/python", "builder.py").strip()
@@ -122,6 +122,16 @@ def follow_readme(home: Path, port: int) -> None:
     assert '"status":"message committed"' in output_of(home, "bash", "-ec", STRICT_CURL + of_curl)
     aws = with_local_aws(OF_AWS, f"http://127.0.0.1:{port + 2 * NODES}")
     assert '"Body": "hello"' in output_of(home, "bash", "-ec", aws)
+
+
+def follow_broker(home: Path, port: int, kill_leader: Callable[[], object]) -> None:
+    """Runs the README's first commands, and kills the leader where it says so."""
+    text = re.sub(r"localhost:808(\d)", lambda found: f"localhost:{port + int(found[1]) - 1}", README)
+    publish, of_billing, shown, of_audit, shown_later, *_ = (block for _, block in FENCED.findall(text))
+    output_of(home, "bash", "-ec", STRICT_CURL + publish)
+    assert is_part_of(json.loads(shown), json.loads(output_of(home, "bash", "-ec", of_billing)))
+    kill_leader()
+    assert is_part_of(json.loads(shown_later), json.loads(output_of(home, "bash", "-ec", of_audit)))
 
 
 def check_help(home: Path) -> None:
@@ -138,12 +148,12 @@ def installed(home: Path) -> dict[str, str]:
 
 def test_a_newcomer_gets_from_nothing_to_a_message_that_survives_the_leader_and_installs_no_tools(home: Path) -> None:
     output = home / "up.log"
-    publish, *_ = re.findall(r"^curl .*", README, re.MULTILINE)
+    *_, publish = re.findall(r"^curl .*", README, re.MULTILINE)
     replay = "curl 'localhost:8081/v1/topics/deploys/messages?consistency=linearizable'"
     with make_run(home) as (up, port):
         follow_readme(home, port)
         leader = LEADER.search(output.read_text())
-        run(*as_newcomer(home, "kill", "-9", leader["pid"]))
+        follow_broker(home, port, lambda: run(*as_newcomer(home, "kill", "-9", leader["pid"])))
         other = str(port + (leader["port"] == str(port)))
         curl(publish.replace("8081", other).replace("17}", "19}") + " --retry 9")
         wait_for_text(up, output, "was started again")

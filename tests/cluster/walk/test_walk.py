@@ -163,7 +163,7 @@ class Walk:
 
 
 async def test_the_readme_s_queue_stays_one_queue_through_the_guides(cluster, tmp_path):
-    (tmp_path / "builder.py").write_text(FENCED.search(README)[2])
+    (tmp_path / "builder.py").write_text(dict(FENCED.findall(README))["python"])
     nodes = [node.url for node in cluster.nodes.values()]
     walk = Walk(tmp_path, cluster, Monitoring(nodes[0], nodes))
     await walk.readme()
@@ -187,7 +187,7 @@ async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy
     trusted = f"proxy_ssl_trusted_certificate {folder}/certs/ca.crt;"
     locations = locations.replace("proxy_pass http://falconq;", TLS_TO_NODES + trusted)
     with nginx(folder, [], locations, http=upstream) as url:
-        (folder / "builder.py").write_text(FENCED.search(README)[2])
+        (folder / "builder.py").write_text(dict(FENCED.findall(README))["python"])
         walk = Walk(folder, cluster, Monitoring(url, urls, folder), has_tokens=True)
         await walk.readme()
         async with walk.readme_worker():
