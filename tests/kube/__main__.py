@@ -41,7 +41,7 @@ def build(*, is_short: bool) -> None:
     if not is_short:
         subprocess.run([SCRIPTS / "build.sh", "judge", "test"], check=True)
         with tempfile.TemporaryDirectory() as source:
-            Path(source, "builder.py").write_text(FENCED.search((ROOT / "README.md").read_text())[2])
+            Path(source, "builder.py").write_text(dict(FENCED.findall((ROOT / "README.md").read_text()))["python"])
             subprocess.run([SCRIPTS / "build.sh", "app", "test", source], check=True)
         with tempfile.TemporaryDirectory() as source:
             subprocess.run([SCRIPTS / "build.sh", "node", "last", export(LAST_RELEASE, Path(source))], check=True)
