@@ -20,7 +20,7 @@ from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.jobs import JobPage
-from falconq_cluster.client.calls.only_consumer import consumer_of_stream, only_consumer
+from falconq_cluster.client.calls.only_consumer import consumer_of_stream, default_consumer
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.driving import drive_async
@@ -253,7 +253,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
     ) -> Consumed:
         """Returns the next messages and acknowledges them at once, so they are never delivered again."""
         if consumer is None:
-            consumer = await self.ask(only_consumer(topic, may_create=True))
+            consumer = await self.ask(default_consumer(topic))
         with self._attempts.next(topic, consumer, attempt) as used:
             call = of_messages.consume(topic, consumer, count=count, wait_ms=wait_ms, attempt=used.id)
             return used.answered(await self.ask(call))

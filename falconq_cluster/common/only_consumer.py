@@ -1,7 +1,10 @@
-"""The rule for the consumer that a request means if it names none, which nodes and clients share.
+"""The rules for the consumer that is meant if none is named, which nodes and clients share.
 
-That is the topic's only consumer. Among several it is the one named `default`, and without that the caller must choose.
-If the topic has none yet, it is `default` too, so that workers that start together create the same one.
+A request means the topic's only consumer. Among several it is the one named `default`, and without that the caller must
+choose. If the topic has none yet, it is `default` too, so that workers that start together create the same one.
+
+A worker, and any call of our clients that takes messages, means `default`. It never stands in for a consumer that
+happened to be there first, because it would take another application's messages.
 """
 
 from collections.abc import Collection
@@ -11,6 +14,8 @@ from falconq_cluster.common.errors import FalconQError, bad_field
 DEFAULT = "default"
 UNNAMED = "-"
 """Stands for that consumer in a path. No consumer can have this name."""
+SQS_CONSUMER = "sqs"
+"""The consumer of an SQS queue's receivers."""
 SHOWN_NAMES_MAX = 10
 
 
@@ -18,12 +23,35 @@ def choose(topic: str, names: Collection[str]) -> str:
     """Returns the consumer that is meant, which may not exist yet. Raises: bad_request if that is not clear."""
     if not names or DEFAULT in names:
         return DEFAULT
-    first, *others = in_order = sorted(names)
+    first, *others = names
     if others:
-        shown = ", ".join(in_order[:SHOWN_NAMES_MAX]) + (", …" if len(names) > SHOWN_NAMES_MAX else "")
-        text = f"topic {topic} has several consumers; name one of {shown}"
-        raise FalconQError("bad_request", text, details={"consumers": in_order[: SHOWN_NAMES_MAX + 1]})
+        raise _refusal(f"topic {topic} has several consumers; name one of {_listed(names)}", names)
     return first
+
+
+def choose_for_worker(topic: str, names: Collection[str]) -> str:
+    """Returns the consumer of a worker that names none, which may not exist yet. Raises: bad_request.
+
+    On an SQS queue, the worker shares the consumer of the queue's receivers.
+    """
+    if not names or DEFAULT in names:
+        return DEFAULT
+    if set(names) == {SQS_CONSUMER}:
+        return SQS_CONSUMER
+    text = (
+        f"a worker without a name is the consumer {DEFAULT}, which topic {topic} does not have; name one of "
+        f"{_listed(names)} to share its messages, or run `falconq consumer set {topic} {DEFAULT}` to get your own"
+    )
+    raise _refusal(text, names)
+
+
+def _listed(names: Collection[str]) -> str:
+    shown = ", ".join(sorted(names)[:SHOWN_NAMES_MAX])
+    return f"{shown}, …" if len(names) > SHOWN_NAMES_MAX else shown
+
+
+def _refusal(text: str, names: Collection[str]) -> FalconQError:
+    return FalconQError("bad_request", text, details={"consumers": sorted(names)[: SHOWN_NAMES_MAX + 1]})
 
 
 def refusal_of_stream(topic: str) -> FalconQError:

@@ -2,6 +2,7 @@
 
 import type { Client } from "./client.js";
 import type { WithUnits } from "./durations.js";
+import { DEFAULT_CONSUMER } from "./only-consumer.js";
 import type { Question } from "./question.js";
 import type { Queue } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
@@ -15,8 +16,8 @@ import type {
   BatchHandlerOptions,
   Handler,
   Job,
+  OfQueue,
   RunOptions,
-  StoredResult,
   WorkerOptions,
 } from "./worker/types.js";
 import { WAIT_MS, type Worker } from "./worker/worker.js";
@@ -27,19 +28,20 @@ const SLOWDOWN_MAX = 6;
 
 /** The options of the worker for one queue. */
 export interface HandlerOptions extends WorkerOptions {
-  /** The name of the consumer. The default is the topic's only one. */
+  /** The name of the consumer. Without one, the worker is the consumer `default`. */
   consumer?: string;
 }
 
-interface Entry {
+interface Entry extends OfQueue {
+  name: string;
   handler: Handler;
-  storedResult: StoredResult;
   options: WithUnits<HandlerOptions>;
 }
 
 /** The handlers that run in one process. It needs no client until they run. */
 export class Handlers {
   readonly #options: WithUnits<HandlerOptions>;
+  /** The handler of each topic and consumer. */
   readonly #entries = new Map<string, Entry>();
 
   /** The options apply to each queue separately, even `concurrency`. */
@@ -68,24 +70,28 @@ export class Handlers {
     options?: WithUnits<HandlerOptions>,
   ): (job: Job<Message>) => ResultInput | Promise<ResultInput>;
   on(
-    queue: Pick<Queue<unknown, unknown>, "name" | "messageSchema" | "resultSchema">,
+    queue: Pick<Queue<unknown, unknown>, "name" | "messageSchema" | "resultSchema"> & { isLog?: boolean },
     handler: Handler | BatchHandler,
     given: WithUnits<HandlerOptions & Partial<BatchHandlerOptions>> = {},
   ): Handler | BatchHandler {
     if (!("messageSchema" in Object(queue)) || typeof handler !== "function") {
       throw new TypeError("handlers.on takes a Queue and a function, as in handlers.on(emails, async (job) => {})");
     }
-    if (this.#entries.has(queue.name)) {
-      throw new Error(`queue ${queue.name} has a handler already, and a job has only one`);
-    }
+    const { name, isLog = false } = queue;
     const options = { ...this.#options, ...given };
+    const { consumer = DEFAULT_CONSUMER } = options;
+    const key = `${name}/${consumer}`;
+    if (this.#entries.has(key)) {
+      const text = `queue ${name} has a handler already for the consumer ${consumer}`;
+      throw new Error(`${text}, and a job has only one; give a further subscriber a consumer of its own`);
+    }
     const checking = validating(queue.messageSchema, handler, options.batch !== undefined) as Handler;
     const storedResult = async (value: unknown) => (await awaiting(roundTrip(value, queue.resultSchema))).stored;
-    this.#entries.set(queue.name, { handler: checking, storedResult, options });
+    this.#entries.set(key, { name, isLog, handler: checking, storedResult, options });
     return handler;
   }
 
-  /** Returns a new worker for each queue, in the order of their handlers. It throws if there is none. */
+  /** Returns a new worker for each handler, in their order. It throws if there is none. */
   workers(client: Client): Worker[] {
     return this.#workers(client, (handler) => handler);
   }
@@ -95,8 +101,8 @@ export class Handlers {
       throw new Error("there are no handlers; import the modules that register them with handlers.on(...)");
     }
     const waitMs = Math.round(WAIT_MS * Math.min(Math.max(this.#entries.size / QUEUES_AT_FULL_PACE, 1), SLOWDOWN_MAX));
-    return Array.from(this.#entries, ([name, { handler, storedResult, options }]) => {
-      const { consumer, ...others } = { ...options, waitMs: options.waitMs ?? waitMs, [OF_QUEUE]: storedResult };
+    return Array.from(this.#entries.values(), ({ name, handler, options, ...ofQueue }) => {
+      const { consumer, ...others } = { ...options, waitMs: options.waitMs ?? waitMs, [OF_QUEUE]: ofQueue };
       return consumer === undefined
         ? client.worker(name, wrap(handler, name), others)
         : client.worker(name, consumer, wrap(handler, name), others);

@@ -54,7 +54,7 @@ def apply(
     """Create and update topics, consumers, schedules and SQS queues from a YAML file.
 
     The file maps each name under 'topics' to its settings, and likewise each name under a topic's 'schedules'. A
-    topic's 'consumer' has the settings of its only consumer, and 'consumers' maps several by name. The file maps each
+    topic's 'consumer' has the settings of the consumer default, and 'consumers' maps others by name. The file maps each
     name under 'queues' to its SQS attributes and 'tags'. Settings that it leaves out stay as they are, except in a
     schedule. Nothing is deleted, except the schedules that a file with a 'scheduleSet' no longer has. A change of
     limits that could drop unfinished messages is left out with a warning, even with --yes. A consumer in the file never

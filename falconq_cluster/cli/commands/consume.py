@@ -44,14 +44,14 @@ def consume(
     *,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages until Ctrl-C.")] = False,
     count: Count = None,
-    is_all: Annotated[bool, typer.Option("--all", help="Take all jobs of a work queue, even into a pipe.")] = False,
+    is_all: Annotated[bool, typer.Option("--all", help="Take all messages, even into a pipe.")] = False,
     as_json: Full = False,
     connection: Connection,
 ) -> None:
     """Print a consumer's messages and acknowledge them.
 
-    A message is acknowledged once it is written, even if nothing reads it. So on a work queue, writing into a pipe
-    needs --max or --all. Use 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
+    A message is acknowledged once it is written, even if nothing reads it. So writing into a pipe needs --max or
+    --all. Use 'peek' to look without taking any, or 'pull' and 'ack' to acknowledge after processing.
     Without a CONSUMER, it uses the one named default.
 
     Examples:
@@ -60,11 +60,11 @@ def consume(
     """
     if is_all and count is not None:
         raise stop("pass only one of --max and --all", EXIT_USAGE)
+    if count is None and not is_all and _writes_to_pipe():
+        text = "a message is acknowledged once it is in the pipe, even if nothing reads it"
+        raise stop(f"{text}; pass --max or --all, or use 'falconq peek' to look at the messages", EXIT_USAGE)
     printed_count, is_first = 0, True
     with suppress(KeyboardInterrupt), connection.client() as client:
-        if count is None and not is_all and _writes_to_pipe() and _is_work_queue(client, topic):
-            text = f"topic {topic} is a work queue, and a job is gone once it is in the pipe, even if nothing reads it"
-            raise stop(f"{text}; pass --max or --all, or use 'falconq peek' to look at the jobs", EXIT_USAGE)
         consumer = consumer_to_take_from(client, topic, consumer)
         while count is None or printed_count < count:
             wanted = PULL_MAX if count is None else min(PULL_MAX, count - printed_count)
@@ -97,16 +97,6 @@ def _writes_to_pipe() -> bool:
     except OSError:
         return False
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
-
-
-def _is_work_queue(client: Client, topic: str) -> bool:
-    from falconq_cluster.client.calls.topics import removes_finished_jobs
-    from falconq_cluster.client.errors import TopicNotFound
-
-    try:
-        return removes_finished_jobs(client.topic(topic, fresh=True))
-    except TopicNotFound:
-        return False
 
 
 @with_connection

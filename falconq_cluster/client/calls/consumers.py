@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -24,7 +25,7 @@ def consumers(topic: str, *, after: str | None = None, count: int = 1000, fresh:
 
 
 def consumer(topic: str, name: str | None = None, *, fresh: bool = True) -> Call[Consumer]:
-    """Returns one consumer with its lag. Without a `name`, that is the topic's only consumer, as for `worker`."""
+    """Returns one consumer with its lag. Without a `name`, that is the topic's only consumer, or else `default`."""
     if name is None:
         return for_only_consumer(topic, lambda found: consumer(topic, found, fresh=fresh))
     target = path("v1", "topics", topic, "consumers", name, consistency="linearizable" if fresh else None)
@@ -53,7 +54,7 @@ def put_consumer(
 ) -> Call[Consumer]:
     """Creates the consumer, or changes the settings that are named. What the node warns of is logged.
 
-    `put_consumer(topic, {...})` means the topic's only consumer, as for `worker`.
+    `put_consumer(topic, {...})` means the topic's only consumer, or else `default`.
     """
     if isinstance(name, Mapping) and settings is None:
         name, settings = None, name
@@ -108,11 +109,12 @@ def pause(
 
     With `partition_key` and `for_ms`, only that key is paused. Raises: PreconditionFailed for a key unless the keys
     take fair turns, as with the topic's fairness `key`.
+
+    Without a `name`, a topic that has no consumer yet gets a paused `default`, so that its first worker waits.
     """
     if name is None:
-        return for_only_consumer(
-            topic, lambda found: pause(topic, found, partition_key=partition_key, for_ms=for_ms, reason=reason)
-        )
+        named = partial(pause, topic, partition_key=partition_key, for_ms=for_ms, reason=reason)
+        return for_only_consumer(topic, named, may_create=True)
     return _paused(
         topic, name, "pause", partitionKey=key_text(partition_key), forMs=milliseconds(for_ms), reason=reason
     )

@@ -23,18 +23,23 @@ def limit_key(
     Each call replaces both. For one that is None, `maxInFlightPerKey` or `ratePerKey` applies to the key again, so a
     call with neither removes the key's limits. A missing topic is created as by a publish.
     """
-    return set_limits(topic, partition_key, max_in_flight, rate, work_queue=False)
+    return set_limits(topic, partition_key, max_in_flight, rate, work_queue=None)
 
 
 def set_limits(
-    topic: str, partition_key: Key, max_in_flight: int | None, rate: str | Mapping[str, Any] | None, *, work_queue: bool
+    topic: str,
+    partition_key: Key,
+    max_in_flight: int | None,
+    rate: str | Mapping[str, Any] | None,
+    *,
+    work_queue: bool | None,
 ) -> Call[KeyLimit]:
-    """Like `limit_key`. With `work_queue`, a missing topic is created as a work queue."""
+    """Like `limit_key`. `work_queue` says what a missing topic is created as, as in a `NewMessage`."""
     data = body(
         partitionKey=_checked(partition_key),
         maxInFlight=max_in_flight,
         rate=setting(rate),
-        workQueue=work_queue or None,
+        workQueue=work_queue,
     )
     return Call("POST", path("v1", "topics", topic, "key-limits"), reads(KeyLimit), data, JSON)
 

@@ -27,14 +27,20 @@ _read_names = reads_field("consumers", list[_Name])
 
 
 def consumer_names(topic: str) -> Call[list[str]]:
-    """Returns enough of the topic's consumers to `choose` one. Raises: TopicNotFound."""
+    """Returns enough of the topic's consumers to choose one. Raises: TopicNotFound."""
     return _with_names(topic, lambda names: names, may_be_missing=False)
 
 
-def choose(topic: str, names: Collection[str]) -> str:
-    """Returns the consumer that is meant, which may not exist yet. Raises: BadRequest if that is not clear."""
+def choose_for_worker(topic: str, names: Collection[str]) -> str:
+    """Returns the consumer of a worker that names none, which may not exist yet. Raises: BadRequest."""
+    return _choose(rule.choose_for_worker, topic, names)
+
+
+def _choose(by_rule: Callable[[str, Collection[str]], str], topic: str, names: Collection[str]) -> str:
+    if UNNAMED in names:
+        return UNNAMED
     try:
-        return rule.choose(topic, names)
+        return by_rule(topic, names)
     except FalconQError as error:
         raise BadRequest(error.message, details=error.details) from None
 
@@ -48,14 +54,19 @@ def for_only_consumer[T](topic: str, build: Callable[[str], Call[T] | T], *, may
     def follow(names: list[str]) -> Call[T] | T:
         if not names and not may_create:
             raise ConsumerNotFound(f"topic {topic} has no consumer yet; its first worker will create one")
-        return build(choose(topic, names))
+        return build(_choose(rule.choose, topic, names))
 
     return _with_names(topic, follow, may_be_missing=may_create)
 
 
-def only_consumer(topic: str, *, may_create: bool = False) -> Call[str]:
-    """Like `for_only_consumer`, but returns the consumer's name."""
-    return for_only_consumer(topic, str, may_create=may_create)
+def for_default_consumer[T](topic: str, build: Callable[[str], Call[T] | T]) -> Call[T]:
+    """Like `for_only_consumer`, for a call that takes messages, and so means the same consumer as a worker."""
+    return _with_names(topic, lambda names: build(choose_for_worker(topic, names)), may_be_missing=True)
+
+
+def default_consumer(topic: str) -> Call[str]:
+    """Like `for_default_consumer`, but returns the consumer's name."""
+    return for_default_consumer(topic, str)
 
 
 def consumer_of_stream(topic: str) -> Call[str]:
@@ -69,7 +80,7 @@ def consumer_of_stream(topic: str) -> Call[str]:
         if topics.removes_finished_jobs(lookup.read(reply)):
             error = rule.refusal_of_stream(topic)
             raise BadRequest(error.message, details=error.details)
-        return only_consumer(topic, may_create=True)
+        return default_consumer(topic)
 
     return Call("GET", lookup.target, read)
 

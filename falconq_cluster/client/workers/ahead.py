@@ -67,5 +67,11 @@ class Ahead:
             return 0
         return min(count, self._count_max(now))
 
+    def count_with_skipped(self, skipped_count: int, now: float) -> int:
+        """Like `count`, and adds as many of the messages that a filter is expected to skip as the settings allow."""
+        if now < self._paused_until:
+            return 0
+        return min(self.count(now) + skipped_count, self._count_max(now))
+
     def pause(self, seconds: float) -> None:
         self._paused_until = max(self._paused_until, time.monotonic() + seconds)

@@ -216,7 +216,7 @@ class Engine:
             await self.state.ask(topics.topic(topic), min(GREETING_S, self.state.timeout_s))
         except TopicNotFound:
             text = "Topic %s does not exist at %s. Unless its name is mistyped, the first publish will create it."
-            if not self.plan.handling.is_of_queue:  # Its first pull creates the topic.
+            if not self.plan.handling.creates_topic:
                 log.warning(text, topic, self.plan.cluster)
         except ProblemError as error:
             if is_transient(error) and not self.state.is_connected:

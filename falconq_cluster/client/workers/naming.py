@@ -8,17 +8,17 @@ without its topic, because its first pull creates that.
 
 import asyncio
 
-from falconq_cluster.client.calls.only_consumer import choose, consumer_names
+from falconq_cluster.client.calls.only_consumer import choose_for_worker, consumer_names
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.leases import PAUSE_S, is_transient
 from falconq_cluster.client.workers.plan import RunState
-from falconq_cluster.common.only_consumer import DEFAULT
+from falconq_cluster.common.only_consumer import DEFAULT, SQS_CONSUMER
 
 LOOK_S = 0.5
 """How often a worker looks for a topic that is missing."""
 LOOKS_FOR_CONSUMER = 6
-"""Once a missing topic has appeared, a worker looks this many times for a consumer before it creates one."""
+"""Once a missing topic has appeared, a worker looks this many times for its consumer before it creates it or stops."""
 TIMEOUT_S = 7.0
 """The timeout of each lookup, except in `drain`. It bounds how long a shard that is down delays a `Spread`'s worker."""
 
@@ -60,9 +60,11 @@ async def _consumer(state: RunState, *, was_missing: bool) -> str | None:
             if state.is_draining or not is_transient(error):
                 raise error
         state.is_connected = not errors
-        if any(found) or (found and not errors and not looks_left):
-            return state.plan.consumer or choose(name, set[str]().union(*found))
-        if state.plan.handling.is_of_queue and not (errors or was_missing):
+        names = set[str]().union(*found)
+        has_own = (state.plan.consumer or DEFAULT) in names or names == {SQS_CONSUMER}
+        if has_own or (found and not looks_left and (names or not errors)):
+            return state.plan.consumer or choose_for_worker(name, names)
+        if state.plan.handling.creates_topic and not (errors or was_missing):
             return DEFAULT
         if not errors:
             looks_left = looks_left - 1 if found else LOOKS_FOR_CONSUMER

@@ -34,7 +34,7 @@ class Plan:
     """The addresses, for the log."""
     topic: str | Spread
     consumer: str | None
-    """None stands for the topic's only consumer, which each run looks up."""
+    """None stands for `default`. Each run first checks that the topic's consumers allow that."""
     options: WorkerOptions
     timeout_s: float
     """The timeout of each request during `drain`, which ends when a request fails."""

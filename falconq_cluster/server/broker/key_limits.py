@@ -21,7 +21,7 @@ class KeyLimits:
         self._waits = waits
         self._create_topic = create_topic
 
-    async def put(self, topic: str, limit: KeyLimitRow, *, wants_work_queue: bool, deadline_ms: int) -> int:
+    async def put(self, topic: str, limit: KeyLimitRow, *, wants_work_queue: bool | None, deadline_ms: int) -> int:
         """Replaces the key's limits, and returns the log index of that. A missing topic is created as by a publish."""
         if self._engine.would_create(topic):
             await self._create_topic(topic, deadline_ms, wants_work_queue=wants_work_queue)

@@ -7,7 +7,7 @@
  */
 
 import { describe, FalconQError, isTransient } from "../errors.js";
-import { DEFAULT_CONSUMER, hasCode } from "../only-consumer.js";
+import { chooseForWorker, DEFAULT_CONSUMER, hasCode, ownConsumer } from "../only-consumer.js";
 import type { Logger } from "../types.js";
 import { sleep } from "../waiting.js";
 import { PAUSE_MS } from "./leases.js";
@@ -20,7 +20,7 @@ const LOOKS_FOR_CONSUMER = 6;
 /** The first lookup is short, so that a wrong address is logged soon. */
 const TIMEOUT_MS = { first: 2000, later: 10_000 };
 
-/** The options of a `Queue`'s worker have its `StoredResult` under this key, which all copies of this package share. */
+/** The options of a `Queue`'s worker have an `OfQueue` under this key, which all copies of this package share. */
 export const OF_QUEUE: unique symbol = Symbol.for("falconq-cluster.ofQueue");
 
 /**
@@ -43,13 +43,14 @@ export async function consumerOf(
   let looksLeft = wasMissing ? LOOKS_FOR_CONSUMER : 0;
   for (let timeoutMs = TIMEOUT_MS.first; !signal.aborted; timeoutMs = TIMEOUT_MS.later) {
     try {
-      const found = await source.findConsumer({ timeoutMs, signal });
-      if (found !== undefined || looksLeft-- === 0) return source.consumer ?? found ?? DEFAULT_CONSUMER;
+      const names = await source.consumerNames({ timeoutMs, signal });
+      const hasOwn = source.consumer === undefined ? ownConsumer(names) !== undefined : names.includes(source.consumer);
+      if (hasOwn || looksLeft-- === 0) return source.consumer ?? chooseForWorker(topic, names);
       await sleep(LOOK_MS, signal);
     } catch (error) {
       if (signal.aborted) break;
       if (hasCode(error, "topic_not_found")) {
-        if (source.isOfQueue && !wasMissing) return DEFAULT_CONSUMER;
+        if ((source.wantsWorkQueue || source.needsLog) && !wasMissing) return DEFAULT_CONSUMER;
         if (!hasWarned) logger.warn(`The topic ${topic} does not exist. Its worker gets no job until it does.`);
         hasWarned = true;
         looksLeft = LOOKS_FOR_CONSUMER;

@@ -1,8 +1,9 @@
 /** The worker as programs see it: its options, and the ways to start and to stop it. */
 
-import { hasCode } from "../only-consumer.js";
+import { hasCode, UNNAMED } from "../only-consumer.js";
 import { inRange, onAbort } from "../waiting.js";
 import { unlessInHandler } from "./callers.js";
+import { headerFilter } from "./filtering.js";
 import { LEASES_MAX } from "./leases.js";
 import { neverThrowing, STANDARD_ERROR } from "./log.js";
 import { consumerOf, noConsumer } from "./naming.js";
@@ -49,6 +50,9 @@ export class Worker<T = unknown> {
     if (options.name !== undefined && !(typeof options.name === "string" && options.name.length <= NAME_CHARS_MAX)) {
       throw new TypeError(`name must be a string of at most ${NAME_CHARS_MAX} characters`);
     }
+    if (options.only !== undefined && (source.consumer ?? UNNAMED) === UNNAMED) {
+      throw new TypeError("only needs a named consumer, because no other worker of that gets the skipped messages");
+    }
     this.topic = source.topic;
     this.#source = source;
     this.#handler = handler;
@@ -62,6 +66,7 @@ export class Worker<T = unknown> {
       warnAfterMs: inRange("warnAfterMs", warnAfterMs, 1),
       leaseAhead: leaseAhead && options.batch === undefined,
       batching: batchingOf(options),
+      only: options.only === undefined ? undefined : headerFilter(options.only),
       storedResult: source.storedResult,
       logger: neverThrowing(logger),
     };

@@ -78,8 +78,8 @@ class ScheduleSettings(msgspec.Struct, frozen=True, gc=False):
     keep_ms: int = 0
     keeps_outcome: bool = False
     """Whether outcomes are kept for `KEEP_OUTCOME_MS` if neither `keep_ms` nor the topic names a time."""
-    wants_work_queue: bool = False
-    """Whether a missing topic is created as a work queue. This is not stored with the schedule."""
+    wants_work_queue: bool | None = None
+    """What a missing topic is created as, as in a `PublishBatch`. This is not stored with the schedule."""
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -72,7 +72,7 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
     ] = None
     work_queue: Annotated[
         bool | None,
-        describe("`true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`."),
+        describe("`true` creates a missing topic as a work queue, `false` as a log; an existing one stays as it is."),
     ] = None
 
 
@@ -99,5 +99,5 @@ def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
         MessageTemplate(message, *placement, tuple(sorted(headers.items())), body.ttl_ms or 0),
         body.keep_outcome_ms or 0,
         keeps_outcome=bool(body.keep_outcome),
-        wants_work_queue=bool(body.work_queue),
+        wants_work_queue=body.work_queue,
     )

@@ -49,7 +49,7 @@ class KeyLimitBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
     ] = None
     work_queue: Annotated[
         bool | None,
-        describe("`true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`."),
+        describe("`true` creates a missing topic as a work queue, `false` as a log; an existing one stays as it is."),
     ] = None
 
 
@@ -118,7 +118,7 @@ class KeyLimitRoutes(Routes):
         limit = KeyLimitRow(body.partition_key, body.max_in_flight or 0, read_rate(body.rate))
         await self._wait_min_index(request)
         index = await self._service.key_limits.put(
-            request.topic, limit, wants_work_queue=bool(body.work_queue), deadline_ms=request.deadline_ms
+            request.topic, limit, wants_work_queue=body.work_queue, deadline_ms=request.deadline_ms
         )
         return Response(encode(shown_limit(limit)), index=index)
 

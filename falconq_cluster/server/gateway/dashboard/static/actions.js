@@ -204,7 +204,9 @@ const ACTIONS = {
     label: "Pause",
     role: "manage",
     title: (target) => `Pause ${nameOf(target)}?`,
-    text: "Its workers receive no messages until you resume it, or until the time is over. They can still acknowledge what they hold.",
+    text: ({ isNew }) =>
+      "Its workers receive no messages until you resume it, or until the time is over. " +
+      (isNew ? 'This creates the consumer "default", which workers use if they name none.' : "They can still acknowledge what they hold."),
     fields: () => [input("forMs", "Length, if it should end by itself", { placeholder: "1h" })],
     run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs: readDuration(forMs, "The length") } : undefined).then(() => `Paused ${nameOf(target)}.`),
   },

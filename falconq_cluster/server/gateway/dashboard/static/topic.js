@@ -144,15 +144,22 @@ function topicNotes({ info, topicRow }) {
   ];
 }
 
+// A topic without consumers can be paused too. The node then creates the consumer of the workers that name none.
+function pauseButton({ info, owner, state }) {
+  if (state) return actionButton(state.paused || state.pause ? "resume" : "pause", owner);
+  const isNew = info.stored.consumers === 0 && !info.holdsDeadLetters;
+  return isNew && actionButton("pause", { topic: owner.topic, consumer: "default", sole: true, isNew });
+}
+
 function title(subject, tab) {
-  const { info, owner, state, row } = subject;
+  const { info, owner, row } = subject;
   const [{ topic }, isTopic] = [owner, !owner.consumer || owner.sole];
   // Above a list of jobs, "Purge" and "Delete topic" would seem to mean those jobs.
   const onTopic = tab === settingsTab ? ["purge", info.stored.outcomeBytes > 0 && "deleteOutcomes", "deleteTopic"] : [!info.holdsDeadLetters && "publish"];
   return pageTitle(nameOf(owner), {
     trail: [["Topics", href("topics")], ...(isTopic ? [] : [[topic, href("topics", topic)]])],
     notes: [row && statusBadges(row), isTopic && topicNotes(subject)],
-    actions: [state && actionButton(state.paused || state.pause ? "resume" : "pause", owner), isTopic && onTopic.map((name) => name && actionButton(name, { topic }))],
+    actions: [pauseButton(subject), isTopic && onTopic.map((name) => name && actionButton(name, { topic }))],
   });
 }
 

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from falconq_cluster.common.errors import bad_field
+from falconq_cluster.common.only_consumer import DEFAULT
 from falconq_cluster.common.times import rfc3339
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
@@ -297,7 +298,10 @@ PAUSE = HttpOperation(
     summary="Pause deliveries to a consumer",
     tag="Consumers",
     role=Role.MANAGE,
-    text=f"Without a body, the pause lasts until it is resumed. Messages in flight can still be settled. {UNITS_TEXT}",
+    text=(
+        "Without a body, the pause lasts until it is resumed. Messages in flight can still be settled. If the topic "
+        f"has no consumer yet, pausing `{DEFAULT}` creates that, so that its first worker waits. {UNITS_TEXT}"
+    ),
     body=Body(content={JSON: PauseBody}, is_required=False, examples={JSON: {"forMs": 60000, "reason": "upkeep"}}),
     headers=(MIN_INDEX,),
     replies=(_SHOWN,),
@@ -406,6 +410,8 @@ class ConsumerRoutes(Routes):
     ) -> Response:
         topic, consumer, deadline_ms = request.topic, request.variable("consumer"), request.deadline_ms
         await self._wait_min_index(request)
+        if is_paused and key is None and consumer == DEFAULT:
+            await self._service.create_default_consumer(topic, deadline_ms)
         if duration_ms is None:
             info = await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=deadline_ms)
         else:
