@@ -3,7 +3,6 @@ topics:
     workQueue: true
     retention: 1GiB
     fairness: key
-    consumers:
-      billing: {}
+    consumer: {}
   shop.items: *queue
   shop.invoices: *queue

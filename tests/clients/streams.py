@@ -76,7 +76,7 @@ class Streams:
                 self._seen[0].add(message.message)
 
     async def _follow_by_command(self) -> None:
-        async with self._falconq("consume", TOPIC, "command", "--follow") as process:
+        async with self._falconq("consume", TOPIC, "command", "--follow", "--all") as process:
             assert process.stdout is not None
             async for line in process.stdout:
                 self._seen[1].add(json.loads(line))

@@ -88,6 +88,19 @@ async def test_a_stranger_finds_200_dead_jobs_and_retries_them(browser, tmp_path
         assert await findings(page) == []
 
 
+async def test_a_new_queue_can_be_paused_before_its_first_worker(browser, tmp_path):
+    async with visited(browser, tmp_path, False) as visit:
+        page, client = visit.page, visit.client
+        await client.put_topic("mails", {"workQueue": True})
+        await client.publish("mails", 1)
+        await opened(page, visit.url, "#/topics/mails")
+        await page.get_by_role("button", name="Pause").click()
+        await confirm(page, "Paused mails.")
+        await expect(page.get_by_role("button", name="Resume")).to_be_visible()
+        assert await client.pull("mails") == []
+        assert (await client.consumer("mails", "default")).lag_count == 1
+
+
 async def test_links_that_name_the_only_consumer_lead_to_the_queue(browser, tmp_path):
     async with visited(browser, tmp_path, False) as visit:
         page = visit.page

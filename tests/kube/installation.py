@@ -92,7 +92,7 @@ class Installation:
         return json.loads(self.falconq("cluster", "status", "--json"))
 
     def messages(self, topic: str, pod: str = "falconq-0") -> list[str]:
-        lines = self.falconq("consume", topic, f"reader-{time.monotonic_ns()}", pod=pod).splitlines()
+        lines = self.falconq("consume", topic, f"reader-{time.monotonic_ns()}", "--all", pod=pod).splitlines()
         return list(map(json.loads, lines))
 
     def secret(self, name: str, key: str, namespace: str = "") -> str:

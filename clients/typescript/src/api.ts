@@ -202,6 +202,8 @@ export interface components {
              * @description Only for a seek with `dryRun`: the unfinished messages that it would skip. It may be too high.
              */
             wouldSkip?: number;
+            /** @description Only for a seek or a new consumer, and only if messages after its offset or time have been removed. */
+            missing?: components["schemas"]["MissingAnswer"][];
             /**
              * Format: int64
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
@@ -981,6 +983,22 @@ export interface components {
             } | null;
         };
         /**
+         * MissingAnswer
+         * @description A partition from which messages after the requested position have been removed.
+         */
+        MissingAnswer: {
+            /**
+             * Format: int64
+             * @description Partition number.
+             */
+            partitionID: number;
+            /**
+             * Format: int64
+             * @description The offset from which on no message is missing.
+             */
+            wholeFrom: number;
+        };
+        /**
          * NackBody
          * @description A message to redeliver.
          */
@@ -1185,7 +1203,7 @@ export interface components {
             headers?: {
                 [key: string]: string;
             } | null;
-            /** @description `true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`. */
+            /** @description `true` creates a missing topic as a work queue, `false` as a log; an existing one stays as it is. */
             workQueue?: boolean | null;
             /** @description Producer and sequence for deduplication; not allowed with an `Idempotency-Key`. */
             producer?: components["schemas"]["ProducerBody"] | null;
@@ -1253,6 +1271,8 @@ export interface components {
             worker?: string | null;
             /** @description Create a missing topic as a work queue, unless `auto_create` is off; an existing topic stays as it is. Default: `false`. */
             workQueue?: boolean;
+            /** @description Create a missing topic as a log, unless `auto_create` is off; a work queue refuses the pull. Default: `false`. */
+            needsLog?: boolean;
         };
         /**
          * QueueSummaryAnswer
@@ -1552,7 +1572,7 @@ export interface components {
             keepOutcomeMs?: number | string | null;
             /** @description `true` sets `keepOutcomeMs` to a day unless the schedule or the topic has one; default `false`. */
             keepOutcome?: boolean | null;
-            /** @description `true` creates a missing topic as a work queue; an existing topic stays as it is; default `false`. */
+            /** @description `true` creates a missing topic as a work queue, `false` as a log; an existing one stays as it is. */
             workQueue?: boolean | null;
         };
         /**

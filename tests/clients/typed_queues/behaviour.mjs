@@ -346,6 +346,62 @@ const cases = {
     assert.equal(await kept({ skipIfUnsettled: true, keepOutcomeMs: 0 }), 0);
   },
 
+  async subscribers_of_a_log_get_the_kinds_that_the_publisher_has_put_into_a_header() {
+    const Event = z.object({ kind: z.string() });
+    const orders = new Queue("orders", Event, { log: true, headers: (event) => ({ type: event.kind }) });
+    const [billed, mailed] = [[], []];
+    handlers.on(orders, (job) => void billed.push(job.headers), { consumer: "billing", only: { type: ["paid"] } });
+    const mail = (jobs) => void mailed.push(...jobs.map((job) => job.message.kind));
+    handlers.on(orders, mail, { consumer: "mail", batch: 2, only: { shop: "a" } });
+    assert.throws(() => handlers.on(orders, () => {}, { consumer: "mail" }), /has a handler already/);
+    assert.equal(await handlers.drain(client), 0);
+    assert.equal((await client.topic("orders")).workQueue ?? false, false);
+    await client.publishBatch("orders", [{ message: "of an unknown kind" }, { message: "and another" }]);
+    await orders.publishBatch(client, [{ kind: "placed" }, { kind: "paid" }], { headers: { shop: "a" } });
+    assert.equal(await handlers.drain(client), 3);
+    assert.deepEqual([billed, mailed, lines], [[{ type: "paid", shop: "a" }], ["placed", "paid"], []]);
+  },
+
+  async each_write_of_a_log_asks_for_one_and_its_workers_refuse_a_work_queue() {
+    const log = (name) => new Queue(name, { log: true });
+    await log("published").publish(client, 1);
+    await log("scheduled").putSchedule(client, "hourly", 1, { everyMs: "1h" });
+    await log("limited").limitKey(client, "acme", { rate: "1/s" });
+    for (const name of ["published", "scheduled", "limited"]) assert.ok(!(await client.topic(name)).workQueue, name);
+    assert.equal(JSON.parse(log("orders").outboxRow(1).body).workQueue, false);
+    assert.throws(() => new Queue("orders", { log: "yes" }), TypeError);
+    await new Queue("jobs").publish(client, 1);
+    handlers.on(log("jobs"), () => {});
+    await assert.rejects(handlers.drain(client), { code: "precondition_failed" });
+  },
+
+  async a_named_subscriber_creates_no_work_queue_and_a_pull_without_a_name_leaves_its_messages() {
+    handlers.on(new Queue("orders"), () => {}, { consumer: "billing" });
+    await handlers.drain(client);
+    await assert.rejects(client.topic("orders"), { code: "topic_not_found" });
+    await client.publish("orders", 1);
+    assert.equal(await handlers.drain(client), 1);
+    await assert.rejects(client.pull("orders"), /name one of billing /);
+    assert.equal((await client.pull("orders", "mail")).length, 1);
+  },
+
+  async a_mistaken_filter_is_refused() {
+    for (const only of [{}, null, ["paid"], "paid", { "": "paid" }, { type: [] }, { type: [1] }, { type: undefined }]) {
+      assert.throws(() => client.worker("orders", "billing", () => {}, { only }), /TypeError: .*only/);
+    }
+  },
+
+  async a_new_queue_can_be_paused_before_its_first_worker() {
+    handlers.on(BUILDS, () => new Date(0));
+    await BUILDS.publish(client, { number: 17 });
+    assert.equal((await client.pause("apps")).paused, true);
+    assert.equal(await handlers.drain(client), 0);
+    await client.resume("apps");
+    assert.equal((await client.pause("apps", "default", { forMs: "1h", reason: "upkeep" })).pause.reason, "upkeep");
+    await client.resume("apps", "default");
+    assert.equal(await handlers.drain(client), 1);
+  },
+
   async many_workers_share_one_listener() {
     for (let at = 0; at < 12; at++) handlers.on(new Queue(`apps${at}`), () => {});
     const running = handlers.run(client, { signals: ["SIGTERM"] });

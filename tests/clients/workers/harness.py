@@ -6,7 +6,7 @@ A program gets one argument, a JSON object:
 |---|---|
 | `url`, `topic`, `consumer` | What the worker pulls from. If `consumer` is null, the worker names none. |
 | `mode` | `run`, `drain`, or `twice`, which runs the same worker again after its first run. |
-| `options` | `concurrency`, `leaseMs`, `waitMs`, `stopTimeoutMs`, `timeLimitMs`, `warnAfterMs`, `leaseAhead`, `name`. |
+| `options` | The worker's options by their names in TypeScript, such as `concurrency`, `timeLimitMs` and `only`. |
 | `timeoutMs` | The client's timeout, if it is not the default. |
 | `token` | The client's token, if it has one. |
 | `handlesBatches` | If true, a Python worker has a batch handler, which takes the steps of one job after the other. |

@@ -33,7 +33,7 @@ if hasattr(Postpone(1), "pause"):  # The client of release 0.5.0 runs this progr
 POLL_S = 0.02
 WORKERS, CLIENTS = [], []
 NAMES = {"concurrency": "concurrency", "leaseMs": "lease_ms", "waitMs": "wait_ms", "leaseAhead": "lease_ahead"}
-NAMES["name"] = "name"
+NAMES |= {"name": "name", "only": "only"}
 SECONDS = {"stopTimeoutMs": "stop_s", "timeLimitMs": "time_limit_s", "warnAfterMs": "warn_after_s"}
 
 

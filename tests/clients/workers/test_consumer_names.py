@@ -13,11 +13,12 @@ def consumers_of(stage):
     return [each.consumer for each in stage.client.consumers(stage.topic, fresh=True)]
 
 
-def test_a_worker_uses_the_only_consumer_of_its_topic(stage):
+def test_a_worker_stops_if_its_topic_has_only_another_consumer(stage):
     stage.publish(count=3)
-    worker = stage.start(program=NAMELESS)
-    stage.assert_each_ran_once(worker)
+    assert stage.start(program=NAMELESS).exit_code() != 0
+    assert f"name one of {CONSUMER} " in (stage.scratch / "stderr").read_text()
     assert consumers_of(stage) == [CONSUMER]
+    stage.assert_released(3)
 
 
 @once_per_language
@@ -40,12 +41,13 @@ def test_workers_that_start_together_before_their_topic_share_the_default_consum
 def test_a_worker_that_starts_during_an_outage_finds_its_consumer_afterwards(stage):
     link = stage.link()
     link.refusal = refusal("no_leader", 503)
+    stage.client.put_consumer(stage.topic, "default")
     stage.publish()
     worker = stage.start(program={"url": link.url, "timeoutMs": 1_500, **NAMELESS})
     worker.wait_for("a lookup has failed", lambda: worker.logged("consumer", "will be retried"))
     link.refusal = None
-    stage.assert_each_ran_once(worker)
-    assert consumers_of(stage) == [CONSUMER]
+    worker.wait_for_starts(1)
+    assert (consumers_of(stage), stage.consumer().lag_count) == ([CONSUMER, "default"], 1)
 
 
 @once_per_language
@@ -59,8 +61,9 @@ def test_a_worker_that_waits_for_its_topic_can_be_stopped_and_a_drain_ends_at_on
     assert draining.logged("not exist")
 
 
+@pytest.mark.parametrize("declares_default", [True, False])
 @once_per_language
-def test_a_worker_whose_topic_appears_looks_again_for_the_consumer_that_is_declared_with_it(stage):
+def test_a_worker_whose_topic_appears_waits_for_the_consumers_that_are_declared_with_it(stage, declares_default):
     stage.topic += "-declared"
     link = stage.link()
     worker = stage.start(program=NAMELESS | {"url": link.url})
@@ -69,8 +72,14 @@ def test_a_worker_whose_topic_appears_looks_again_for_the_consumer_that_is_decla
     wanted = link.lookup_count + 2
     worker.wait_for("it has seen the topic", lambda: link.lookup_count >= wanted or link.pull_counts)
     stage.client.put_consumer(stage.topic, "billing")
-    worker.wait_for_starts(1)
-    assert [each.consumer for each in stage.client.consumers(stage.topic, fresh=True)] == ["billing"]
+    if declares_default:
+        wanted = link.lookup_count + 1
+        worker.wait_for("it has seen the other consumer", lambda: link.lookup_count >= wanted)
+        stage.client.put_consumer(stage.topic, "default")
+        worker.wait_for_starts(1)
+    else:
+        assert worker.exit_code() != 0
+        assert consumers_of(stage) == ["billing"]
 
 
 @pytest.mark.parametrize("count", [1, 12])
@@ -80,7 +89,7 @@ def test_among_several_consumers_a_worker_uses_the_default_one_or_asks_for_a_nam
         stage.client.put_consumer(stage.topic, f"a{number}")
     stage.publish()
     assert stage.start(program=NAMELESS).exit_code() != 0
-    assert "several consumers; name one of a0, " in (stage.scratch / "stderr").read_text()
+    assert "does not have; name one of a0, " in (stage.scratch / "stderr").read_text()
 
     stage.client.put_consumer(stage.topic, "default")
     assert stage.start(mode="drain", program=NAMELESS).exit_code() == 0

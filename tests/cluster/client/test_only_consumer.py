@@ -1,4 +1,4 @@
-"""Calls that name no consumer mean the topic's only one."""
+"""Calls that name no consumer mean the topic's only one, or `default` if they take messages."""
 
 import asyncio
 import json
@@ -33,12 +33,12 @@ def drained(client, topic):
 def test_calls_about_jobs_use_the_only_consumer(client):
     client.put_consumer("t", "c")
     first, second, _, _ = (each.id for each in client.publish_batch("t", [1, 2, 3, 4]))
-    assert [each.consumer for each in client.pull("t")] == ["c"]
+    assert [each.consumer for each in client.pull("t", "c")] == ["c"]
     assert [each.id for each in client.jobs("t", status="running")] == [first]
     assert client.give_up_jobs("t", ids=[first], reason="why").count == 1
     assert client.cancel_jobs("t", [second]).count == 1
-    assert [each.message for each in client.consume("t").messages] == [3]
-    with closing(client.events("t")) as events:
+    assert [each.message for each in client.consume("t", "c").messages] == [3]
+    with closing(client.events("t", "c")) as events:
         assert next(events).message == 4
     assert client.retry_jobs("t", ids=[first], status="dead").count == 1
     assert (client.pause("t").paused, client.resume("t").paused) == (True, False)
@@ -46,12 +46,27 @@ def test_calls_about_jobs_use_the_only_consumer(client):
     assert names(client, "t") == ["c"]
 
 
+def test_calls_that_take_messages_use_only_the_default_consumer(client):
+    client.put_consumer("t", "c")
+    client.publish_batch("t", [1, 2, 3])
+    for take in (client.pull, client.consume, lambda topic: next(client.events(topic))):
+        with pytest.raises(BadRequest, match="name one of c "):
+            take("t")
+    client.put_consumer("t", "default")
+    assert [each.message for each in (*client.consume("t").messages, *client.pull("t"))] == [1, 2]
+    with closing(client.events("t")) as events:
+        assert next(events).message == 3
+    assert client.consumer("t", "c").lag_count == 3
+
+
 def test_the_async_client_finds_the_consumer_too(client, falconq_async_client):
     client.put_consumer("t", "c")
     _, second = client.publish_batch("t", [1, 2])
 
     async def use(other):
-        assert [each.message for each in (await other.consume("t")).messages] == [1]
+        with pytest.raises(BadRequest, match="name one of c "):
+            await other.consume("t")
+        assert [each.message for each in (await other.consume("t", "c")).messages] == [1]
         assert [each.id async for each in other.jobs("t", status="waiting")] == [second.id]
         assert (await other.cancel_jobs("t", ids=[second.id])).count == 1
 
@@ -90,13 +105,16 @@ def test_arguments_in_the_place_of_the_consumer_are_explained(client):
         next(client.jobs("t", "dead"))
 
 
-def test_the_topics_of_a_spread_share_the_consumer_that_one_of_them_has(client):
+def test_the_worker_of_a_spread_looks_at_the_consumers_of_all_its_topics(client):
     spread = Spread("s", 3)
     client.put_consumer("s-0", "c")
     client.publish("s-0", 0)
     client.publish("s-1", 1)
+    with pytest.raises(BadRequest, match="name one of c "):
+        drained(client, spread)
+    client.put_consumer("s-0", "default")
     assert drained(client, spread) == [0, 1]
-    assert names(client, "s-0") == names(client, "s-1") == ["c"]
+    assert names(client, "s-1") == ["default"]
 
 
 def test_a_worker_takes_the_messages_of_an_sqs_queue_from_its_receivers(client, falconq_sqs_url):
@@ -131,18 +149,19 @@ def test_settings_without_a_name_reach_the_consumer_that_workers_use(client):
     assert names(client, "t") == names(client, "new") == ["default"]
 
 
-def test_a_declaration_sets_the_only_consumer_whatever_its_name(client):
-    client.put_consumer("old", "c")
+def test_a_declaration_sets_the_default_consumer_and_no_other(client):
+    client.put_consumer("old", "default")
     declaration = {"topics": {name: {"consumer": {"rate": "5/s"}} for name in ("old", "new")}}
     client.apply(declaration)
-    assert (names(client, "old"), names(client, "new")) == (["c"], ["default"])
+    assert (names(client, "old"), names(client, "new")) == (["default"], ["default"])
     assert client.consumer("old").rate == client.consumer("new").rate == {"messages": 5, "perMs": 1000}
     assert client.apply(declaration) == []
     with pytest.raises(ValueError, match="both 'consumer' and 'consumers'"):
         client.apply([declaration, {"topics": {"old": {"consumers": {"d": {}}}}}])
-    client.put_consumer("old", "d")
-    with pytest.raises(ValueError, match="name one of c, d"):
-        client.apply(declaration)
+    client.put_consumer("audited", "audit")
+    with pytest.raises(ValueError, match="has only audit"):
+        client.apply({"topics": {"audited": {"consumer": {"rate": "5/s"}}}})
+    assert (names(client, "audited"), client.consumer("audited").rate) == (["audit"], None)
 
 
 def test_the_first_worker_of_a_closed_work_queue_creates_its_consumer_and_no_other_name_does(client):

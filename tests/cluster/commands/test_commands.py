@@ -327,13 +327,12 @@ def test_consume_warns_when_its_reader_has_left_and_keeps_what_it_could_not_writ
     reading, writing = os.pipe()
     os.close(reading)
     with os.fdopen(writing, "wb") as closed:
-        done = piped("consume head c", stdout=closed)
+        done = piped("consume head c --all", stdout=closed)
     assert (done.returncode, b"use --max or 'peek'" in done.stderr) == (1, True), done.stderr
     assert falconq("consume head c").stdout == "1\n2\n"
 
 
-def test_consume_takes_jobs_of_a_work_queue_into_a_pipe_only_if_it_is_told_how_many(falconq, client, tmp_path):
-    client.put_topic("piped", {"workQueue": True})
+def test_consume_takes_messages_into_a_pipe_only_if_it_is_told_how_many(falconq, tmp_path):
     falconq("publish piped 1 2 3")
     for options in ("", "--follow", "--max 1 --all"):
         done = piped(f"consume piped {options}", stdout=subprocess.PIPE)
@@ -480,6 +479,14 @@ def test_taking_messages_without_a_name_creates_the_default_consumer_and_keeps_t
 def test_a_command_sets_the_only_consumer_without_its_name(falconq):
     falconq("topic set paced workQueue=true")
     assert "created consumer paced/default" in falconq("consumer set paced rate=1/min").stdout
+
+
+def test_a_new_queue_can_be_paused_before_its_first_worker(falconq):
+    falconq("publish held 1")
+    assert falconq("consumer pause held").stdout == "paused consumer held/default\n"
+    falconq("pull held", code=1)
+    falconq("consumer resume held")
+    assert falconq("consume held").stdout == "1\n"
 
 
 def test_a_command_without_a_name_does_not_take_an_applications_jobs(falconq, client):

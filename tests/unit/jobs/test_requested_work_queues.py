@@ -118,10 +118,16 @@ def test_an_outcome_is_kept_for_the_first_time_that_is_named_or_else_a_day(of_to
 
 
 def test_a_batch_with_these_fields_is_read_in_one_step_and_needs_options_only_for_outcomes():
-    bodies = [{"message": 1, "workQueue": False}, {"message": 2, "workQueue": True, "keepOutcome": True}]
+    bodies = [{"message": 1}, {"message": 2, "workQueue": True, "keepOutcome": True}]
     batch = PublishBatch("t")
     assert read_at_once(batch, json.dumps(bodies).encode(), is_lines=False, count_max=10, depth_max=10)
     assert (batch.wants_work_queue, list(batch.options)) == (True, [1])
+
+
+@pytest.mark.parametrize("wishes", [(True, False), (False, True)])
+def test_a_batch_that_asks_for_both_kinds_of_topic_creates_a_log(client, wishes):
+    client.publish_batch("new", [NewMessage(1, work_queue=each) for each in wishes])
+    assert not client.topic("new").settings.get("workQueue")
 
 
 @pytest.mark.parametrize("name", ["workQueue", "keepOutcome"])
