@@ -1384,7 +1384,7 @@ def test_calls_about_jobs_need_no_name_for_the_only_consumer(script):
     assert.equal((await client.giveUpJobs(topic, [first.id], { reason: "why" })).count, 1);
     assert.equal((await client.cancelJobs(topic, [second.id])).count, 1);
     assert.equal((await client.retryJobs(topic, [first.id], { status: "dead" })).count, 1);
-    await until(async () => (await client.worker(topic, () => {}).drain()) === 1);
+    await until(async () => (await client.worker(topic, "c", () => {}).drain()) === 1);
     assert.ok((await client.workers(topic)).some(({ pid }) => pid === process.pid));
     assert.equal((await client.consumer(topic, { timeoutMs: "1m" })).consumer, "c");
     await client.putConsumer(topic, "d");

@@ -244,7 +244,7 @@ const cases = {
       return lines.length > 0;
     });
     await client.putTopic("apps", { workQueue: true, autoCreateConsumers: false });
-    await client.putConsumer("apps", "builder");
+    await client.putConsumer("apps", "default");
     assert.deepEqual(await build(2), new Date(2));
     finish();
     assert.equal((await others.wait(client, id)).result, 1);
@@ -253,7 +253,7 @@ const cases = {
     assert.match(lines.join("\n"), /^warn: The topic apps does not exist\..*$/);
   },
 
-  async a_busy_worker_finds_the_consumer_of_the_queue_that_has_replaced_its_own() {
+  async a_busy_worker_stops_if_its_queue_is_replaced_by_one_with_another_consumer() {
     const replace = async (job) => {
       if (job.message.number > 1) return 0;
       await client.deleteTopic("apps");
@@ -264,7 +264,7 @@ const cases = {
     };
     handlers.on(BUILDS, replace, { concurrency: 1, leaseAhead: false });
     await BUILDS.publish(client, { number: 1 });
-    assert.equal(await handlers.drain(client), 2);
+    await assert.rejects(handlers.drain(client), /name one of second /);
   },
 
   async the_text_of_a_failure_has_its_error() {

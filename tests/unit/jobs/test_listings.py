@@ -14,7 +14,7 @@ COUNT = 150
 
 
 def reject_all(client):
-    while messages := client.pull("t", count=400):
+    while messages := client.pull("t", "c", count=400):
         for each in messages:
             each.reject("no")
 

@@ -29,10 +29,10 @@ def send(client, method, target, body=b"", headers=JSON):
 def test_a_delay_that_has_just_passed_is_no_delay(client):
     late = timedelta(seconds=-2)
     assert client.publish("t", 1, delay_ms=late).due_at is None
-    [message] = client.pull("t")
+    [message] = client.pull("t", "c")
     message.nack(delay_ms=late)
     client.change_message("t", client.publish("t", 2, delay_ms="1h").id, delay_ms=-0.5)
-    assert sorted(each.message for _ in range(2) for each in client.pull("t", wait_ms="10s")) == [1, 2]
+    assert sorted(each.message for _ in range(2) for each in client.pull("t", "c", wait_ms="10s")) == [1, 2]
 
 
 def test_an_empty_batch_has_no_results(client):
@@ -76,7 +76,7 @@ def test_a_route_without_a_body_takes_an_empty_object_but_no_field(client):
 def test_lists_take_a_partition_key_by_that_name(client):
     client.publish_batch("t", [NewMessage(key, partition_key=key) for key in "ab"])
     assert [each.message for each in client.jobs("t", status="waiting", partition_key="b")] == ["b"]
-    for each in client.pull("t", count=2):
+    for each in client.pull("t", "c", count=2):
         each.reject("no")
     assert [each.message for each in client.dead_letters("t", partition_key="a").dead_letters] == ["a"]
     assert [each["message"] for each in send(client, "GET", f"{CONSUMER}/jobs?status=dead&partitionKey=a")["jobs"]] == [
@@ -88,7 +88,7 @@ def test_lists_take_a_partition_key_by_that_name(client):
 def test_a_handler_knows_its_last_try(client, try_count):
     client.put_topic("t", {"maxDeliveries": try_count, "retry": {"minMs": 0, "maxMs": 0}})
     client.publish_batch("t", [1, 2])
-    seen, worker = {1: [], 2: []}, client.worker("t")
+    seen, worker = {1: [], 2: []}, client.worker("t", "c")
 
     @worker.handler
     def fail(job):

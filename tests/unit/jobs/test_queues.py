@@ -26,7 +26,7 @@ from falconq_cluster.client import (
     Unreachable,
 )
 from falconq_cluster.client.connections.async_transport import AsyncTransport
-from falconq_cluster.client.errors import Forbidden
+from falconq_cluster.client.errors import BadRequest, Forbidden
 from falconq_cluster.testing import drain_flow, drain_flow_async, make_job
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 from tests.unit.jobs.memory_node import memory_node
@@ -107,11 +107,10 @@ def test_a_queue_is_a_work_queue_that_keeps_its_results(client, caplog):
     assert (job.result, job.keep_outcome_ms, complaints(caplog)) == (UUID(int=17), DAY_MS, [])
 
 
-@pytest.mark.parametrize("consumer", [None, "builder"])
-def test_a_worker_creates_its_missing_queue(client, consumer, caplog):
-    assert handling(BUILDS, print, consumer=consumer).drain(client) == 0
+def test_a_worker_creates_its_missing_queue(client, caplog):
+    assert handling(BUILDS, print).drain(client) == 0
     assert client.topic("apps").settings["workQueue"]
-    assert (client.consumer("apps").consumer, complaints(caplog)) == (consumer or "default", [])
+    assert (client.consumer("apps").consumer, complaints(caplog)) == ("default", [])
 
 
 def test_a_drain_runs_the_jobs_that_a_failed_handler_has_published(client):
@@ -205,9 +204,9 @@ async def test_without_auto_create_a_worker_waits_for_its_declared_queue(caplog,
         async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client:
             running = asyncio.create_task(handlers.run(client))
             await asyncio.to_thread(wait_for, "the worker says that it waits", lambda: complaints(caplog))
-            await client.apply({"topics": {WORDS.name: {"consumers": {"builder": {}}}}})
+            await client.apply({"topics": {WORDS.name: {"consumers": {consumer or "default": {}}}}})
             assert (await WORDS.wait(client, (await WORDS.publish(client, "four")).id)).result == 4
-            assert [each.consumer for each in await client.consumers(WORDS.name)] == ["builder"]
+            assert [each.consumer for each in await client.consumers(WORDS.name)] == [consumer or "default"]
             running.cancel()
             await asyncio.wait([running])
     [warning] = complaints(caplog)
@@ -220,7 +219,7 @@ def test_without_auto_create_a_drain_of_a_missing_queue_does_nothing(caplog):
     assert "does not exist" in complaints(caplog)[0]
 
 
-async def test_a_busy_worker_finds_the_consumer_of_the_queue_that_has_replaced_its_own(url):
+async def test_a_busy_worker_stops_if_its_queue_is_replaced_by_one_with_another_consumer(url):
     async def replace_queue(job):
         if job.message == "replace":
             with Client(url) as other:
@@ -233,12 +232,10 @@ async def test_a_busy_worker_finds_the_consumer_of_the_queue_that_has_replaced_i
     replaced = []
     async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client:
         await WORDS.publish(client, "replace")
-        await client.put_consumer(WORDS.name, "first")
-        running = asyncio.create_task(handling(WORDS, replace_queue, concurrency=1, wait_ms=50).run(client))
-        await asyncio.to_thread(wait_for, "the queue is replaced", lambda: replaced)
-        assert (await WORDS.wait(client, replaced[0], timeout_s=DEADLINE_SECONDS)).result == 4
-        assert running.cancel()
-        await asyncio.wait([running])
+        running = handling(WORDS, replace_queue, concurrency=1, wait_ms=50).run(client)
+        with pytest.raises(BadRequest, match="name one of second"):
+            await asyncio.wait_for(running, DEADLINE_SECONDS)
+        assert (await WORDS.job(client, replaced[0])).status == "waiting"
 
 
 @pytest.mark.parametrize(
@@ -284,7 +281,7 @@ def test_a_queue_of_any_type_takes_a_model():
 @pytest.mark.parametrize("is_batch", [False, True])
 def test_a_message_that_does_not_fit_is_logged_without_its_content(client, caplog, is_batch):
     published = client.publish("t", {"number": "secret"})
-    worker = client.worker("t", message_type=Build, batch=2 if is_batch else None)
+    worker = client.worker("t", "c", message_type=Build, batch=2 if is_batch else None)
     worker.handler(print)
     assert worker.drain() == 0
     [record] = [each for each in caplog.records if each.levelno == logging.ERROR]
@@ -297,7 +294,7 @@ def test_the_keys_of_a_message_that_does_not_fit_are_logged_as_one_short_line(cl
         counts: dict[str, int]
 
     client.publish("t", {"number": 1, "counts": {f"\n\x1b[2J{number}": "x" for number in range(1000)}})
-    assert handling(Queue("t", Counts), print).drain(client) == 0
+    assert handling(Queue("t", Counts), print, consumer="c").drain(client) == 0
     [line] = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
     assert (r"\n\x1b[2J" in line, line.isprintable(), len(line) < 2000) == (True, True, True)
 

@@ -13,7 +13,7 @@ def test_the_workload_counts_running_and_due_jobs_and_none_that_must_wait(url, c
     for priority in ("low", "high") * 3:
         client.publish("t", 1, priority=priority)
     client.publish("t", 1, delay_ms="1h")
-    done, retried_later, retried_now, _running = client.pull("t", count=4)
+    done, retried_later, retried_now, _running = client.pull("t", "c", count=4)
     done.ack()
     retried_later.nack()
     retried_now.nack(delay_ms=0)
