@@ -47,16 +47,16 @@ def test_calls_about_jobs_use_the_only_consumer(client):
 
 
 def test_calls_that_take_messages_use_only_the_default_consumer(client):
-    client.put_consumer("t", "c")
-    client.publish_batch("t", [1, 2, 3])
+    client.put_consumer("taken", "c")
+    client.publish_batch("taken", [1, 2, 3])
     for take in (client.pull, client.consume, lambda topic: next(client.events(topic))):
         with pytest.raises(BadRequest, match="name one of c "):
-            take("t")
-    client.put_consumer("t", "default")
-    assert [each.message for each in (*client.consume("t").messages, *client.pull("t"))] == [1, 2]
-    with closing(client.events("t")) as events:
+            take("taken")
+    client.put_consumer("taken", "default")
+    assert [each.message for each in (*client.consume("taken").messages, *client.pull("taken"))] == [1, 2]
+    with closing(client.events("taken")) as events:
         assert next(events).message == 3
-    assert client.consumer("t", "c").lag_count == 3
+    assert client.consumer("taken", "c").lag_count == 3
 
 
 def test_the_async_client_finds_the_consumer_too(client, falconq_async_client):

@@ -203,14 +203,16 @@ async def test_without_auto_create_a_worker_waits_for_its_declared_queue(caplog,
     with memory_node(auto_create=False) as url:
         async with AsyncClient(url, timeout_s=DEADLINE_SECONDS) as client:
             running = asyncio.create_task(handlers.run(client))
-            await asyncio.to_thread(wait_for, "the worker says that it waits", lambda: complaints(caplog))
+            await asyncio.to_thread(wait_for, "the worker says that it waits", lambda: "waits until" in caplog.text)
             await client.apply({"topics": {WORDS.name: {"consumers": {consumer or "default": {}}}}})
             assert (await WORDS.wait(client, (await WORDS.publish(client, "four")).id)).result == 4
             assert [each.consumer for each in await client.consumers(WORDS.name)] == [consumer or "default"]
             running.cancel()
             await asyncio.wait([running])
-    [warning] = complaints(caplog)
-    assert "waits until its topic exists" in warning
+    waits = [each for each in complaints(caplog) if "waits until its topic exists" in each]
+    others = [each for each in complaints(caplog) if each not in waits]
+    # A named subscriber creates no topic, so it also warns that the name may be mistyped.
+    assert (len(waits), ["mistyped" in each for each in others]) == (1, [True] if consumer else [])
 
 
 def test_without_auto_create_a_drain_of_a_missing_queue_does_nothing(caplog):
