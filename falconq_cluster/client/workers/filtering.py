@@ -5,6 +5,7 @@ kind of event that older subscribers don't know.
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 from falconq_cluster.client.workers.job import Job
 
@@ -40,7 +41,7 @@ def _values_of(name: str, given: str | Collection[str]) -> frozenset[str]:
     if not (isinstance(name, str) and name):
         raise ValueError(f"each key of only must be the name of a header, not {name!r}")
     is_list = isinstance(given, Collection) and not isinstance(given, str | Mapping)
-    values = list(given) if is_list else [given]
+    values: list[Any] = list(given) if is_list else [given]
     if not values or not all(isinstance(each, str) for each in values):
         raise ValueError(f"only needs a string or a list of strings for the header {name}, not {given!r}")
     return frozenset(values)

@@ -1,6 +1,9 @@
 """In whichever shard they are created, new topics get `topic_defaults`, and those of a `Queue` are work queues."""
 
+import pytest
+
 from falconq_cluster.client import AsyncClient, Handlers, Queue
+from falconq_cluster.client.errors import PreconditionFailed
 from tests.cluster.support.shards import running_shards
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
@@ -32,6 +35,26 @@ async def test_a_publish_a_forward_and_a_declaration_create_topics_with_the_defa
             found = await client.topic(topic)
             assert (found.settings["workQueue"], found.settings["defaultPriority"]) == (True, "normal"), topic
             assert found.stored_count == 1 or not topic.endswith("steps"), topic
+
+
+async def test_a_subscriber_of_a_log_creates_one_and_refuses_a_work_queue_in_each_shard(tmp_path, http):
+    async def drain(name):
+        handlers = Handlers(consumer="billing")
+        handlers.on(Queue(name, int, log=True))(print)
+        return await handlers.drain(client)
+
+    async with (
+        running_shards(tmp_path, http, 1, 1, topic_defaults=DEFAULTS) as shards,
+        AsyncClient(shards.node().url, timeout_s=DEADLINE_SECONDS) as client,
+    ):
+        await shards.place(a="shard-0", b="shard-1")
+        for family in "ab":
+            assert await drain(f"{family}.log") == 0
+            assert not (await client.topic(f"{family}.log")).settings.get("workQueue")
+            await client.publish(f"{family}.jobs", 1)
+            with pytest.raises(PreconditionFailed):
+                await drain(f"{family}.jobs")
+            assert (await client.pause(f"{family}.jobs")).consumer == "default"
 
 
 async def test_a_publish_a_forward_and_a_pull_of_a_queue_create_work_queues_in_each_shard(tmp_path, http):
