@@ -194,7 +194,7 @@ def test_the_plain_client_produces_works_follows_and_reads(url: str) -> None:
             with closing(client.events("plain", "reader")) as events:
                 assert [message.message for message in islice(events, len(expected))] == list(expected)
         first = client.replay("plain", count=1)
-        assert first.following == "offset:1"
+        assert first.following == "retained:1"
         assert len(b"".join(client.backup())) > 10_000
         published = client.publish("plain", "x")
         client.cancel_message("plain", published.id or "")
