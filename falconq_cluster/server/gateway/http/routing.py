@@ -216,6 +216,8 @@ class Route:
     """The operation of each method, or one operation for all methods. HEAD uses that of GET."""
     body_bytes_max: int = 0
     """The limit on the size of this route's bodies. 0 means the node's general limit."""
+    advice: Mapping[str, str] = field(default_factory=dict)
+    """For a method that the route lacks, what its 405 tells the client to do instead."""
     operations: dict[str, HttpOperation] = field(init=False, compare=False)
     """The operation of each of its methods."""
 
@@ -274,9 +276,10 @@ class Router:
         route = self.route_of(raw_path)
         if method not in route.methods:
             allowed = ", ".join(route.methods)
+            advice = f": {route.advice[method]}" if method in route.advice else ""
             raise FalconQError(
                 "method_not_allowed",
-                f"{route.pattern} answers {allowed}, not {method[:20]}",
+                f"{route.pattern} answers {allowed}, not {method[:20]}{advice}",
                 details={"allow": allowed},
             )
         if "{" not in route.pattern:
