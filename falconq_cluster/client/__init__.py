@@ -42,6 +42,7 @@ from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.question import Question
 from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
+from falconq_cluster.client.topic_stream import StreamPage
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.outcomes import Cancelled, Postpone, RejectMessage, RetryLater
@@ -102,6 +103,7 @@ __all__ = (
     "Spread",
     "SpreadProducer",
     "Stage",
+    "StreamPage",
     "Topic",
     "UnknownOutcome",
     "Unreachable",

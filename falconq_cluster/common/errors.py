@@ -186,7 +186,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         "offset_gone",
         410,
         "The requested offset is no longer retained",
-        remedy="Start at `firstOffset` in `details`, or keep more.",
+        remedy="Start at `firstOffset` or `resumeOffset` in `details`, or keep more.",
         guide="docs/guides/retention.md",
     ),
     ErrorCode(

@@ -99,6 +99,16 @@ def parse_position(text: str) -> str | dict[str, Any]:
     raise ValueError(f"{quoted(text)} is not a position; write {POSITIONS}")
 
 
+def is_stream_offset(text: str) -> bool:
+    """Whether the text begins like an offset of a topic's stream. Only a node can tell whether it is valid."""
+    return re.match(r"[0-9]{19}_", text) is not None
+
+
+def parse_reader_position(text: str) -> str | dict[str, Any]:
+    """Works like `parse_position`, and also takes an offset of the topic's stream."""
+    return {"streamOffset": text} if is_stream_offset(text) else parse_position(text)
+
+
 def parse_time(text: str) -> str:
     """Returns a time in UTC, spelled as nodes spell it, so that equal times are equal strings. Raises ValueError."""
     try:

@@ -1,4 +1,4 @@
-"""`falconq consume`, `pull`, `ack`, `peek` and `replay` print messages as lines of JSON, and settle them.
+"""`falconq consume`, `pull`, `ack` and `peek` print messages as lines of JSON, and settle them.
 
 `consume` acknowledges the messages that it has printed, and releases the others.
 """
@@ -8,7 +8,6 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -20,8 +19,6 @@ from falconq_cluster.cli.only_names import consumer_and_ids, consumer_of, consum
 from falconq_cluster.cli.options import AsJson, duration_option, to_ms
 from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_REFUSED, EXIT_USAGE, counted, print_json, show, stop, warn
 from falconq_cluster.cli.responses import as_stored
-from falconq_cluster.cli.stored_messages import stored_messages
-from falconq_cluster.common.setting_spellings import parse_position
 from falconq_cluster.common.text import decode
 
 if TYPE_CHECKING:
@@ -78,7 +75,7 @@ def consume(
             done = 0
             try:
                 for message in messages:
-                    _print(message, is_full=as_json)
+                    print_message(message, is_full=as_json)
                     done += 1
             except BrokenPipeError:
                 total = counted(printed_count + done, "message")
@@ -133,13 +130,13 @@ def pull(
         consumer = consumer_to_take_from(client, topic, consumer)
         messages = client.pull(topic, consumer, count=count, wait_ms=to_ms(wait_s) or 0, lease_ms=to_ms(lease_s))
         for message in messages:
-            _print(message, is_full=True)
+            print_message(message, is_full=True)
         if not messages:
             _warn_if_missing(connection, client, topic)
             raise typer.Exit(EXIT_NOTHING)
 
 
-def _print(message: Message, *, is_full: bool) -> None:
+def print_message(message: Message, *, is_full: bool) -> None:
     stored = as_stored(message)
     print_json(stored if is_full else stored.message)
 
@@ -275,43 +272,6 @@ def peek(
     with connection.client() as client:
         page = client.peek(topic, count=count, offset=offset, partition=partition)
     for message in page.messages:
-        _print(message, is_full=as_json)
+        print_message(message, is_full=as_json)
     for missing in page.missing:
         warn(str(missing))
-
-
-@with_connection
-def replay(
-    topic: Topic,
-    *,
-    start: Annotated[
-        str | None,
-        typer.Option(
-            "--from", metavar="POSITION", help="Start at offset:17 or 2026-01-31T12:00:00Z, not at the oldest message."
-        ),
-    ] = None,
-    count: Count = None,
-    partition: Partition = None,
-    as_json: Full = False,
-    connection: Connection,
-) -> None:
-    """Print all stored messages of a partition, in order.
-
-    Consumers are not affected.
-
-    Examples:
-        falconq replay orders > orders.jsonl
-        falconq replay orders --partition 2 --from 2026-01-31T12:00:00Z
-    """
-    with connection.client() as client:
-        page_count = min(PAGE, count or PAGE)
-        found = stored_messages(client, topic, partition, page_count=page_count, start=_replay_start(start))
-        for message in islice(found, count):
-            _print(message, is_full=as_json)
-
-
-def _replay_start(typed: str | None) -> str | None:
-    position = "earliest" if typed is None else parse_position(typed)
-    if position == "latest":
-        raise ValueError("a replay can't start at 'latest'; 'falconq consume --follow' waits for new messages")
-    return None if isinstance(position, str) else "".join(f"{kind}:{value}" for kind, value in position.items())

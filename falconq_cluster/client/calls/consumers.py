@@ -12,6 +12,7 @@ from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.calls.topics import log_warnings
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.values import Duration, Key, key_text, milliseconds, setting
+from falconq_cluster.common.setting_spellings import is_stream_offset
 
 _read_consumer, _read_consumers = reads(Consumer), reads_field("consumers", list[Consumer])
 
@@ -83,13 +84,15 @@ def delete_consumer(topic: str, name: str) -> Call[None]:
 def seek(topic: str, name: str | None = None, to: str | datetime | Mapping[str, Any] | None = None) -> Call[Consumer]:
     """Moves the consumer `to` `earliest`, `latest`, `{"offset": 5}` or a `datetime`, and ends its leases.
 
-    `{"offsets": {0: 5, 2: 17}}` moves only these partitions. If messages after the position have been removed, the
-    result's `missing` says so, and a warning is logged.
+    `{"offsets": {0: 5, 2: 17}}` moves only these partitions, and the `offset` of a page from `stream` moves all. If
+    messages after the position have been removed, the result's `missing` says so, and a warning is logged.
     """
     if to is None:
         raise TypeError('the position is missing; pass it as to="earliest", or after the consumer\'s name')
     if name is None:
         return for_only_consumer(topic, lambda found: seek(topic, found, to))
+    if isinstance(to, str) and is_stream_offset(to):
+        to = {"streamOffset": to}
     target = path("v1", "topics", topic, "consumers", name, "seek")
     return Call(
         "POST", target, _read_and_warn, body(to=setting({"time": to} if isinstance(to, datetime) else to)), JSON

@@ -215,6 +215,9 @@ class Settings(Tuning):
     job_waits_max: int = Field(
         5_000, ge=1, description="Lookups that wait for the end of a job (429 beyond it). Keep it below requests_max."
     )
+    followers_max: int = Field(
+        4_000, ge=1, description="Readers that follow topics' streams (429 beyond it). Keep it below requests_max."
+    )
     keep_outcome_ms_max: int = Field(
         30 * 86_400_000, ge=0, le=366 * 86_400_000, description="Largest `keepOutcomeMs` of a publish. 0 allows none."
     )
@@ -348,7 +351,7 @@ class Settings(Tuning):
     )
     token_in_flight_max: int = Field(0, ge=0, description="Default `inFlight` quota of tokens, or 0 for none.")
     token_polls_max: int = Field(
-        0, ge=0, description="Waiting polls and lookups of one token (429 beyond it). 0 means no limit."
+        0, ge=0, description="Waiting polls, lookups and followers of one token (429 beyond it). 0 means no limit."
     )
     token_schedules_max: int = Field(
         0, ge=0, description="Schedules of one token in a shard (429 beyond it). 0 means no limit."

@@ -84,7 +84,7 @@ class Request(ABC):
         self.variables = variables
         self.topic = variables.get("topic", "")
         """The decoded topic from the path, or "" if the path has none. It is not validated before `handle`."""
-        self.query = query
+        self.query = (operation.head_query or query) if method == "HEAD" else query
         """The raw query string."""
         self.all_headers = headers
         """All headers of the request. Handlers use `header` instead, which allows only the declared ones."""
@@ -126,6 +126,11 @@ class Request(ABC):
             if is_change and IF_MATCH.name not in self.operation.readable_headers:
                 check_untagged(self.method, self.all_headers)
         return (handler or self.route.handler)(self)
+
+    @property
+    def polls_stream(self) -> bool:
+        """Whether it is a long poll of a topic's stream, which waits even without the parameter `waitMs`."""
+        return self.operation.is_stream and "long-poll" in self.query
 
     def variable(self, name: str) -> str:
         """Returns the path's value for `{name}`, or "" if the route has none."""

@@ -6,8 +6,10 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 
 from falconq_cluster.common.errors import bad_field, quoted
+from falconq_cluster.server.broker.api.following import StreamPosition
 from falconq_cluster.server.gateway.declarations import PARTITION_MAX, describe
 from falconq_cluster.server.gateway.parsing.query import read_time_ms
+from falconq_cluster.server.gateway.parsing.stream_offsets import read_offset
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Ordering, Start, StartKind
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings
 from falconq_cluster.server.machine.operations.consumers import (
@@ -44,7 +46,7 @@ Place = Annotated[PlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1,
 
 
 class SeekPlaceBody(PlaceBody, forbid_unknown_fields=True, frozen=True):
-    """A position in the topic: an offset, a time, or the offsets of some partitions."""
+    """A position in the topic: an offset, a time, the offsets of some partitions, or an offset of its stream."""
 
     offsets: Annotated[
         Annotated[
@@ -56,6 +58,9 @@ class SeekPlaceBody(PlaceBody, forbid_unknown_fields=True, frozen=True):
         | None,
         describe("An offset by partition number. Other partitions continue at their oldest unfinished messages."),
     ] = None
+    stream_offset: Annotated[
+        str | None, describe("An offset that the topic's stream has returned. It moves all partitions.")
+    ] = msgspec.field(default=None, name="streamOffset")
 
 
 SeekPlace = Annotated[SeekPlaceBody, msgspec.Meta(extra_json_schema={"minProperties": 1, "maxProperties": 1})]
@@ -206,13 +211,15 @@ def _given(value: int | msgspec.UnsetType | None, of_topic: int) -> int | None:
     return of_topic if value is None else value
 
 
-def read_seek_position(value: str | SeekPlaceBody) -> Start | dict[int, int]:
+def read_seek_position(value: str | SeekPlaceBody) -> Start | dict[int, int] | StreamPosition:
     """Converts the position of a seek. Raises: bad_request."""
     if isinstance(value, str):
         return read_position(value, "to")
     if sum(each is not None for each in msgspec.structs.astuple(value)) != 1:
-        names = ", ".join(map(repr, value.__struct_fields__))
+        names = ", ".join(map(repr, value.__struct_encode_fields__))
         raise bad_field("to", f"field 'to' must have exactly one of {names}")
+    if value.stream_offset is not None:
+        return read_offset(value.stream_offset, "to.streamOffset")
     return value.offsets or read_position(value, "to")
 
 

@@ -1,4 +1,4 @@
-"""The text of a position in a topic's stream, which the Durable Streams protocol calls an offset.
+"""Reads the text of a position in a topic's stream, which the Durable Streams protocol calls an offset.
 
     0000000000000000012_1b7e3a0c2f1-2a_5.0.7
     sum                 creation       next offset of each partition
@@ -13,26 +13,18 @@ import re
 from falconq_cluster.common.errors import bad_field, quoted
 from falconq_cluster.server.broker.api.following import StreamPosition
 
-_SKIPS_REMOVED = "_r"
 _OFFSET = re.compile(
     r"[0-9]{19}_(?P<ms>[0-9a-f]{1,16})-(?P<index>[0-9a-f]{1,16})_(?P<offsets>[0-9]{1,19}(\.[0-9]{1,19})*)(?P<mark>_r)?"
 )
 
 
-def offset_text(position: StreamPosition) -> str:
-    created_ms, created_index = position.creation
-    offsets = ".".join(map(str, position.offsets)) or "0"
-    mark = _SKIPS_REMOVED if position.skips_removed else ""
-    return f"{sum(position.offsets):019}_{created_ms:x}-{created_index:x}_{offsets}{mark}"
-
-
 def read_offset(text: str, field: str) -> StreamPosition:
-    """Parses what `offset_text` has written. Raises: bad_request, which names `field`."""
+    """Parses a `StreamPosition.text`. Raises: bad_request, which names `field`."""
     if (match := _OFFSET.fullmatch(text)) is not None:
         creation = int(match["ms"], 16), int(match["index"], 16)
         offsets = () if match["offsets"] == "0" else tuple(map(int, match["offsets"].split(".")))
         position = StreamPosition(creation, offsets, skips_removed=match["mark"] is not None)
-        if offset_text(position) == text:  # The sum reveals an offset that was cut short or edited.
+        if position.text == text:  # The sum reveals an offset that was cut short or edited.
             return position
     raise bad_field(
         field, f"'{field}' is {quoted(text)}; send an offset that the topic's stream has returned, unchanged"

@@ -87,6 +87,8 @@ def _asked_wait_ms(request: Request, body: bytes) -> int | None:
     """Returns the wait that a long poll asks for, or None if only the home knows it."""
     if isinstance(request, Exchange):
         return request.asked_wait_ms()
+    if request.polls_stream:
+        return None
     try:
         for parameter in request.operation.parameters:
             if parameter.name == "waitMs":

@@ -46,7 +46,8 @@ class CompletedRequest(msgspec.Struct, frozen=True):
     def may_have_waited(self) -> bool:
         """Whether it may have been a long poll. This is false for a 5xx response, so `took_ns` counts all its time."""
         request, operation = self.request, self.request.operation
-        is_plain_read = not operation.changes and not request.is_signed and "waitMs" not in request.query
+        asks_to_wait = "waitMs" in request.query or request.polls_stream
+        is_plain_read = not operation.changes and not request.is_signed and not asks_to_wait
         return operation.may_wait and not is_plain_read and self.response.status < HTTPStatus.INTERNAL_SERVER_ERROR
 
     @property

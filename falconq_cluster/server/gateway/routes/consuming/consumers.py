@@ -14,6 +14,7 @@ from falconq_cluster.common.errors import bad_field
 from falconq_cluster.common.times import rfc3339
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.consumers import ConsumerInfo, ConsumerRequest, SeekRequest
+from falconq_cluster.server.broker.api.following import StreamPosition
 from falconq_cluster.server.broker.api.response import JSON, Response
 from falconq_cluster.server.gateway.declarations import (
     CONSISTENCY,
@@ -290,7 +291,7 @@ SEEK = HttpOperation(
     headers=(MIN_INDEX,),
     body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}, hint=_SEEK_HINT),
     replies=(_SHOWN,),
-    problems=("unknown_partition", *_PROBLEMS),
+    problems=("unknown_partition", "offset_gone", *_PROBLEMS),
 )
 PAUSE = HttpOperation(
     id="pauseConsumer",
@@ -385,6 +386,8 @@ class ConsumerRoutes(Routes):
         topic, consumer = request.topic, request.variable("consumer")
         to = read_seek_position((await self._read_body(request, SeekBody)).to)
         await self._wait_min_index(request)
+        if isinstance(to, StreamPosition):
+            to = await self._service.followers.offsets_for_seek(topic, to, request.deadline_ms)
         asked = SeekRequest(topic=topic, consumer=consumer, to=to, deadline_ms=request.deadline_ms)
         if is_dry_run(request):
             skipped_count = await self._service.try_seek(asked)

@@ -2,18 +2,16 @@
 
 An event's id names its delivery, and a client sends it as `Last-Event-ID` to resume through any node. The last event is
 `goodbye`, with a reason. If a newer stream of the consumer has replaced this one, `goodbye` repeats the last id, so
-that the node can turn the client away if it reconnects. No blank line follows a comment or `retry`, because some
-libraries would report an empty event.
+that the node can turn the client away if it reconnects.
 """
 
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from http import HTTPStatus
 
 import msgspec
 
-from falconq_cluster.common.errors import FalconQError, bad_field, quoted
+from falconq_cluster.common.errors import bad_field, quoted
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.deliveries import Deliveries
 from falconq_cluster.server.broker.api.response import EVENT_STREAM, Response
@@ -31,16 +29,13 @@ from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.raw import level_of_text
 from falconq_cluster.server.gateway.parsing.workers import WORKER_INFO, read_worker
 from falconq_cluster.server.gateway.rendering.deliveries import json_messages
+from falconq_cluster.server.gateway.rendering.events import HEARTBEAT, RETRY, data_lines, goodbye
 from falconq_cluster.server.gateway.routes.base import Routes
 from falconq_cluster.server.machine.stored_settings import LEASE_MS_MAX, LEASE_MS_MIN
 
-RETRY = b"retry: 1000\n"
-"""Tells clients to reconnect after a second, which leaves time for a leader election of about half a second."""
 RETRY_OF_AUTO = b"retry: 100\n"
 """The shorter reconnection delay for `ack=auto`. Such a stream ends often, because reconnecting acknowledges."""
-HEARTBEAT = b": heartbeat\n"
 RESUMING = b": connect again with the last id, which acknowledges the events up to it\n"
-UNAVAILABLE = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 
 SHARED = Choice(
     name="shared",
@@ -102,11 +97,7 @@ class EventRoutes(Routes):
         return [Route(("GET",), "/v1/topics/{topic}/consumers/{consumer}/events", self.events, EVENTS)]
 
     async def events(self, request: Request) -> Response:
-        """Opens the stream. Errors are returned before the first event.
-
-        `EventSource` gives up for good after any status but 200 (WHATWG HTML, section 9.2.3). So while this node can't
-        serve, such a client gets a stream that ends at once, which makes it reconnect.
-        """
+        """Opens the stream. Errors are returned before the first event."""
         topic, consumer = request.topic, request.variable("consumer")
         query = request.parameters
         stream = StreamRequest(
@@ -122,25 +113,12 @@ class EventRoutes(Routes):
             deadline_ms=request.deadline_ms,
         )
         headers = {"Cache-Control": "no-store"}
-        try:
-            await self._wait_min_index(request)
-            parts = await self._service.open_stream(stream)
-        except FalconQError as error:
-            if error.code.status not in UNAVAILABLE or not _is_of_event_source(request):
-                raise
-            # Behind a load balancer, only a new connection can reach another node.
-            body = RETRY + _goodbye(StreamEnd("draining"))
-            return Response(body, content_type=EVENT_STREAM, headers=headers | {"Connection": "close"})
+        await self._wait_min_index(request)
+        parts = await self._service.open_stream(stream)
         if parts is None:
             return Response(b"", status=204)
         retry = RETRY_OF_AUTO if stream.is_auto_acked else RETRY
         return Response(b"", content_type=EVENT_STREAM, headers=headers, stream=_written(parts, retry))
-
-
-def _is_of_event_source(request: Request) -> bool:
-    """Returns whether the request has the two headers that every browser's `EventSource` sends."""
-    headers = request.all_headers
-    return headers.get("Accept") == "text/event-stream" and headers.get("Cache-Control") == "no-cache"
 
 
 def read_last_event_id(value: str | None) -> SeenDelivery | None:
@@ -178,7 +156,7 @@ def _messages(taken: Deliveries) -> bytes:
 
 def _goodbye(end: StreamEnd) -> bytes:
     name = b"" if end.last is None else f"id: {_id(end.last.number, end.last.stream)}\n".encode()
-    return name + b"event: goodbye\ndata: " + _encoder.encode({"reason": end.reason}) + b"\n\n"
+    return name + goodbye(end.reason)
 
 
 def _full(full: StreamFull) -> bytes:
@@ -194,9 +172,7 @@ def _full(full: StreamFull) -> bytes:
 
 
 def _message(text: bytes, number: int, stream: bytes) -> bytes:
-    # Line breaks inside JSON are white space, so the event can be split there into `data` lines.
-    data = b"".join(b"data: " + line + b"\n" for line in text.splitlines())
-    return f"id: {_id(number, stream)}\nevent: message\n".encode() + data + b"\n"
+    return f"id: {_id(number, stream)}\nevent: message\n".encode() + data_lines(text) + b"\n"
 
 
 def _id(number: int, stream: bytes) -> str:

@@ -1,7 +1,6 @@
 """What reading and appending share: the stream's path, and the headers of its responses."""
 
 from falconq_cluster.server.broker.api.following import StreamPosition
-from falconq_cluster.server.gateway.parsing.stream_offsets import offset_text
 
 PATH = "/v1/topics/{topic}/stream"
 NEXT_OFFSET = "Stream-Next-Offset"
@@ -15,4 +14,4 @@ PRIVATE = {
 
 def headers_at(position: StreamPosition) -> dict[str, str]:
     """Returns the headers of a response after which a reader continues at this position."""
-    return {**PRIVATE, NEXT_OFFSET: offset_text(position)}
+    return {**PRIVATE, NEXT_OFFSET: position.text}

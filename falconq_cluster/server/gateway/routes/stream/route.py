@@ -2,7 +2,8 @@
 
 from falconq_cluster.server.gateway.http.routing import Route
 from falconq_cluster.server.gateway.routes.stream.protocol import PATH
-from falconq_cluster.server.gateway.routes.stream.reading import READ_STREAM, StreamReads
+from falconq_cluster.server.gateway.routes.stream.read_request import READ_STREAM
+from falconq_cluster.server.gateway.routes.stream.reading import StreamReads
 
 LEFT_OUT = {
     "PUT": "a stream is a topic, and can't be created or forked here; publish to it, or use PUT /v1/topics/{topic}",
