@@ -286,7 +286,7 @@ def test_settings_and_flags_take_units_and_lists(falconq, client):
         ("consume nowhere c", 0, "there is no topic 'nowhere'"),
         ("pull nowhere c", 1, "there is no topic 'nowhere'"),
         ("consumer show four nobody", 65, "'falconq consumer list four'"),
-        ("replay four", 65, "choose one with --partition"),
+        ("replay four --from offset:0", 65, "choose one with --partition"),
         ("pull four c --lease 1ms", 65, "100ms"),
         (
             "publish four x --keep-outcome 40d",

@@ -36,7 +36,8 @@ def refusal_for_event_source(request: Request, error: FalconQError) -> Response 
 
     An `EventSource` gives up for good after any status but 200 (section 9.2.3), whereas it reconnects after an end.
     """
-    if not error.code.is_retryable or not is_of_event_source(request):
+    is_temporary = error.code.is_retryable or error.code.code == "unknown_outcome"
+    if not is_temporary or not is_of_event_source(request):
         return None
     # Behind a load balancer, only a new connection can reach another node.
     headers = {"Cache-Control": "no-store", "Connection": "close"}

@@ -47,7 +47,10 @@ RAW_HOST = "h"
 """The name of the node in requests that tests write byte by byte."""
 _DEFAULTS = Settings()
 """Reading the settings for each gateway would take a tenth of these tests' time."""
-_OF_BROKER = "unread_bytes_max", "pull_bytes_max", "job_waits_max", "job_steps_max", "result_bytes_max", "searches_max"
+_OF_BROKER = (
+    *("unread_bytes_max", "pull_bytes_max", "job_waits_max", "job_steps_max", "result_bytes_max", "searches_max"),
+    "followers_max",
+)
 _DESCRIBED: dict[int, Described] = {}
 """By `long_poll_ms_max`, which the document names: creating it took longer than most tests."""
 
