@@ -379,6 +379,12 @@ LONG = (
         f"{PYTEST} -s tests/arm.py",
         packages=(*BASICS, "qemu-user", "llvm"),
     ),
+    long(
+        "followers",
+        "A reader of 200,000 events through a killed leader and an added partition",
+        f"FALCONQ_STREAM_EVENTS=200000 {PYTEST} tests/cluster/messages/test_topic_stream.py -k killed_leader",
+        packages=BASICS,
+    ),
     long("cost", "The instructions of the main paths", "make bench ARGS=cost", packages=("git", "valgrind")),
     long(
         "properties",

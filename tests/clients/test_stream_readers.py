@@ -6,7 +6,7 @@ import json
 import durable_streams
 import pytest
 
-from falconq_cluster.client import Client
+from falconq_cluster.client import Client, NewMessage
 from tests.clients import typescript
 from tests.clients.tools import modules_with
 from tests.clients.ways import running
@@ -61,7 +61,8 @@ def client(node):
     """Its topic `feed` has three pages of numbers in three partitions."""
     with Client(node.url, timeout_s=DEADLINE_SECONDS) as made:
         made.put_topic("feed", {"partitions": 3})
-        made.publish_batch("feed", [{"message": number, "partitionKey": f"k{number}"} for number in range(COUNT)])
+        for partition in range(3):
+            made.publish_batch("feed", [NewMessage(n, partition=partition) for n in range(partition, COUNT, 3)])
         yield made
         made.delete_topic("feed")
 

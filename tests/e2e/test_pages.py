@@ -14,6 +14,9 @@ import pytest
 from aiohttp import web
 from playwright.async_api import Browser, Page
 
+from falconq_cluster.client import AsyncClient
+from tests.cluster.support.clients import Http
+from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node, free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.e2e.browser import LOCAL_NAME, shared_loop, visiting
@@ -37,6 +40,8 @@ ATTEMPTS = {
     "a form": "form(node + '/topic/feed/consume?consumerID=worker&batch=100', 'POST')",
     "a frame": "frame(node + '/topic/feed/consume?consumerID=worker&batch=100')",
     "a stream": "stream(node + '/v1/topics/feed/consumers/worker/events')",
+    "a topic's stream": "stream(node + '/v1/topics/feed/stream?live=sse&envelope=true')",
+    "a page of a topic's stream": "fetch(node + '/v1/topics/feed/stream?envelope=true')",
     "a deletion": "fetch(node + '/v1/topics/feed', {method: 'DELETE'})",
     "a read": "fetch(node + '/topic/feed/peek?batch=100')",
 }
@@ -54,8 +59,15 @@ HELP = """
   const stream = (url) => new Promise((done) => {
     const source = new EventSource(url);
     source.onmessage = (event) => { source.close(); done(event.data); };
+    source.addEventListener("data", source.onmessage);
     source.onerror = () => { source.close(); done("failed"); }; });
 """
+PLAIN_FOLLOWER = """(url) => {
+  Object.assign(window, {seen: [], goodbyeCount: 0});
+  const source = new EventSource(url);
+  source.addEventListener("data", (event) => window.seen.push(...JSON.parse(event.data)));
+  source.addEventListener("control", () => { window.hasOffset = true; });
+  source.addEventListener("goodbye", () => window.goodbyeCount++); }"""
 BLANK = "<!doctype html><title>a page</title><link rel=icon href=data:,><body>"
 
 
@@ -76,6 +88,11 @@ async def another_site(page: Callable[[], str] = lambda: BLANK) -> AsyncIterator
         yield f"http://127.0.0.1:{port}"
     finally:
         await runner.cleanup()
+
+
+def page_of_guide(title: str) -> str:
+    pages = re.findall(r"```html\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    return str(next(page for page in pages if f"<title>{title}</title>" in page))
 
 
 class ExposedNode(Node):
@@ -218,7 +235,7 @@ async def test_a_page_that_is_let_in_publishes_reads_streams_and_deletes(browser
 async def test_the_page_of_the_guide_shows_jobs_and_stops_for_good_when_a_second_tab_takes_over(
     browser: Browser, tmp_path: Path
 ) -> None:
-    text = GUIDE.read_text().partition("```html\n")[2].partition("```")[0]
+    text = page_of_guide("Jobs")
     async with (
         another_site(lambda: text) as site,
         feeding(tmp_path, cors_origins=site) as feed,
@@ -242,6 +259,65 @@ async def test_the_page_of_the_guide_shows_jobs_and_stops_for_good_when_a_second
         await feed.ask("POST", "/v1/topics/jobs/messages", json={"message": "last"})
         await second.wait_for_selector("li:text-is('last')")
         assert await tab.locator("li").count() == 10
+
+
+async def test_a_plain_event_source_follows_a_node_that_restarts_and_catches_up(
+    browser: Browser, tmp_path: Path
+) -> None:
+    async with another_site() as site, Http() as http, visiting(browser) as tab:
+        cluster = Cluster(tmp_path, http, settings={"cors_origins": site})
+        try:
+            cluster.start()
+            await cluster.wait_ready()
+            leader, (watched, other) = await cluster.leader(), await cluster.followers()
+            async with AsyncClient(leader.url, timeout_s=DEADLINE_SECONDS) as client:
+                await client.put_topic("feed", {"partitions": 2})
+                await tab.goto(site)
+                await tab.evaluate(PLAIN_FOLLOWER, f"{watched.url}/v1/topics/feed/stream?live=sse&offset=now")
+                await tab.wait_for_function("window.hasOffset")
+                watched.kill()
+                await client.publish_batch("feed", list(range(100)))
+                for node in (leader, other):  # Without them, the restarted node can't finish catching up.
+                    node.pause()
+                watched.start()
+                await tab.wait_for_function("window.goodbyeCount > 0")
+                for node in (leader, other):
+                    node.resume()
+                await client.publish("feed", 100)
+                await tab.wait_for_function("window.seen.length >= 101")
+                assert sorted(await tab.evaluate("window.seen")) == list(range(101))
+        finally:
+            cluster.close()
+
+
+@pytest.mark.parametrize("title", ["Scores", "Jobs"])
+async def test_the_pages_of_the_guide_go_on_after_a_restart_and_a_proxys_502(
+    browser: Browser, tmp_path: Path, title: str
+) -> None:
+    text = page_of_guide(title)
+    async with (
+        another_site(lambda: text) as site,
+        feeding(tmp_path, cors_origins=site) as feed,
+        visiting(browser) as tab,
+    ):
+
+        async def publish_and_see(number: int) -> None:
+            message = {"home": number, "away": 0} if title == "Scores" else f"{number} : 0"
+            await feed.ask("POST", f"/v1/topics/{title.lower()}/messages", json={"message": message})
+            await tab.wait_for_selector(f"li:text-is('{number} : 0')")
+
+        text = text.replace("http://localhost:8081", feed.node.url)
+        await feed.ask("PUT", f"/v1/topics/{title.lower()}", json={})
+        await tab.goto(site)
+        await publish_and_see(1)
+        await tab.route(f"{feed.node.url}/**", lambda route: route.fulfill(status=502), times=1)
+        async with tab.expect_response(lambda response: response.status == 502):
+            feed.node.kill()
+        feed.node.start()
+        await until("the node is ready", feed.is_ready)
+        await publish_and_see(2)
+        if title == "Scores":  # The page with a consumer may repeat what it had not acknowledged.
+            assert await tab.locator("li").all_inner_texts() == ["1 : 0", "2 : 0"]
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "broker.localhost"])

@@ -10,6 +10,7 @@ SCRIPT_ROUTES = {
     "GET /v1/topics/{topic}/messages",
     "POST /v1/topics/{topic}/messages",
     "GET /topic/{topic}/peek",
+    "GET /v1/topics/{topic}/stream",
     "PUT /v1/topics/{topic}",
     "PATCH /v1/topics/{topic}",
     "DELETE /v1/topics/{topic}",

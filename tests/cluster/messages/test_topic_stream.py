@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client
+from falconq_cluster.client import AsyncClient, Client, NewMessage
 from falconq_cluster.client.errors import OffsetGone
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.single import single_node
@@ -101,11 +101,34 @@ def test_replay_prints_all_partitions_and_continues_from_its_position_file(clien
     position = saved.read_text().strip()
     rest = falconq("replay", "printed", "--follow", "--max", "3", "--position-file", str(saved))
     assert sorted(first + rest) == list("01234567")
-    assert [str(json.loads(line)["message"]) for line in falconq("replay", "printed", "--from", position, "--json")] == rest
+    assert [
+        str(json.loads(line)["message"]) for line in falconq("replay", "printed", "--from", position, "--json")
+    ] == rest
     client.put_consumer("printed", "copy")
     falconq("consumer", "seek", "printed", "copy", position)
     assert sorted(str(each.message) for each in client.pull("printed", "copy", count=100)) == sorted(rest)
     falconq("replay", "printed", "--follow", "--partition", "1", code=2)
+
+
+async def test_after_a_restore_only_the_offsets_within_the_backup_are_valid(make_cluster, tmp_path):
+    cluster, file = make_cluster(count=1), tmp_path / "backup"
+    cluster.start()
+    await cluster.wait_ready()
+    with Client(cluster["n1"].url, timeout_s=DEADLINE_SECONDS) as client:
+        fill(client, "orders", [0])
+        (saved,) = client.stream("orders")
+        fill(client, "orders", [1])
+        file.write_bytes(b"".join(client.backup()))
+        fill(client, "orders", [2])
+        (lost,) = client.stream("orders")
+        cluster.kill_all()
+        cluster["n1"].wipe()
+        assert cluster.cli("node", "restore", str(file), "--data-dir", str(cluster["n1"].data)).returncode == 0
+        cluster.start()
+        await cluster.wait_ready()
+        assert values(client.stream("orders", start=saved.offset)) == [1]
+        with pytest.raises(OffsetGone, match="older backup"):
+            list(client.stream("orders", start=lost.offset))
 
 
 async def test_with_a_thousand_followers_a_publish_takes_one_log_entry(tmp_path):
@@ -131,17 +154,20 @@ async def test_with_a_thousand_followers_a_publish_takes_one_log_entry(tmp_path)
 
 async def test_a_node_that_is_behind_waits_for_the_offset(cluster):
     leader, (behind, _) = await cluster.leader(), await cluster.followers()
-    async with (
-        AsyncClient(leader.url, timeout_s=DEADLINE_SECONDS) as ahead,
-        AsyncClient(behind.url, timeout_s=DEADLINE_SECONDS) as late,
-    ):
+    reader, writer = await asyncio.open_connection("127.0.0.1", behind.http_port)
+    async with AsyncClient(leader.url, timeout_s=DEADLINE_SECONDS) as ahead:
+        await ahead.put_topic("orders")
+        await cluster.converge()
         behind.pause()
-        await ahead.publish("orders", "seen")
-        page = await anext(ahead.stream("orders"))
-        await ahead.publish("orders", "unseen")
-        reading = asyncio.ensure_future(anext(late.stream("orders", start=page.offset, follow=True)))
-        behind.resume()
-        assert values([await reading]) == ["unseen"]
+        for _ in range(20):
+            await ahead.publish("orders", "x" * 200_000)
+        page = await anext(ahead.stream("orders", start="latest"))
+    writer.write(f"GET /v1/topics/orders/stream?offset={page.offset} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    behind.resume()
+    head = (await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), DEADLINE_SECONDS)).decode()
+    writer.close()
+    # After a long pause, the node may instead send its clients to another one.
+    assert f"Stream-Next-Offset: {page.offset}" in head or head.startswith("HTTP/1.1 503")
 
 
 async def test_through_a_killed_leader_and_an_added_partition_a_reader_gets_each_event_once_in_order(cluster):
@@ -166,7 +192,7 @@ async def test_through_a_killed_leader_and_an_added_partition_a_reader_gets_each
         await publisher.put_topic("events", {"partitions": 3})
         tasks.create_task(follow(reader))
         for start in range(0, EVENT_COUNT, BATCH):
-            batch = [{"message": number, "partitionKey": f"k{number % 50}"} for number in range(start, start + BATCH)]
+            batch = [NewMessage(number, partition_key=f"k{number % 50}") for number in range(start, start + BATCH)]
             await publisher.publish_batch("events", batch)
             if start == EVENT_COUNT // 4:
                 leader.kill()
@@ -175,4 +201,4 @@ async def test_through_a_killed_leader_and_an_added_partition_a_reader_gets_each
     assert sorted(received) == [0, 1, 2, 3]
     assert sorted(number for found in received.values() for _, number in found) == list(range(EVENT_COUNT))
     for found in received.values():
-        assert [offset for offset, _ in found] == list(range(len(found)))
+        assert found == list(enumerate(sorted(number for _, number in found)))

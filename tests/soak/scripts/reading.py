@@ -56,6 +56,22 @@ async def replaying(client: Client) -> None:
     client.equal("a purged topic delivers nothing", await client.take_all("late"), [])
 
 
+async def following(client: Client) -> None:
+    """A reader of the topic's stream gets each message once, although any node may serve each page."""
+    await client.make(partitions=3)
+    if not await client.publish([{"message": number, "partitionKey": f"k{number}"} for number in range(COUNT)]):
+        return
+    found: list[int] = []
+    query = {"offset": "-1", "max": "5", "live": "long-poll", "waitMs": "100"}
+    for _ in range(COUNT):
+        outcome = await client.request("GET", "/stream", params=query)
+        found += outcome.body or []
+        query["offset"] = outcome.headers["Stream-Next-Offset"]
+        if "Stream-Up-To-Date" in outcome.headers:
+            break
+    client.equal("a stream has every message once", sorted(found), list(range(COUNT)))
+
+
 async def polling(client: Client) -> None:
     """A long poll returns a message that is published while it waits."""
     await client.make()
@@ -103,4 +119,10 @@ def _place(message: dict[str, Any]) -> list[Any]:
     return [message.get("partitionKey"), message.get("priority")]
 
 
-SCRIPTS: dict[str, Script] = {"peek": peeking, "replay": replaying, "long poll": polling, "content": carrying}
+SCRIPTS: dict[str, Script] = {
+    "peek": peeking,
+    "replay": replaying,
+    "topic stream": following,
+    "long poll": polling,
+    "content": carrying,
+}

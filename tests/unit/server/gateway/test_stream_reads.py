@@ -60,7 +60,7 @@ async def next_event(response: aiohttp.ClientResponse) -> dict[str, str]:
 async def test_pages_have_each_message_once_in_its_partitions_order_and_resume_after_a_new_partition(rig: Rig) -> None:
     await ask(rig, "PATCH", TOPIC, {"partitions": 2})
     for number in range(6):
-        append(rig, number, partition=number % 2, level=number % 3 == 0)
+        append(rig, number, partition=number % 2, level=int(number % 3 == 0))
     messages, offset, is_up_to_date = await read(rig)
     assert (messages, is_up_to_date) == ([0, 1, 2, 3, 4, 5], True)
     assert await read_all(rig, query="max=2") == [[0, 1], [2, 3], [4, 5]]
@@ -173,7 +173,9 @@ async def test_a_successor_of_the_name_refuses_the_offset(rig: Rig) -> None:
 
 async def test_a_long_poll_waits_past_other_messages_and_ends_empty_when_the_node_stops(rig: Rig) -> None:
     append(rig, "earlier", headers=b'{"type":"paid"}')
-    polling = asyncio.create_task(ask(rig, "GET", f"{STREAM}?offset=now&live=long-poll&header=type:paid&cursor=9999999"))
+    polling = asyncio.create_task(
+        ask(rig, "GET", f"{STREAM}?offset=now&live=long-poll&header=type:paid&cursor=9999999")
+    )
     await until(lambda: rig.service.followers.count == 1)
     append(rig, "other")
     await read(rig)

@@ -21,8 +21,8 @@ from falconq_cluster.server.broker.quotas.token_quotas import Usage
 from falconq_cluster.server.gateway.declarations import HttpOperation, HttpReply, Name, Number, Scope, Text, describe
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.rendering.answers import encode
+from falconq_cluster.server.gateway.rendering.events import HEARTBEAT, RETRY
 from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes
-from falconq_cluster.server.gateway.routes.consuming.events import HEARTBEAT, RETRY
 from falconq_cluster.server.gateway.routes.operating.overview import (
     EVENTS_MAX,
     EventAnswer,
