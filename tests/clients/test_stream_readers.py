@@ -85,7 +85,8 @@ def test_the_protocols_python_client_reads_resumes_and_follows(node, client, liv
     url = f"{node.url}/v1/topics/feed/stream"
     with durable_streams.stream(url, live=False) as stored:
         assert sorted(stored.iter_json()) == list(range(COUNT))
-    assert durable_streams.DurableStream.connect(url).head().offset == stored.offset
+    with durable_streams.DurableStream.connect(url) as handle:
+        assert handle.head().offset == stored.offset
     publish(client, "missed")
     with durable_streams.stream(url, offset=stored.offset, live=live) as followed:
         messages = followed.iter_json()

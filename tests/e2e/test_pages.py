@@ -265,7 +265,7 @@ async def test_a_plain_event_source_follows_a_node_that_restarts_and_catches_up(
     browser: Browser, tmp_path: Path
 ) -> None:
     async with another_site() as site, Http() as http, visiting(browser) as tab:
-        cluster = Cluster(tmp_path, http, settings={"cors_origins": site})
+        cluster = Cluster(tmp_path, http, cors_origins=site)
         try:
             cluster.start()
             await cluster.wait_ready()
