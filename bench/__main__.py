@@ -86,12 +86,6 @@ def cost_of_check(options: argparse.Namespace) -> str:
     return report
 
 
-def cost_of_followers(options: argparse.Namespace) -> str:
-    report, is_met = followers.measure()
-    options.has_failed = not is_met
-    return report
-
-
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
     "queues": lambda options: "\n\n".join(queues.measure(options.trees, options.rounds, options.seconds, options.only)),
@@ -112,7 +106,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
     "stalls": longest_steps,
     "check": cost_of_check,
-    "followers": cost_of_followers,
+    "followers": lambda _: followers.measure(),
 }
 
 

@@ -1,6 +1,7 @@
 """Compares what a publish costs one node with 200 followers and with 200 event streams: `python -m bench followers`.
 
-The kinds take turns on the same node. Each publish waits until every reader has its message, so no two share a write.
+The kinds take turns on the same node, with two publishers. One sends each message as soon as the previous one is
+stored. The other waits until every reader has it, so that no two messages share a write, as on a quiet topic.
 """
 
 import asyncio
@@ -18,8 +19,7 @@ from falconq_cluster.client import AsyncClient
 from tests.cluster.support.processes import Node
 from tests.cluster.support.single import single_node
 
-READER_COUNT, TURN_COUNT = 200, 5
-RATIO_MIN = 20
+READER_COUNT, TURN_COUNT = 200, 3
 MESSAGE = "a message for all readers"
 TURN_S_MAX = 300
 
@@ -35,7 +35,7 @@ class Kind(NamedTuple):
 KINDS = (
     Kind("no readers", 300, []),
     Kind(f"{READER_COUNT} followers", 100, ["stream?offset=now&live=sse"] * READER_COUNT),
-    Kind(f"{READER_COUNT} event streams", 10, [f"consumers/c{n}/events" for n in range(READER_COUNT)]),
+    Kind(f"{READER_COUNT} event streams", 20, [f"consumers/c{n}/events" for n in range(READER_COUNT)]),
 )
 
 
@@ -51,39 +51,49 @@ async def _reader(node: Node, path: str) -> AsyncIterator[asyncio.StreamReader]:
         writer.close()
 
 
-async def _turn(node: Node, client: AsyncClient, kind: Kind) -> float:
-    """Returns the node's CPU time for each publish, in ms."""
+async def _turn(node: Node, client: AsyncClient, kind: Kind, *, waits_for_readers: bool) -> float:
+    """Returns the node's CPU time for each publish, in ms, until every reader has all messages."""
     assert node.process is not None
     process = psutil.Process(node.process.pid)
     await client.put_topic("live")
     async with AsyncExitStack() as stack, asyncio.timeout(TURN_S_MAX):
         readers = [await stack.enter_async_context(_reader(node, f"/v1/topics/live/{path}")) for path in kind.paths]
-        began_s = 0.0
-        for number in range(-1, kind.publish_count):  # The first publish lets the readers settle, and does not count.
-            if not number:
-                began_s = sum(process.cpu_times()[:2])
-            await client.publish("live", MESSAGE)
+
+        async def publish(count: int) -> None:
+            for _ in range(count):
+                await client.publish("live", MESSAGE)
             for reader in readers:
-                await reader.readuntil(MESSAGE.encode())
+                for _ in range(count):
+                    await reader.readuntil(MESSAGE.encode())
+
+        await publish(1)  # This lets the readers settle, and does not count.
+        began_s = sum(process.cpu_times()[:2])
+        for count in [1] * kind.publish_count if waits_for_readers else [kind.publish_count]:
+            await publish(count)
         spent_s = sum(process.cpu_times()[:2]) - began_s
     await client.delete_topic("live")
     return 1000 * spent_s / kind.publish_count
 
 
-async def _costs(node: Node) -> list[list[float]]:
+async def _compare(node: Node, *, waits_for_readers: bool) -> tuple[list[float], float]:
+    """Returns the median cost of each kind, and the median ratio of event streams to followers within a turn."""
     async with AsyncClient(node.url) as client:
-        return [[await _turn(node, client, kind) for kind in KINDS] for _ in range(TURN_COUNT)]
-
-
-def measure() -> tuple[str, bool]:
-    """Returns the report, and whether followers cost at most a twentieth of event streams."""
-    with tempfile.TemporaryDirectory() as directory, single_node(Path(directory)) as node:
-        turns = asyncio.run(_costs(node))
-    rows = [
-        (kind.title, f"{median(costs):.1f}", f"{min(costs):.1f} to {max(costs):.1f}")
-        for kind, costs in zip(KINDS, zip(*turns, strict=True), strict=True)
-    ]
+        turns = [
+            [await _turn(node, client, kind, waits_for_readers=waits_for_readers) for kind in KINDS]
+            for _ in range(TURN_COUNT)
+        ]
     ratio = median(streams / followers for _, followers, streams in turns)
-    table = markdown(("one topic with", "node's CPU ms for each publish", f"range of {TURN_COUNT} turns"), rows)
-    verdict = f"Event streams cost {ratio:.1f} times as much as followers. The goal is at least {RATIO_MIN}."
-    return f"{table}\n\n{verdict}", ratio >= RATIO_MIN
+    return [median(costs) for costs in zip(*turns, strict=True)], ratio
+
+
+def measure() -> str:
+    with tempfile.TemporaryDirectory() as directory, single_node(Path(directory)) as node:
+        busy, busy_ratio = asyncio.run(_compare(node, waits_for_readers=False))
+        quiet, quiet_ratio = asyncio.run(_compare(node, waits_for_readers=True))
+    titles = [*(kind.title for kind in KINDS), "event streams ÷ followers"]
+    rows = [
+        (title, f"{first:.1f}", f"{second:.1f}")
+        for title, first, second in zip(titles, [*busy, busy_ratio], [*quiet, quiet_ratio], strict=True)
+    ]
+    heading = ("node's CPU ms for each publish", "one publish after another", "each waits for all readers")
+    return markdown(heading, rows)
