@@ -202,6 +202,8 @@ export interface components {
              * @description Only for a seek with `dryRun`: the unfinished messages that it would skip. It may be too high.
              */
             wouldSkip?: number;
+            /** @description Only for a seek or a new consumer, and only if messages after its offset or time have been removed. */
+            missing?: components["schemas"]["MissingAnswer"][];
             /**
              * Format: int64
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
@@ -979,6 +981,22 @@ export interface components {
             headers: {
                 [key: string]: string;
             } | null;
+        };
+        /**
+         * MissingAnswer
+         * @description A partition from which messages after the requested position have been removed.
+         */
+        MissingAnswer: {
+            /**
+             * Format: int64
+             * @description Partition number.
+             */
+            partitionID: number;
+            /**
+             * Format: int64
+             * @description The offset from which on no message is missing.
+             */
+            wholeFrom: number;
         };
         /**
          * NackBody

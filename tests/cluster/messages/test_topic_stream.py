@@ -101,9 +101,8 @@ def test_replay_prints_all_partitions_and_continues_from_its_position_file(clien
     position = saved.read_text().strip()
     rest = falconq("replay", "printed", "--follow", "--max", "3", "--position-file", str(saved))
     assert sorted(first + rest) == list("01234567")
-    assert [
-        str(json.loads(line)["message"]) for line in falconq("replay", "printed", "--from", position, "--json")
-    ] == rest
+    envelopes = map(json.loads, falconq("replay", "printed", "--from", position, "--json"))
+    assert [str(each["message"]) for each in envelopes] == rest
     client.put_consumer("printed", "copy")
     falconq("consumer", "seek", "printed", "copy", position)
     assert sorted(str(each.message) for each in client.pull("printed", "copy", count=100)) == sorted(rest)

@@ -62,10 +62,10 @@ async def following(client: Client) -> None:
     if not await client.publish([{"message": number, "partitionKey": f"k{number}"} for number in range(COUNT)]):
         return
     found: list[int] = []
-    query = {"offset": "-1", "max": "5", "live": "long-poll", "waitMs": "100"}
+    query = {"offset": "-1", "max": "5", "live": "long-poll", "waitMs": "100", "envelope": "true"}
     for _ in range(COUNT):
         outcome = await client.request("GET", "/stream", params=query)
-        found += outcome.body or []
+        found += numbers(outcome.body or [])
         query["offset"] = outcome.headers["Stream-Next-Offset"]
         if "Stream-Up-To-Date" in outcome.headers:
             break

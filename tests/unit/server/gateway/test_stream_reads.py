@@ -243,6 +243,20 @@ async def test_followers_share_one_read_and_one_encoding(rig: Rig, monkeypatch: 
         assert (len(reads), stream_pages.json_page.cache_info().misses - encoded_count) == (1, 1)
 
 
+async def test_many_followers_get_a_burst_together_after_the_node_has_rested(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(followers, "WAKES_PER_MS", 1)
+    async with rig.session.get(f"{rig.url}{STREAM}?live=sse") as response:
+        await next_event(response)
+        for number in range(3):
+            append(rig, number)
+            await read(rig)  # A follower that was woken has had its turn by now.
+        rig.service.cluster.clock.advance(1)
+        events = [await next_event(response) for _ in range(3)]
+        assert [each["data"] for each in events if each["event"] == "data"] == ["[0]", "[1,2]"]
+
+
 async def test_a_slow_follower_holds_one_page_and_is_told_when_the_rest_was_removed(rig: Rig) -> None:
     reader, writer = await asyncio.open_connection(rig.address.host, rig.address.port)
     writer.write(request("GET", f"{STREAM}?live=sse"))
