@@ -52,7 +52,7 @@ def replay(
     Examples:
         falconq replay orders > orders.jsonl
         falconq replay orders --from latest --follow
-        falconq replay orders --position-file orders.position >> orders.jsonl
+        falconq replay orders --position-file orders.position
         falconq replay orders --partition 2 --from offset:17
     """
     position = parse_reader_position(start)

@@ -94,6 +94,7 @@ pull_bytes_max: {"expected": "a whole number of at least 65536, or a size with a
 polls_max: {"expected": "a whole number of at least 1", "min": 1, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 polls_per_topic_max: {"expected": "a whole number of at least 0", "min": 0, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 job_waits_max: {"expected": "a whole number of at least 1", "min": 1, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
+followers_max: {"expected": "a whole number of at least 1", "min": 1, "pattern": "[-+]?[0-9_]+(\\.0*)?"}
 keep_outcome_ms_max: {"expected": "a whole number from 0 to 31622400000, or a duration with a unit", "min": 0, "max": 31622400000, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(ms|s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) *)+"}
 result_bytes_max: {"expected": "a whole number from 0 to 1048576, or a size with a unit", "min": 0, "max": 1048576, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}
 progress_bytes_max: {"expected": "a whole number from 0 to 16384, or a size with a unit", "min": 0, "max": 16384, "pattern": "[-+]?[0-9_.]+(e[-+]?[0-9]+)?|([-+]?[0-9_.]+(e[-+]?[0-9]+)? *(b|[kmgt](b|ib|i)) *)+"}

@@ -252,7 +252,8 @@ async def test_many_followers_get_a_burst_together_after_the_node_has_rested(
         for number in range(3):
             append(rig, number)
             await read(rig)  # A follower that was woken has had its turn by now.
-        rig.service.cluster.clock.advance(1)
+        rig.service.cluster.clock.now_ms += 1
+        rig.service.cluster.clock.run_due()
         events = [await next_event(response) for _ in range(3)]
         assert [each["data"] for each in events if each["event"] == "data"] == ["[0]", "[1,2]"]
 
