@@ -244,6 +244,7 @@ OF_TOPICS = (
     Call("peek", "in the order of delivery", f"batch=1000&order=delivery&{LINEARIZABLE}"),
     Call("peek", "at a time", f"batch=1&at={LONG_AGO}"),
     Call("replayMessages", query="max=1000&partitionID=0"),
+    Call("readStream", query="envelope=true"),
     Call("listConsumers", query="max=1000"),
     Call("getConsumer"),
     Call("getConsumer", "linearizable", LINEARIZABLE),
