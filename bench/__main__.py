@@ -16,6 +16,7 @@ from bench import (
     dashboard,
     fairness,
     flows,
+    followers,
     growth,
     moves,
     outbox,
@@ -105,6 +106,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
     "stalls": longest_steps,
     "check": cost_of_check,
+    "followers": lambda _: followers.measure(),
 }
 
 

@@ -84,7 +84,7 @@ class Request(ABC):
         self.variables = variables
         self.topic = variables.get("topic", "")
         """The decoded topic from the path, or "" if the path has none. It is not validated before `handle`."""
-        self.query = query
+        self.query = (operation.head_query or query) if method == "HEAD" else query
         """The raw query string."""
         self.all_headers = headers
         """All headers of the request. Handlers use `header` instead, which allows only the declared ones."""
@@ -126,6 +126,11 @@ class Request(ABC):
             if is_change and IF_MATCH.name not in self.operation.readable_headers:
                 check_untagged(self.method, self.all_headers)
         return (handler or self.route.handler)(self)
+
+    @property
+    def polls_stream(self) -> bool:
+        """Whether it is a long poll of a topic's stream, which waits even without the parameter `waitMs`."""
+        return self.operation.is_stream and "long-poll" in self.query
 
     def variable(self, name: str) -> str:
         """Returns the path's value for `{name}`, or "" if the route has none."""
@@ -216,6 +221,8 @@ class Route:
     """The operation of each method, or one operation for all methods. HEAD uses that of GET."""
     body_bytes_max: int = 0
     """The limit on the size of this route's bodies. 0 means the node's general limit."""
+    advice: Mapping[str, str] = field(default_factory=dict)
+    """For a method that the route lacks, what its 405 tells the client to do instead."""
     operations: dict[str, HttpOperation] = field(init=False, compare=False)
     """The operation of each of its methods."""
 
@@ -274,9 +281,10 @@ class Router:
         route = self.route_of(raw_path)
         if method not in route.methods:
             allowed = ", ".join(route.methods)
+            advice = f": {route.advice[method]}" if method in route.advice else ""
             raise FalconQError(
                 "method_not_allowed",
-                f"{route.pattern} answers {allowed}, not {method[:20]}",
+                f"{route.pattern} answers {allowed}, not {method[:20]}{advice}",
                 details={"allow": allowed},
             )
         if "{" not in route.pattern:
