@@ -58,6 +58,8 @@ class TopicBefore(msgspec.Struct, frozen=True, gc=False):
     retention: Retention
     default_level: int = 0
     has_ordered_consumer: bool = False
+    ordered_partitions: int = 0
+    """The number of partitions if a consumer has the ordering `partition`, and otherwise 0."""
 
 
 class Removal(msgspec.Struct, frozen=True, gc=False):

@@ -60,8 +60,9 @@ class Submission:
         deadline_ms: int,
         done: Done,
         wrap: Wrap | None = None,
+        is_admitted: bool = False,
     ) -> None:
-        """`records` are those of the batch as they are stored."""
+        """`records` are those of the batch as they are stored. With `is_admitted`, the topic's rate is not checked."""
         self._engine = engine
         self._planner = planner
         self._batch = batch
@@ -69,6 +70,8 @@ class Submission:
         self._deadline_ms = deadline_ms
         self._done: Done | None = done
         self._wrap = wrap
+        self._is_admitted = is_admitted
+        self._only_validates = False
         self._result = PublishResult([], {})
         self._waiters: list[Waiter] = []
         self._misrouted: list[int] = []
@@ -86,12 +89,24 @@ class Submission:
         self._result.errors.update(batch.errors)
         indexes = range(len(batch.records))
         valid = [index for index in indexes if index not in batch.errors] if batch.errors else indexes
-        if batch.topic not in self._planner.gate.queues:
-            self._start(valid)
-        elif self._engine.topic_row(batch.topic) is None:
-            self._start_when_fresh(valid)
+        self._start_in_turn(valid)
+
+    def validate(self) -> None:
+        """Stores nothing, but gives `done` an error if a message of the strict batch does not fit the topic."""
+        batch = self._batch
+        self._only_validates = True
+        # Messages without options differ only in their priority, so the first of each stands for the others.
+        firsts = dict(zip(reversed(batch.priorities), reversed(range(len(batch.records))), strict=True))
+        self._start_in_turn(sorted({*firsts.values(), *batch.options}))
+
+    def _start_in_turn(self, indexes: Sequence[int]) -> None:
+        topic = self._batch.topic
+        if topic not in self._planner.gate.queues:
+            self._start(indexes)
+        elif self._engine.topic_row(topic) is None:
+            self._start_when_fresh(indexes)
         else:
-            self._planner.gate.join(batch.topic, lambda _: self._start(valid))(False)
+            self._planner.gate.join(topic, lambda _: self._start(indexes))(False)
 
     def cancel(self) -> None:
         """Withdraws the operations that are not in a command yet. `done` is never called."""
@@ -129,9 +144,12 @@ class Submission:
                     f"this node may be behind; try another one. As far as it knows, {next(iter(plan.errors.values()))}"
                 )
                 raise FalconQError("not_ready", text)
+            if self._only_validates:
+                self._finish(next(iter(plan.errors.values()), self._result))
+                return
             count = plan.operation_count
             if count:
-                if not self._waiters:
+                if not (self._waiters or self._is_admitted):
                     engine.limiters.check(batch.topic)
                 if topic is None and (creation := self._creation()) is not None:
                     self._create_topic(creation, indexes)

@@ -147,5 +147,5 @@ def _check_names(operation: HttpOperation, listed: str) -> bool | None:
     if _LEFT_TO_AIOHTTP.intersection(names) or any(names.count(name) > 1 for name in _SINGLE):
         return None
     checked = {name.lower() for name in operation.readable_headers} | _OF_BROWSERS
-    prefixes = ("falconq-", operation.header_prefix or "falconq-")
+    prefixes = ("falconq-", *operation.header_prefixes)
     return not any(name in checked or name.startswith(prefixes) for name in names if name not in _PLAIN)

@@ -141,13 +141,10 @@ class Request(ABC):
         assert name in self.operation.readable_headers, f"{self.route.pattern} does not declare {name}"
         return self.all_headers.getall(_header_key(name), ())
 
-    def prefixed_headers(self) -> Sequence[tuple[str, str]]:
-        """Returns the lower-case name and the value of each header with the declared prefix."""
-        prefix = self.operation.header_prefix
-        if not prefix:
-            return ()
-        named = ((name.lower(), value) for name, value in self.all_headers.items())
-        return [(name, value) for name, value in named if name.startswith(prefix)]
+    def prefixed_headers(self, prefix: str) -> Sequence[tuple[str, str]]:
+        """Returns the name as it was sent, and the value, of each header with a declared prefix."""
+        assert prefix in self.operation.header_prefixes, f"{self.route.pattern} does not declare {prefix}"
+        return [(name, value) for name, value in self.all_headers.items() if name.lower().startswith(prefix)]
 
     # Requests of another protocol, such as SQS, override the methods below.
 

@@ -131,11 +131,11 @@ def binary_attributes(headers: Sequence[tuple[str, str]]) -> dict[str, str]:
 
     Raises: bad_request for a repeated or undecodable header (HTTP binding section 3.1.3.2).
     """
-    if not any(name.removeprefix(PREFIX) in REQUIRED for name, _ in headers):
+    if not any(name.lower().removeprefix(PREFIX) in REQUIRED for name, _ in headers):
         return {}
     attributes: dict[str, str] = {}
     for header, value in headers:
-        name = header.removeprefix(PREFIX)
+        name = header.lower().removeprefix(PREFIX)
         if name in attributes:
             raise bad_field(header, f"header '{header}' appears more than once; give it one value")
         if name in (DATA, DATA_BASE64, DATA_TYPE):

@@ -33,7 +33,16 @@ KEEP = Number(
 DUE = Text(name="FalconQ-Due-At", text="`dueAt` of a raw body or an event, an RFC 3339 time.")
 EXPIRES = Text(name="FalconQ-Expires-At", text="`expiresAt` of a raw body or an event, an RFC 3339 time.")
 
+DEFAULT_TYPES = ("text/plain", "text/json", "application/octet-stream")
+"""HTTP libraries label a body with these types if its sender names none, even if it is JSON."""
+
+
+class _Envelope(msgspec.Struct):
+    message: msgspec.Raw
+
+
 _encoder = msgspec.json.Encoder()
+_envelope_decoder = msgspec.json.Decoder(_Envelope)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +99,7 @@ def raw_message(body: bytes, content_type: str) -> tuple[bytes, dict[str, str]]:
     """
     headers = {"contentType": content_type}
     name = media_type(content_type)
-    if name == FORM and _starts_like_json(body):
+    if name == FORM and starts_like_json(body):
         text = f"the body is JSON and 'Content-Type' says '{FORM}'; send 'Content-Type: application/json'"
         raise FalconQError("unsupported_media_type", text + CURL_SAYS_FORM)
     if (name.startswith("text/") and not name.endswith(("/json", "+json"))) or name == FORM:
@@ -101,7 +110,26 @@ def raw_message(body: bytes, content_type: str) -> tuple[bytes, dict[str, str]]:
     return _encoder.encode(b64encode(body).decode()), headers | {"encoding": "base64"}
 
 
-def _starts_like_json(body: bytes) -> bool:
+def refuse_envelope(body: bytes, content_type: str) -> None:
+    """Raises: unsupported_media_type for an envelope with a default type, whose fields would be stored as text."""
+    name = media_type(content_type)
+    if name in DEFAULT_TYPES and _is_envelope(body):
+        text = (
+            f"the body is a JSON object with a 'message', and 'Content-Type' says '{name}'; send 'Content-Type: "
+            "application/json', or store the whole object by posting it to /v1/topics/TOPIC/stream"
+        )
+        raise FalconQError("unsupported_media_type", text)
+
+
+def _is_envelope(body: bytes) -> bool:
+    try:
+        _envelope_decoder.decode(body.removeprefix(BOM_UTF8))
+    except ValueError, msgspec.MsgspecError, RecursionError:
+        return False
+    return True
+
+
+def starts_like_json(body: bytes) -> bool:
     return body.removeprefix(BOM_UTF8).lstrip()[:1] in (b"{", b"[")
 
 

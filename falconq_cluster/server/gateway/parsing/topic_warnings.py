@@ -18,4 +18,9 @@ def warnings_of(request: TopicRequest, before: TopicBefore, after: TopicInfo) ->
             "Messages without a priority now overtake those that were published before, even with the same key of an "
             "ordered consumer. To keep their order, raise 'defaultPriority' only while none of them waits."
         )
+    if 0 < before.ordered_partitions < config.partitions:
+        warnings.append(
+            "Some keys now go to a new partition, so their next messages may overtake the ones that still wait for a "
+            "consumer with the ordering 'partition'. The ordering 'key' keeps each key's order."
+        )
     return warnings

@@ -1,21 +1,29 @@
 """The route that publishes a batch: /v1/topics/{topic}/messages:batch.
 
-Each message is validated, appended or refused by itself, unless `atomic=true` makes the batch all or nothing. Messages
-of one partition and priority are appended in their order. An `Idempotency-Key` gives each message the key
-`<key> <index>`, so a retried batch appends no message twice; the space keeps these apart from the keys of single
-messages. A message with its own `idempotencyKey` has that key instead, as if it were published alone.
+A batch is strict unless its sender says that it reads the results: a refusal becomes the response's status, and the
+batch stores nothing (broker/publish/strict.py). In a lenient batch, each message is appended or refused by itself, and
+an `Idempotency-Key` gives each message the key `<key> <index>`; the space keeps these apart from the keys of single
+messages. `atomic=true` demands a single log entry.
 
-Batches queue before they are parsed. One that has queued for `publish_wait_ms_max` is refused with 429, so overload
-neither lengthens the wait of the others nor spends CPU time on batches that are refused. The same time limit applies to
-a batch's two later waits: for CPU time to parse it (the load gate), and for earlier batches to leave the broker.
+A message with its own `idempotencyKey` has that key, as if it were published alone. A batch with such messages is
+stored message by message even if it is strict, since their keys make a repeat harmless.
+
+Messages of one partition and priority are appended in their order.
 """
 
 import asyncio
 import re
 
+from falconq_cluster.common import min_release
 from falconq_cluster.common.errors import bad_field
 from falconq_cluster.server.auth.roles import Role
-from falconq_cluster.server.broker.api.publish import PublishBatch, PublishResult
+from falconq_cluster.server.broker.api.publish import (
+    ATOMIC_MESSAGES_MAX,
+    WHOLE_BATCH,
+    PublishBatch,
+    PublishResult,
+    key_of_part,
+)
 from falconq_cluster.server.broker.api.response import JSON, PublishedBatch, Response
 from falconq_cluster.server.gateway.declarations import (
     COMPACT,
@@ -30,7 +38,6 @@ from falconq_cluster.server.gateway.declarations import (
     Text,
     reference,
 )
-from falconq_cluster.server.gateway.http.gate import LoadGate
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.batch import AT_ONCE_BYTES_MAX, read_at_once, read_in_steps
 from falconq_cluster.server.gateway.parsing.bodies import utf8_body
@@ -46,19 +53,13 @@ from falconq_cluster.server.gateway.parsing.cloudevents import (
 )
 from falconq_cluster.server.gateway.parsing.compact import read_compact
 from falconq_cluster.server.gateway.parsing.fields import check_content_type, check_encoding, media_type
-from falconq_cluster.server.gateway.parsing.publish import (
-    IDEMPOTENCY_KEY_CHARS_MAX,
-    TRACEPARENT,
-    TRACESTATE,
-    PublishBody,
-    read_idempotency_key,
-    read_message,
-)
+from falconq_cluster.server.gateway.parsing.publish import TRACEPARENT, TRACESTATE, PublishBody, read_message
 from falconq_cluster.server.gateway.parsing.query import Query
 from falconq_cluster.server.gateway.parsing.raw import level_of_text
 from falconq_cluster.server.gateway.rendering import answers
 from falconq_cluster.server.gateway.rendering.shapes import BatchResultsAnswer
 from falconq_cluster.server.gateway.routes.base import Backend, Routes, prefers
+from falconq_cluster.server.gateway.routes.batches import Batches, read_batch_key
 from falconq_cluster.server.gateway.routes.publish import (
     PROBLEMS_OF_PUBLISHES,
     PUBLISH_EXAMPLE,
@@ -70,25 +71,6 @@ from falconq_cluster.server.gateway.routes.publish import (
 
 _EMPTY_ARRAY = re.compile(rb"\s*\[\s*\]\s*")
 BATCH_MESSAGES_MAX = 10_000
-ATOMIC_MESSAGES_MAX = 1_000
-"""The most messages in an atomic batch. Making one operation of this many takes 5 ms of a single loop iteration."""
-KEY_CHARS_MAX = IDEMPOTENCY_KEY_CHARS_MAX - 6
-"""The longest idempotency key of a batch. It leaves room for a message's suffix, up to ` 9999`, and one more."""
-ATOMIC_KEY_SUFFIX = " all"
-
-ADMITTED_BYTES = 4 * 1024 * 1024
-"""The limit on the total body size of the batches in progress. One batch counts as at most half of this limit."""
-IN_FLIGHT_UNITS = 1_000
-"""The limit on the total cost of the batches that the broker handles at once. A unit is the cost of one publish.
-
-A batch that costs more than this runs alone. Applying this much can take 10 ms in one loop iteration, which is the
-longest that a single publish waits behind batches.
-"""
-MESSAGES_PER_UNIT, KEYED_MESSAGES_PER_UNIT = 10, 3
-"""A batch counts toward `IN_FLIGHT_UNITS` with one unit for this many messages, and one for each message with options.
-
-`KEYED_MESSAGES_PER_UNIT` applies if the batch has an idempotency key and is not atomic, which takes longer to apply.
-"""
 BYTES_PER_UNIT = 131_072
 """This much of a body is decoded in about 1 ms, which is one unit of the load gate."""
 RANGES_PER_ITERATION = 200
@@ -98,8 +80,13 @@ ENCODE_MS = 60_000
 
 PREFER = Text(
     name="Prefer",
-    text="With `return=minimal` (RFC 7240) the response has ranges of positions instead of one result per message, "
-    "unless a message is refused, delayed or a duplicate.",
+    text="With `handling=lenient` (RFC 7240), each message is stored or refused by itself, and the status is 200 even "
+    "if some are refused. With `return=minimal`, the response has ranges of positions instead of one result per "
+    "message, unless a message is refused, delayed or a duplicate.",
+)
+MIN_RELEASE = Text(
+    name=min_release.HEADER,
+    text="The earliest release that may serve the request. It also has the effect of `Prefer: handling=lenient`.",
 )
 MINIMAL = {"Preference-Applied": "return=minimal"}
 
@@ -128,12 +115,13 @@ BATCH = HttpOperation(
     role=Role.PUBLISH,
     publishes=True,
     creates_topic=True,
-    text="Messages of one partition and level are appended in their order. With an `Idempotency-Key`, a retried "
-    "batch appends no message twice. The key of a batch is never that of a single message, but a message's own "
-    "`idempotencyKey` is, and takes the place of the batch's. If every message has its own key and the batch has none, "
-    "a rate quota accepts only the first messages that it allows, so send only the refused ones again.",
+    text="Messages of one partition and level are appended in their order. If a message is refused, the response is "
+    "that refusal, and nothing is stored unless its `details.stored` lists messages. With an `Idempotency-Key`, a "
+    "retried batch appends no message twice. The key of a batch is never that of a single message, but a message's own "
+    "`idempotencyKey` is, and takes the place of the batch's. If every message of a lenient batch has its own key and "
+    "the batch has none, a rate quota accepts only the first messages that it allows.",
     parameters=(ATOMIC, PRIORITY),
-    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, PREFER, USE_RESERVE),
+    headers=(IDEMPOTENCY_KEY, TRACEPARENT, TRACESTATE, MIN_INDEX, MIN_RELEASE, PREFER, USE_RESERVE),
     refused_headers=RAW_HEADERS,
     body=Body(
         content={
@@ -169,20 +157,20 @@ BATCH = HttpOperation(
 class BatchRoutes(Routes):
     """The handler of batch publishes."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, batches: Batches) -> None:
         super().__init__(backend)
-        self._admitted = LoadGate(self._clock, units=ADMITTED_BYTES)
-        self._in_flight = LoadGate(self._clock, units=IN_FLIGHT_UNITS)
+        self._batches = batches
 
     def routes(self) -> list[Route]:
         pattern = "/v1/topics/{topic}/messages:batch"
         return [Route(("POST",), pattern, self.publish, BATCH, body_bytes_max=self._limits.batch_bytes_max)]
 
     async def publish(self, request: Request) -> Response:
-        """Responds with 200 and one result per message. An atomic batch succeeds or fails as a whole."""
+        """Responds with 200 and one result per message, or with the refusal of a strict or an atomic batch."""
         batch = traced_batch(request)
         query = request.parameters
         batch.is_atomic = query.choice(ATOMIC) == "true"
+        batch.is_strict = not batch.is_atomic and not _reads_results(request)
         kind = media_type(request.header("Content-Type") or JSON)
         batch.idempotency_key = _read_key(request, is_atomic=batch.is_atomic)
         self._service.check_room(0, request.caller)
@@ -192,22 +180,15 @@ class BatchRoutes(Routes):
             return Response(answers.join_results({}))
         self._service.check_room(len(body), request.caller)
         await self._wait_min_index(request)
-        async with self._admitted.passed(min(len(body), ADMITTED_BYTES // 2), deadline_ms=self._queue_until(request)):
+        async with self._batches.admitted(request, len(body)):
             await self._read(request, batch, body, kind, query)
             batch.is_divisible = _is_divisible(batch, kind)
-            per_unit = (
-                MESSAGES_PER_UNIT if batch.idempotency_key is None or batch.is_atomic else KEYED_MESSAGES_PER_UNIT
-            )
-            units = 1 + len(batch.options) + len(batch.records) // per_unit
-            async with self._in_flight.passed(units, deadline_ms=self._queue_until(request)):
-                result = await self._service.publish(batch, account=request.caller, deadline_ms=request.deadline_ms)
+            result = await self._batches.publish(request, batch)
+        if batch.is_strict and result.errors:
+            return self._batches.refuse(request, batch, result)
         if kind == COMPACT and not result.ranges and result.errors[0].code.code in _COMPACT_REFUSALS:
             raise result.errors[0]
         return await self._respond(request, batch, result)
-
-    def _queue_until(self, request: Request) -> int:
-        wait_ms = self._limits.publish_wait_ms_max
-        return min(request.deadline_ms, self._clock.monotonic_ms() + wait_ms) if wait_ms else request.deadline_ms
 
     async def _read(self, request: Request, batch: PublishBatch, body: bytes, kind: str, query: Query) -> None:
         count_max = ATOMIC_MESSAGES_MAX if batch.is_atomic else BATCH_MESSAGES_MAX
@@ -215,10 +196,10 @@ class BatchRoutes(Routes):
         if kind != COMPACT:
             body = utf8_body(body)
         if kind != COMPACT and not has_events and len(body) <= AT_ONCE_BYTES_MAX:
-            async with self._gate.passed(1 + len(body) // BYTES_PER_UNIT, deadline_ms=self._queue_until(request)):
+            async with self._batches.parsing(request, 1 + len(body) // BYTES_PER_UNIT):
                 if read_at_once(batch, body, is_lines=is_lines, count_max=count_max, depth_max=depth_max):
                     return
-        async with self._gate.passed(1, deadline_ms=self._queue_until(request)):
+        async with self._batches.parsing(request):
             if kind == COMPACT:
                 batch.traceparent = None  # Compact records are stored exactly as they are sent.
                 priority = level_of_text(query.text(PRIORITY))
@@ -247,23 +228,27 @@ class BatchRoutes(Routes):
                 texts.update(part)
                 if number % RANGES_PER_ITERATION == 0:
                     await asyncio.sleep(0)
-        headers = answers.REPLAYED if batch.is_atomic and firsts[0].duplicate else {}
+        is_replayed = (batch.is_atomic or batch.is_strict) and all(each.duplicate for each in firsts)
+        headers = answers.REPLAYED if is_replayed else {}
         return Response(answers.join_results(texts), index=index, headers=headers, about=about)
+
+
+def _reads_results(request: Request) -> bool:
+    """Whether the sender has said that it looks at each message's result. Our clients do, and name their release."""
+    return prefers(request, "handling=lenient") or request.header(MIN_RELEASE.name) is not None
 
 
 def _is_divisible(batch: PublishBatch, kind: str) -> bool:
     """Whether the batch stands for single publishes, each with its own key. A sender of events reads no results."""
-    if batch.is_atomic or batch.idempotency_key is not None or kind.startswith(CLOUDEVENT):
+    if batch.is_atomic or batch.is_strict or batch.idempotency_key is not None or kind.startswith(CLOUDEVENT):
         return False
     keyed_count = sum(each.idempotency_key is not None for each in batch.options.values())
     return keyed_count >= len(batch.records) - len(batch.errors)
 
 
 def _read_key(request: Request, *, is_atomic: bool) -> str | None:
-    key = read_idempotency_key(request.headers(IDEMPOTENCY_KEY.name))
-    if key is not None and len(key) > KEY_CHARS_MAX:
-        raise bad_field("Idempotency-Key", f"the key of a batch may have at most {KEY_CHARS_MAX} characters")
-    return key + ATOMIC_KEY_SUFFIX if key is not None and is_atomic else key
+    key = read_batch_key(request)
+    return key_of_part(key, WHOLE_BATCH) if key is not None and is_atomic else key
 
 
 def _check_form(request: Request, kind: str, query: Query) -> None:

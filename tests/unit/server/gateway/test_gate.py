@@ -132,7 +132,7 @@ async def test_a_batch_for_which_there_is_no_room_is_refused_whole_before_it_is_
 
 
 async def test_a_batch_that_queues_too_long_is_refused_unread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("falconq_cluster.server.gateway.routes.publish_batch.ADMITTED_BYTES", 20)
+    monkeypatch.setattr("falconq_cluster.server.gateway.routes.batches.ADMITTED_BYTES", 20)
     async with running_gateway(publish_wait_ms_max=20) as rig:
         release = asyncio.Event()
         rig.service.hold = release.wait
@@ -146,7 +146,7 @@ async def test_a_batch_that_queues_too_long_is_refused_unread(monkeypatch: pytes
 async def test_batches_wait_for_those_on_their_way_and_single_publishes_do_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("falconq_cluster.server.gateway.routes.publish_batch.IN_FLIGHT_UNITS", 1)
+    monkeypatch.setattr("falconq_cluster.server.gateway.routes.batches.IN_FLIGHT_UNITS", 1)
     async with running_gateway(publish_wait_ms_max=0) as rig:
         release = asyncio.Event()
         rig.service.hold = release.wait  # type: ignore[assignment]
