@@ -11,6 +11,27 @@ from falconq_cluster.server.gateway.parsing.publish import stored_headers
 OWN_PREFIX = "falconq-header-"
 _OF_BODY = ("contentType", "encoding")
 """These headers tell readers how to decode the stored body, so only the node sets them."""
+WEBHOOK_HEADERS = (
+    *("x-github-event", "x-github-delivery", "x-hub-signature", "x-hub-signature-256"),
+    *("x-gitlab-event", "x-gitlab-event-uuid"),
+    *("x-gitea-event", "x-gitea-delivery", "x-gitea-signature"),
+    *("x-event-key", "x-request-uuid"),
+    "stripe-signature",
+    *("x-shopify-topic", "x-shopify-shop-domain", "x-shopify-webhook-id", "x-shopify-hmac-sha256"),
+    *("x-slack-signature", "x-slack-request-timestamp"),
+    *("webhook-id", "webhook-timestamp", "webhook-signature"),
+    *("svix-id", "svix-timestamp", "svix-signature"),
+)
+"""The headers that name a webhook's event or sign its body. None may hold a secret, as `X-Gitlab-Token` does."""
+
+
+def read_webhook_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Returns the request's `WEBHOOK_HEADERS`, by their lower-case names. Raises: bad_request."""
+    found = {name: headers[name] for name in WEBHOOK_HEADERS if name in headers}
+    for name, value in found.items():
+        if not value.isascii():
+            raise bad_field(name, f"header '{name}' may have only ASCII characters")
+    return found
 
 
 def read_own_headers(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
