@@ -8,6 +8,9 @@ from msgspec.structs import asdict
 from falconq_cluster.server.broker.api.publish import NO_OPTIONS, Options, Producer, PublishBatch, Unique
 from falconq_cluster.server.machine.format.records import iter_records
 
+LENIENT = {"Prefer": "handling=lenient"}
+"""The header with which a batch's sender says that it reads the result of each message."""
+
 
 class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
     """One message with all its options."""

@@ -240,7 +240,7 @@ class Clients:
         """Publishes one batch, and returns whether all of its messages were acknowledged."""
         node = self.any_node()
         members = self._members.setdefault(client, [next(self._clients) for _ in values])
-        headers = {"Idempotency-Key": f"b{values[0]}"} if keyed else {}
+        headers = {"Prefer": "handling=lenient"} | ({"Idempotency-Key": f"b{values[0]}"} if keyed else {})
         for p, v in zip(members, values, strict=True):
             self.note("invoke", "publish", p=p, v=v, level=v % 2, topic=self.topic, node=node, keyed=keyed)
         body = [{"message": v, "priority": LEVELS[v % 2]} for v in values]

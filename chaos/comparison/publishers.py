@@ -47,7 +47,8 @@ async def through_http(session: aiohttp.ClientSession, url: str, batch: list[int
     """Returns the same as `through_library`."""
     try:
         body = [{"message": message} for message in batch]
-        async with session.post(f"{url}/v1/topics/{TOPIC}/messages:batch", json=body) as response:
+        headers = {"Prefer": "handling=lenient"}
+        async with session.post(f"{url}/v1/topics/{TOPIC}/messages:batch", json=body, headers=headers) as response:
             reply = await response.json(content_type=None)
     except aiohttp.ClientError, TimeoutError:
         return ["no response"] * len(batch)

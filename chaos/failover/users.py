@@ -148,7 +148,8 @@ class Users:
 
     async def _add_jobs(self, user: User, count: int) -> None:
         jobs = [self._clients.new_value() for _ in range(count)]
-        body, headers = [{"message": job} for job in jobs], {"Idempotency-Key": f"b{jobs[0]}"}
+        body = [{"message": job} for job in jobs]
+        headers = {"Idempotency-Key": f"b{jobs[0]}", "Prefer": "handling=lenient"}
         while True:
             reply = await self._call("POST", f"/v1/topics/{user.topic}/messages:batch", json=body, headers=headers)
             if all("offset" in result for result in reply["results"]):

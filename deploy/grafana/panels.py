@@ -11,7 +11,7 @@ from deploy.grafana import runbook
 
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 JOB = 'job="$job",namespace=~"$namespace"'
-PUBLISHES = ',method="POST",route=~".*/(publish|messages|messages:batch|sink)"'
+PUBLISHES = ',method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)"'
 LARGEST = 20
 """Curves of topics or consumers in one picture: of 500, nobody could tell one from another."""
 

@@ -203,6 +203,13 @@ OUTSIDE = (
         packages=BASICS,
     ),
     Stage(
+        name="shippers",
+        about="Benthos, syslog-ng and GitHub's recorded webhooks publish to a topic",
+        command=f"{PYTEST} tests/shippers.py",
+        packages=(*BASICS, "syslog-ng-core", "syslog-ng-mod-http"),
+        tools=("benthos", "node"),
+    ),
+    Stage(
         name="monitoring",
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),

@@ -76,6 +76,7 @@ class Publishing(Actor):
         "duplicate publish",
         "atomic batch",
         "NDJSON batch",
+        "append to the stream",
         "CloudEvent",
         "CloudEvent to the sink",
     )
@@ -100,11 +101,7 @@ class Publishing(Actor):
     async def _publish(self, what: str, path: str, values: list[int], **arguments: Any) -> None:
         """Retries a publish until it succeeds, and sometimes sends it once more."""
         self.ledger.maybe.update(values)
-        while True:
-            outcome = await self.world.retry("POST", path, what, **arguments)
-            if outcome.is_ok and ":batch" in path and any("code" in row for row in outcome.body["results"]):
-                continue  # A part of the batch failed, so all of it is retried with the same key.
-            break
+        outcome = await self.world.retry("POST", path, what, **arguments)
         if outcome.is_ok:
             self.ledger.sure.update(values)
             self.acknowledged_count += len(values)
@@ -144,9 +141,14 @@ class Publishing(Actor):
 
     async def _lines(self) -> None:
         values = [self.world.number() for _ in range(self.world.rng.randrange(1, 40))]
-        body = "\n".join(json.dumps({"message": value, "partitionKey": f"k{value % 5}"}) for value in values)
         headers = {"Idempotency-Key": f"lines-{values[0]}", "Content-Type": "application/x-ndjson"}
-        await self._publish("NDJSON batch", self._path(":batch"), values, data=body, headers=headers)
+        if self.world.rng.choice((True, False)):
+            what, path = "NDJSON batch", self._path(":batch")
+            lines = [json.dumps({"message": value, "partitionKey": f"k{value % 5}"}) for value in values]
+        else:
+            what, path = "append to the stream", f"/v1/topics/{self.topic}/stream"
+            lines = [json.dumps({"n": value}) for value in values]
+        await self._publish(what, path, values, data="\n".join(lines), headers=headers)
 
     async def _event(self) -> None:
         value = self.world.number()

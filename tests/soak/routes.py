@@ -57,6 +57,7 @@ SCRIPT_ROUTES = {
 ACTOR_ROUTES = {
     "POST /topic/{topic}/publish",
     "POST /v1/topics/{topic}/sink",
+    "POST /v1/topics/{topic}/stream",
     "GET /topics",
     "GET /topics/{topic}/partitions",
     "GET /v1/topics",

@@ -36,6 +36,7 @@ TAGS_WITH_FIELDS = ("Access", "Shards", "Operations")
 GUIDES = {
     "createMessage": "../guides/publishing.md",
     "createMessages": "rules.md#batch-requests",
+    "appendStream": "formats.md#plain-json",
     "sinkMessage": "formats.md#knative",
     "replayMessages": "../guides/messages.md",
     "getMessage": "#jobs",

@@ -214,7 +214,9 @@ def native_script(path):
     path.native(201, "keyed publish", "POST", messages, {"message": 3}, Idempotency_Key="k")
     path.native(200, "its retry", "POST", messages, {"message": 3}, Idempotency_Key="k")
     path.native(422, "reused key", "POST", messages, {"message": 4}, Idempotency_Key="k")
-    path.native(200, "batch", "POST", f"{messages}:batch", [{"message": 5}, {"message": 6, "priority": "none"}])
+    faulty = [{"message": 5}, {"message": 6, "priority": "none"}]
+    path.native(400, "strict batch", "POST", f"{messages}:batch", faulty)
+    path.native(200, "lenient batch", "POST", f"{messages}:batch", faulty, Prefer="handling=lenient")
     path.native(400, "bad JSON", "POST", messages, b"{")
     path.native(400, "unknown header", "POST", messages, {"message": 1}, FalconQ_Typo="1")
     path.native(400, "unknown parameter", "POST", f"{messages}?typo=1", {"message": 1})

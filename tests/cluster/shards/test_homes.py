@@ -1,7 +1,9 @@
 """Any node serves any topic: the relay, lists, pulls, tokens and placement across three shards of real processes."""
 
 import asyncio
+import gzip
 import json
+from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,6 +16,7 @@ from falconq_cluster.tasks.leases import LeaseKeeper
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.shards import Shards, running_shards, started_shards
 from tests.cluster.support.waiting import until
+from tests.publishing import LENIENT
 
 ADMIN = "an-admin-token-that-is-long-enough-for-a-node"
 AS_ADMIN = {"Authorization": f"Bearer {ADMIN}"}
@@ -436,3 +439,19 @@ async def test_a_retried_pull_gets_the_leases_of_all_its_topics_at_any_node(shar
     for topic, lease, _ in (*first, newer):
         acked = await shards.call(shards.node(), "POST", f"/v1/topics/{topic}/consumers/c/ack", {"ack": [lease]})
         assert acked.body["ok"] == 1
+
+
+async def test_a_relayed_batch_or_append_has_the_status_of_its_refusal(shards: Shards) -> None:
+    await shards.place(strict="shard-2")
+    node, path = shards.node("shard-1"), "/v1/topics/strict"
+    await shards.until_ok("PUT", path, {"retention": {"messages": 700}})
+    faulty = [{"message": 1}, {"message": 2, "priority": "none"}]
+    assert (await shards.call(node, "POST", f"{path}/messages:batch", faulty)).status == 400
+    lenient = await shards.call(node, "POST", f"{path}/messages:batch", faulty, headers=AS_ADMIN | LENIENT)
+    assert [each.get("code") for each in lenient.body["results"]] == [None, "unknown_priority"]
+    headers = {"Authorization": f"Basic {b64encode(f'shipper:{ADMIN}'.encode()).decode()}", "Content-Encoding": "gzip"}
+    body = gzip.compress(b"{}\n" * 1002)
+    refused = await shards.http.call("POST", f"{node.url}{path}/stream", data=body, headers=headers)
+    assert (refused.status, refused.headers["FalconQ-Shard"]) == (429, "shard-2")
+    assert refused.body["details"]["stored"] == [[0, 500]]
+    assert (await shards.call(node, "GET", path)).body["stored"]["messages"] == 502

@@ -144,7 +144,8 @@ class Request(ABC):
     def prefixed_headers(self, prefix: str) -> Sequence[tuple[str, str]]:
         """Returns the name as it was sent, and the value, of each header with a declared prefix."""
         assert prefix in self.operation.header_prefixes, f"{self.route.pattern} does not declare {prefix}"
-        return [(name, value) for name, value in self.all_headers.items() if name.lower().startswith(prefix)]
+        # A name may be an `istr`, which can't be encoded as JSON.
+        return [(str(name), value) for name, value in self.all_headers.items() if name.lower().startswith(prefix)]
 
     # Requests of another protocol, such as SQS, override the methods below.
 

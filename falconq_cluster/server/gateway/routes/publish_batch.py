@@ -1,12 +1,13 @@
 """The route that publishes a batch: /v1/topics/{topic}/messages:batch.
 
 A batch is strict unless its sender says that it reads the results: a refusal becomes the response's status, and the
-batch stores nothing (broker/publish/strict.py). In a lenient batch, each message is appended or refused by itself, and
-an `Idempotency-Key` gives each message the key `<key> <index>`; the space keeps these apart from the keys of single
-messages. `atomic=true` demands a single log entry.
+batch stores nothing (broker/publish/strict.py). In a lenient batch, each message is appended or refused by itself.
+`atomic=true` demands a single log entry.
 
-A message with its own `idempotencyKey` has that key, as if it were published alone. A batch with such messages is
-stored message by message even if it is strict, since their keys make a repeat harmless.
+An `Idempotency-Key` gives each message the key `<key> <index>`, so a retried batch appends no message twice; the space
+keeps these apart from the keys of single messages. A message with its own `idempotencyKey` has that key instead, as if
+it were published alone. An atomic append can't remember such keys, so a strict batch with keys is only validated as a
+whole. If it then runs out of room, its response lists what is stored, and the keys make its repeat harmless.
 
 Messages of one partition and priority are appended in their order.
 """
@@ -183,6 +184,7 @@ class BatchRoutes(Routes):
         async with self._batches.admitted(request, len(body)):
             await self._read(request, batch, body, kind, query)
             batch.is_divisible = _is_divisible(batch, kind)
+            batch.is_made_atomic = batch.is_strict and not _has_identities(batch)
             result = await self._batches.publish(request, batch)
         if batch.is_strict and result.errors:
             return self._batches.refuse(request, batch, result)
@@ -236,6 +238,11 @@ class BatchRoutes(Routes):
 def _reads_results(request: Request) -> bool:
     """Whether the sender has said that it looks at each message's result. Our clients do, and name their release."""
     return prefers(request, "handling=lenient") or request.header(MIN_RELEASE.name) is not None
+
+
+def _has_identities(batch: PublishBatch) -> bool:
+    """Whether any message is compared with earlier ones by itself."""
+    return batch.idempotency_key is not None or any(each.has_identity for each in batch.options.values())
 
 
 def _is_divisible(batch: PublishBatch, kind: str) -> bool:

@@ -597,15 +597,15 @@ spec:
     - name: falconq-publishes
       rules:
         - record: namespace_job:falconq_publishes:rate5m
-          expr: sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink)"}[5m]))
+          expr: sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)"}[5m]))
         - record: namespace_job:falconq_failed_publishes:rate5m
           expr: >-
-            sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink)",status=~"5.."}[5m]))
+            sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)",status=~"5.."}[5m]))
             or 0 * namespace_job:falconq_publishes:rate5m
         - record: namespace_job:falconq_slow_publishes:rate5m
           expr: >-
-            sum by (namespace, job) (rate(falconq_http_latency_seconds_count{method="POST",route=~".*/(publish|messages|messages:batch|sink)"}[5m]))
-            - sum by (namespace, job) (rate(falconq_http_latency_seconds_bucket{method="POST",route=~".*/(publish|messages|messages:batch|sink)",le="0.25"}[5m]))
+            sum by (namespace, job) (rate(falconq_http_latency_seconds_count{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)"}[5m]))
+            - sum by (namespace, job) (rate(falconq_http_latency_seconds_bucket{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)",le="0.25"}[5m]))
         # Shares of all publishes. Less than one in ten seconds count as one in ten seconds: a single failure at night wakes nobody.
         - record: namespace_job:falconq_failed_publishes:ratio_rate5m
           expr: namespace_job:falconq_failed_publishes:rate5m / clamp_min(namespace_job:falconq_publishes:rate5m, 0.1)

@@ -9,7 +9,7 @@ import pytest
 from falconq_cluster.server.gateway.parsing.batch import BYTES_PER_ITERATION
 from falconq_cluster.server.gateway.parsing.publish import read_message
 from falconq_cluster.server.gateway.routes import publish_batch
-from tests.publishing import SentMessage
+from tests.publishing import LENIENT, SentMessage
 from tests.unit.server.gateway.rig import Rig, running_gateway
 
 PATH = "/v1/topics/t/messages:batch"
@@ -41,20 +41,20 @@ async def test_an_array_and_lines_are_the_same_messages_in_their_order(body: byt
         assert [(r.message, r.priority) for r in published(rig)] == [(b"1", None), (b'{"a":  2}', "high")]
 
 
-async def test_each_message_is_judged_for_itself():
+async def test_each_message_of_a_lenient_batch_is_judged_for_itself():
     async with running_gateway() as rig:
         body = [{"message": 1}, {"massage": 2}, 3, {"message": 4, "priority": True}, {"message": 5}]
-        status, answer = await post(rig, json.dumps(body).encode())
+        status, answer = await post(rig, json.dumps(body).encode(), JSON | LENIENT)
         codes = [result.get("code") for result in answer["results"]]
         assert (status, codes) == (200, [None, "unknown_field", "bad_request", "bad_request", None])
         assert "massage" in answer["results"][1]["detail"]
         assert [request.message for request in published(rig)] == [b"1", b"5"]
 
 
-async def test_what_the_broker_refuses_is_a_result_and_no_error_of_the_request():
+async def test_what_the_broker_refuses_is_a_result_of_a_lenient_batch():
     async with running_gateway() as rig:
         rig.service.cluster.disks_low = ["n1"]
-        status, answer = await post(rig, b'[{"message": 1}, {"message": 2}]')
+        status, answer = await post(rig, b'[{"message": 1}, {"message": 2}]', JSON | LENIENT)
         assert (status, [result["code"] for result in answer["results"]]) == (200, ["disk_low", "disk_low"])
         assert all(result["retryable"] for result in answer["results"])
 
@@ -62,7 +62,7 @@ async def test_what_the_broker_refuses_is_a_result_and_no_error_of_the_request()
 async def test_a_key_of_the_batch_gives_each_message_its_own():
     async with running_gateway() as rig:
         body = b'[{"message": 1}, {"message": 2, "producer": {"id": "p", "sequence": 1}}, {"message": 3}]'
-        _, answer = await post(rig, body, JSON | {"Idempotency-Key": "k"})
+        _, answer = await post(rig, body, JSON | LENIENT | {"Idempotency-Key": "k"})
         assert [request.idempotency_key for request in published(rig)] == ["k 0", "k 2"]
         assert "give one of them" in answer["results"][1]["detail"]
 

@@ -9,7 +9,7 @@ import pytest
 from cloudevents.core.bindings import http
 from cloudevents.core.v1.event import CloudEvent
 
-from tests.publishing import SentMessage
+from tests.publishing import LENIENT, SentMessage
 from tests.unit.server.gateway.rig import Rig, running_gateway
 
 PATH = "/v1/topics/t/messages"
@@ -97,7 +97,7 @@ async def test_a_batch_is_events_with_a_result_and_a_key_each():
     events = [ATTRIBUTES | {"id": f"{n}", "data": n, "falconqpriority": 1} for n in range(3)] + [{"id": "x"}]
     headers = {"Content-Type": "application/cloudevents-batch+json; charset=UTF-8", "traceparent": "none"}
     async with running_gateway() as rig:
-        status, answer = await post(rig, json.dumps(events).encode(), headers, f"{PATH}:batch")
+        status, answer = await post(rig, json.dumps(events).encode(), headers | LENIENT, f"{PATH}:batch")
         found = requests_of(rig)
     assert (status, [result.get("code") for result in answer["results"]]) == (200, [None, None, None, "bad_request"])
     assert [(request.message, request.priority) for request in found] == [(b"0", 1), (b"1", 1), (b"2", 1)]

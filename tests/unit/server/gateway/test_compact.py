@@ -131,7 +131,7 @@ async def test_a_batch_is_the_same_whether_it_is_read_at_once_or_one_by_one(quer
     first, again = [await http.whole_answer(Sent("POST", BATCH + query, b, {"Idempotency-Key": "k"})) for b in bodies]
     results = json.loads(first.body)["results"]
     assert json.loads(again.body)["results"] == [each | {"duplicate": True} for each in results]
-    assert ("Idempotency-Replayed" in again.headers) == bool(query)
+    assert again.headers["Idempotency-Replayed"] == "true"
     short = await http.ask(Sent("POST", BATCH + query, plain, {"Prefer": "return=minimal"}))
     stored = {each["id"]: each for each in (await http.ask(Sent("GET", CONSUME)))["messages"]}
     assert ([stored[each["id"]]["message"] for each in results], short["count"]) == (list(range(20)), 20)

@@ -128,7 +128,8 @@ async def test_a_batch_for_which_there_is_no_room_is_refused_whole_before_it_is_
         node.engine.proposer.withdraw(1)
         assert (await post(rig, b'[{"message": 1}]'))[0] == 200
         assert rig.service.asked_rooms == [0, 0, len(b'[{"message": 1}]')]
-        assert await post(rig, b'[{"message": 1}, {"message": 2, "priority": 1}]') == (429, "overloaded", "1")
+        two_operations = b'[{"message": 1, "idempotencyKey": "a"}, {"message": 2, "priority": 1}]'
+        assert await post(rig, two_operations) == (429, "overloaded", "1")
 
 
 async def test_a_batch_that_queues_too_long_is_refused_unread(monkeypatch: pytest.MonkeyPatch) -> None:

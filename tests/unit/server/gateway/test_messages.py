@@ -129,7 +129,7 @@ async def test_a_partition_and_a_key_that_chooses_one_exclude_each_other_under_v
             async with rig.session.post(rig.url + path, data=body, headers=sent) as response:
                 assert response.status == status
         async with rig.session.post(f"{rig.url}{PATH}:batch", data=b"[" + body + b"]", headers=sent) as response:
-            assert (await response.json())["results"][0]["details"] == {"field": "partitionID"}
+            assert (await response.json())["details"] == {"field": "partitionID", "place": 0}
 
 
 @given(st.binary(), st.sampled_from(["text/plain", "image/png", "text/csv; charset=latin-1", FORM]))
@@ -145,7 +145,7 @@ def test_every_body_is_found_again_byte_for_byte(body: bytes, content_type: str)
     ("body", "headers", "times"),
     [
         (b'{"message":1,"delayMs":60000,"ttlMs":5}', {"Content-Type": "application/json"}, (60_000, 5)),
-        (b'{"message":1,"delayMs":0}', {}, (0, 0)),
+        (b'{"message":1,"delayMs":0}', {"Content-Type": "application/json"}, (0, 0)),
         (b"a", {"Content-Type": "text/plain", "FalconQ-Delay-Ms": "60000"}, (60_000, 0)),
         (b"a", {"Content-Type": "text/plain", "FalconQ-Ttl-Ms": "5"}, (0, 5)),
     ],

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from tests.publishing import LENIENT
 from tests.unit.server.gateway.rig import Rig, running_gateway
 
 ONE, BATCH = "/v1/topics/t/messages", "/v1/topics/t/messages:batch"
@@ -11,7 +12,7 @@ FIRST, SECOND, THIRD = (f"00-{digit * 32}-{digit * 16}-01" for digit in "123")
 
 
 async def post(rig: Rig, path: str, body: object, headers: dict[str, str] | None = None) -> Any:
-    async with rig.session.post(rig.url + path, json=body, headers=headers) as response:
+    async with rig.session.post(rig.url + path, json=body, headers=LENIENT | (headers or {})) as response:
         answer = await response.json(content_type=None)
     return answer.get("results", answer)
 

@@ -9,7 +9,7 @@ import pytest
 
 from falconq_cluster.server.gateway.declarations import COMPACT
 from falconq_cluster.server.machine.format.records import pack_record
-from tests.publishing import SentMessage
+from tests.publishing import LENIENT, SentMessage
 from tests.unit.server.gateway.rig import Rig
 
 PATH = "/v1/topics/t/messages"
@@ -85,7 +85,7 @@ async def test_common_spellings_of_numbers_times_and_priorities_are_accepted(rig
      {"message": 3, "dueAt": "2024-01-31T12:00:00+0100"},
      {"message": 4, "priority": "HIGH", "producer": {"id": "p", "sequence": 1.0}},
      {"message": 5, "ttlMs": 1.5}, {"message": 6, "ttlMs": 1e400}]"""
-    results = (await post(rig, BATCH, body))[1]["results"]
+    results = (await post(rig, BATCH, body, LENIENT))[1]["results"]
     assert [(each.get("priority"), each.get("dueAt")) for each in results[:4]] == [
         ("low", None),
         ("low", "2024-01-31T12:00:00.000Z"),
@@ -149,7 +149,8 @@ async def test_refused_delayed_and_duplicate_messages_get_full_results(rig: Rig)
     await post(rig, BATCH, [{"message": 1}], headers)
     assert (await post(rig, BATCH, [{"message": 1}], headers))[1]["results"][0]["duplicate"]
     for fields in ({"delayMs": 5}, {"priority": "none"}):
-        _, response = await post(rig, BATCH, [{"message": 1}, {"message": 2} | fields], {"Prefer": "return=minimal"})
+        preferences = {"Prefer": "return=minimal, handling=lenient"}
+        _, response = await post(rig, BATCH, [{"message": 1}, {"message": 2} | fields], preferences)
         assert len(response["results"]) == 2
 
 

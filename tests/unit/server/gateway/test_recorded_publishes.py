@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
+from falconq_cluster.common import min_release
 from falconq_cluster.common.addresses import Address
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.gateway.declarations import COMPACT, NDJSON
@@ -134,7 +135,8 @@ class Node:
 
     async def send(self, case: Case) -> dict[str, Any]:
         if case.path != FORWARD:
-            return await self.post(case.path, case.body, case.headers)
+            # Like our clients, this sender reads the result of each message, as the first release demanded.
+            return await self.post(case.path, case.body, case.headers | {min_release.HEADER: min_release.RELEASE})
         if not self.leases:
             await self.post("messages", ONE, {})
             pulled = await self.post("consumers/c/pull", {}, {})

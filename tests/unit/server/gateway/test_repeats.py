@@ -65,6 +65,7 @@ KEYED = {
     "/topic/{topic}/consume": "attempt",
     "/v1/topics/{topic}/messages": "Idempotency-Key",
     "/v1/topics/{topic}/sink": "Idempotency-Key",
+    "/v1/topics/{topic}/stream": "Idempotency-Key",
     "/v1/topics/{topic}/messages:batch": "Idempotency-Key",
     "/v1/topics/{topic}/consumers/{consumer}/pull": "attempt",
     "/v1/topics/{topic}/consumers/{consumer}/forward": "ack",

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from falconq_cluster.server.gateway.parsing.cloudevents import CLOUDEVENT_BATCH_JSON, CLOUDEVENT_JSON
+from tests.publishing import LENIENT
 from tests.unit.server.gateway.real_broker import PULL, Http, Sent, without_marks
 
 MESSAGES = st.fixed_dictionaries(
@@ -98,8 +99,9 @@ def test_an_event_whose_source_and_id_were_used_is_told_so_and_not_of_a_key_that
         messages = "/v1/topics/t/messages"
         assert (await http.ask(Sent("POST", messages, event | {"data": 1}, one)))["duplicate"] is False
         refused = await http.refusal(Sent("POST", messages, event | {"data": 2}, one))
-        (result,) = (await http.ask(Sent("POST", f"{messages}:batch", [event | {"data": 2}], many)))["results"]
-        for text in (refused.message, result["detail"]):
+        strict = await http.refusal(Sent("POST", f"{messages}:batch", [event | {"data": 2}], many))
+        lenient = await http.ask(Sent("POST", f"{messages}:batch", [event | {"data": 2}], many | LENIENT))
+        for text in (refused.message, strict.message, lenient["results"][0]["detail"]):
             assert text.startswith("source and id of the event were used for another message"), text
 
     asyncio.run(check())

@@ -136,6 +136,7 @@ EVENT = {"specversion": "1.0", "id": "1", "source": "s", "type": "t"}
         ("{}/messages:batch", [MESSAGE] * 2, KEY, 2),
         ("{}/messages:batch", [DELAYED] * 2, KEY, 2),
         ("{}/messages:batch", [EVENT], {"Content_Type": "application/cloudevents-batch+json"}, 1),
+        ("{}/stream", [1, 2], KEY, 1),
         ("{}/messages:batch?atomic=true", [MESSAGE] * 2, KEY, 1),
         ("{}/messages:batch?atomic=true", [DELAYED] * 2, KEY, 1),
     ],

@@ -25,13 +25,13 @@ def body(what: str, sent: bytes, stopped_by: str, *, to: str = MESSAGES, method:
 
 
 def deep_batch() -> Attack:
-    """Newer Pythons can read this deep; then the message is refused, and not the whole batch."""
+    """Newer Pythons can read this deep; then the limit on depth refuses the message."""
     what, sent = "5000 arrays in a batch", b'[{"message":' + b"[" * 5000 + b"]" * 5000 + b"}]"
     try:
         msgspec.json.decode(sent, type=list[msgspec.Raw])
     except RecursionError:
         return body(what, sent, NO_ARRAY, to=f"{MESSAGES}:batch")
-    return Attack(what, request("POST", f"{MESSAGES}:batch", body=sent), DEEP, (200, 200))
+    return Attack(what, request("POST", f"{MESSAGES}:batch", body=sent), DEEP, (400, 200))
 
 
 def header(name: str, value: bytes, stopped_by: str, *, to: str = "/topics", status: int = 400) -> Attack:

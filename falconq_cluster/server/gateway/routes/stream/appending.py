@@ -90,7 +90,8 @@ class StreamAppends(Routes):
     async def append(self, request: Request) -> Response:
         _refuse_unsupported(request)
         batch = traced_batch(request)
-        batch.is_strict, batch.idempotency_key = True, read_batch_key(request)
+        batch.is_strict = batch.is_made_atomic = True
+        batch.idempotency_key = read_batch_key(request)
         is_compressed = is_gzip(request.header("Content-Encoding"))
         self._service.check_room(0, request.caller)
         body = await request.body()
