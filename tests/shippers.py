@@ -27,17 +27,21 @@ WEBHOOK_SECRET = b"the secret that the sender and the reader share"
 
 BENTHOS = """
 input:
-  file: {{paths: [events.jsonl]}}
+  batched:
+    child:
+      file: {{paths: [events.jsonl]}}
+    policy: {{count: 50, period: 1s}}
+pipeline:
+  processors: [{processors}]
 output:
-  http_client:
-    url: {url}
-    headers: {{Content-Type: application/json, Content-Encoding: {encoding}, Authorization: Bearer {token}}}
-    max_in_flight: 1
-    batching:
-      count: 50
-      period: 1s
-      processors: [{processors}]
+  retry:
+    output:
+      http_client:
+        url: {url}
+        headers: {{Content-Type: application/json, Content-Encoding: {encoding}, Authorization: Bearer {token}}}
+        retries: 0
 """
+"""Without `retry`, Benthos logs a refusal, but gives its batch up once the file has ended."""
 ARRAY = "archive: {format: json_array}"
 SYSLOG_NG = """
 @version: current

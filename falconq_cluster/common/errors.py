@@ -216,7 +216,7 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         "unsupported_media_type",
         415,
         "The body has an unsupported type",
-        remedy="Send `Content-Type: application/json`, without compression.",
+        remedy="Send `Content-Type: application/json`. Only a topic's stream takes a compressed body, with gzip.",
     ),
     ErrorCode(
         "key_reused",
