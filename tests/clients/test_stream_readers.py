@@ -1,4 +1,7 @@
-"""The Durable Streams protocol's own clients, and our TypeScript client, read, resume and follow a topic."""
+"""The Durable Streams protocol's own clients, and our TypeScript client, read, resume and follow a topic.
+
+The protocol's clients also append.
+"""
 
 import asyncio
 import json
@@ -8,7 +11,7 @@ import pytest
 
 from falconq_cluster.client import Client, NewMessage
 from tests.clients import typescript
-from tests.clients.tools import modules_with
+from tests.clients.tools import modules_with, run
 from tests.clients.ways import running
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
@@ -29,6 +32,14 @@ for (let isUpToDate = stored.upToDate; !isUpToDate; ) {
 }
 console.log(JSON.stringify(numbers));
 for await (const message of (await stream({ url, offset, live })).jsonStream()) console.log(JSON.stringify(message));
+"""
+APPENDS = """
+import { DurableStream } from "@durable-streams/client";
+
+const handle = await DurableStream.connect({ url: process.argv[2] });
+await handle.append(JSON.stringify({ order: 1 }));
+await Promise.all([[2, 3], "text", null].map((value) => handle.append(JSON.stringify(value))));
+await handle.append("4", { seq: "1" }).catch((error) => console.log(error.status ?? error.code));
 """
 OURS = """
 import { Client } from "falconq-cluster";
@@ -100,6 +111,30 @@ async def test_the_protocols_typescript_client_reads_resumes_and_follows(node, c
     (tmp_path / "node_modules").symlink_to(modules_with("@durable-streams/client"))
     (tmp_path / "read.mjs").write_text(OF_PROTOCOL)
     await check_program(client, tmp_path / "read.mjs", f"{node.url}/v1/topics/feed/stream", live)
+
+
+def stored_in(client, topic):
+    return [each.message for each in client.replay(topic).messages]
+
+
+def test_the_protocols_python_client_appends(node, client):
+    client.put_topic("from-python")
+    with durable_streams.DurableStream.connect(f"{node.url}/v1/topics/from-python/stream") as handle:
+        for value in ({"order": 1}, [2, 3], "text"):
+            appended = handle.append(value)
+        assert appended.next_offset == handle.head().offset
+        with pytest.raises(durable_streams.DurableStreamError) as refused:
+            handle.append(4, seq="1")
+    assert refused.value.status == 400
+    assert stored_in(client, "from-python") == [{"order": 1}, [2, 3], "text"]
+
+
+def test_the_protocols_typescript_client_appends(node, client, tmp_path):
+    client.put_topic("from-typescript")
+    (tmp_path / "node_modules").symlink_to(modules_with("@durable-streams/client"))
+    (tmp_path / "append.mjs").write_text(APPENDS)
+    assert run(tmp_path, "node", "append.mjs", f"{node.url}/v1/topics/from-typescript/stream") == "400\n"
+    assert stored_in(client, "from-typescript") == [{"order": 1}, [2, 3], "text", None]
 
 
 async def test_our_typescript_client_passes_a_dead_node_and_reads_resumes_and_follows(node, client, tmp_path):

@@ -36,7 +36,7 @@ TAGS_WITH_FIELDS = ("Access", "Shards", "Operations")
 GUIDES = {
     "createMessage": "../guides/publishing.md",
     "createMessages": "rules.md#batch-requests",
-    "appendStream": "formats.md#plain-json",
+    "appendStream": "stream.md#appending",
     "sinkMessage": "formats.md#knative",
     "replayMessages": "../guides/messages.md",
     "getMessage": "#jobs",

@@ -62,7 +62,11 @@ def envelopes(count: int, **fields: object) -> list[dict[str, object]]:
 )
 async def test_an_invalid_message_refuses_its_whole_batch(topic: Queue, last, code, count, headers):
     refused = await topic.send("POST", BATCH, [*envelopes(count), last], headers)
-    assert (refused.status, refused.body["code"], refused.body["details"]["place"]) == (ERROR_CODES[code].status, code, count)
+    assert (refused.status, refused.body["code"], refused.body["details"]["place"]) == (
+        ERROR_CODES[code].status,
+        code,
+        count,
+    )
     assert await count_of(topic) == 0
     assert (await topic.send("POST", BATCH, envelopes(count + 1), headers)).status == 200
     assert await count_of(topic) == count + 1
