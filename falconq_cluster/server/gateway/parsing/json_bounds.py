@@ -96,6 +96,7 @@ PIECE_BYTES = 131_072
 _BETWEEN_OBJECTS = re.compile(rb"\}[ \t\r\n]*(,)")
 _COMMA = re.compile(rb"(,)")
 _BYTE = re.compile(r"\(byte (\d+)\)")
+_SEND_ENVELOPES = 'send [{"message": …}, …] or NDJSON'
 _FOLLOWING = b"[0,"
 """A large array is decoded in pieces, and each piece after the first gets this prefix to make it an array again.
 
@@ -105,7 +106,7 @@ The dummy element ensures that a comma before the final `]` is still an error.
 _array_decoder: msgspec.json.Decoder[list[msgspec.Raw]] = msgspec.json.Decoder(list[msgspec.Raw])
 
 
-async def split_array(body: bytes, count_max: int) -> list[bytes]:
+async def split_array(body: bytes, count_max: int, *, advice: str = _SEND_ENVELOPES) -> list[bytes]:
     """The elements of a JSON array, at most the first `count_max + 1`. Raises: bad_request.
 
     The array is decoded in pieces, each of which ends at a comma that seems to separate two elements. If the piece with
@@ -124,7 +125,7 @@ async def split_array(body: bytes, count_max: int) -> list[bytes]:
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             is_cut_wrong = isinstance(error, msgspec.DecodeError) and not isinstance(error, msgspec.ValidationError)
             if cut is None or not is_cut_wrong:
-                raise _no_array(error, start - len(opening)) from error
+                raise _no_array(error, start - len(opening), advice) from error
             size *= 2
         else:
             if cut is not None and not read:
@@ -158,7 +159,7 @@ def _cut(body: bytes, start: int, stop: int) -> int | None:
     return None if found is None else found.start(1)
 
 
-def _no_array(error: Exception, offset: int) -> FalconQError:
+def _no_array(error: Exception, offset: int, advice: str) -> FalconQError:
     text = _BYTE.sub(lambda found: f"(byte {int(found[1]) + offset})", str(error).removeprefix("JSON is malformed: "))
-    message = f'the body is not a JSON array of messages: {text[:200]}; send [{{"message": …}}, …] or NDJSON'
+    message = f"the body is not a JSON array of messages: {text[:200]}; {advice}"
     return FalconQError("bad_request", message)
