@@ -24,7 +24,7 @@ from tests.e2e.browser import LOCAL_NAME, shared_loop, visiting
 pytestmark = shared_loop
 
 OK = 200
-GUIDE = Path(__file__).parents[2] / "docs" / "guides/event-streams.md"
+GUIDES = [Path(__file__).parents[2] / "docs/guides" / name for name in ("event-log.md", "event-streams.md")]
 REFUSED = re.compile(r'^falconq_http_requests_total\{.*status="403".*\} (\d+)', re.MULTILINE)
 ATTEMPTS = {
     "a purge": "fetch(node + '/v1/topics/feed/purge', {method: 'POST', mode: 'no-cors'})",
@@ -91,7 +91,7 @@ async def another_site(page: Callable[[], str] = lambda: BLANK) -> AsyncIterator
 
 
 def page_of_guide(title: str) -> str:
-    pages = re.findall(r"```html\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    pages = re.findall(r"```html\n(.*?)```", "".join(each.read_text() for each in GUIDES), re.DOTALL)
     return str(next(page for page in pages if f"<title>{title}</title>" in page))
 
 

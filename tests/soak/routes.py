@@ -31,6 +31,7 @@ SCRIPT_ROUTES = {
     "PUT /v1/topics/{topic}/consumers/{consumer}",
     "PATCH /v1/topics/{topic}/consumers/{consumer}",
     "DELETE /v1/topics/{topic}/consumers/{consumer}",
+    "GET /v1/topics/{topic}/consumers/{consumer}/position",
     "POST /v1/topics/{topic}/consumers/{consumer}/seek",
     "POST /v1/topics/{topic}/consumers/{consumer}/pause",
     "POST /v1/topics/{topic}/consumers/{consumer}/resume",

@@ -98,6 +98,9 @@ async def contents(node: Node) -> dict[str, Any]:
         name = topic["topic"]
         peeks = [f"/topic/{name}/peek?batch=100&partitionID={number}" for number in range(topic["partitions"])]
         messages = [message for peek in peeks for message in (await send(node, "GET", peek))["messages"]]
+        # Releases differ in whether a peek repeats a retried message. Its consumer's lag counts it in all of them.
+        ids = {each["id"] for each in messages}
+        messages = [each for each in messages if (each["headers"] or {}).get("falconq-job-id") not in ids]
         consumers = (await send(node, "GET", f"{name}/consumers"))["consumers"]
         found[name] = {
             "settings": _only(topic, "partitions maxInFlight maxDeliveries deadLetterTopic retry retention"),

@@ -107,6 +107,10 @@ async def seeking(client: Client) -> None:
         given = numbers(await client.take_all("worker"))
         if expected is not None:
             client.equal("a seek delivers everything from its position", given, expected)
+    (position,) = (await client.request("GET", "/consumers/worker/position?consistency=linearizable")).body[
+        "partitions"
+    ]
+    client.equal("a consumer that has finished everything is at the end", position["offset"], position["nextOffset"])
 
 
 async def _pull(client: Client, body: dict[str, Any]) -> Outcome:
