@@ -1,13 +1,16 @@
 """The order in which publishers, topic files, workers and subscribers start never decides who gets a message."""
 
+import json
 from contextlib import suppress
 from itertools import permutations
+from urllib.request import Request, urlopen
 
 import pytest
 
 from falconq_cluster.client import Client, Handlers, Queue
 from falconq_cluster.client.errors import BadRequest, ConsumerNotFound, TopicNotFound
 from tests.cluster.support.single import single_node
+from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 EVENTS = [1, 2, 3, 4, 5]
 
@@ -63,6 +66,17 @@ def test_in_every_start_order_each_reader_of_a_log_gets_every_event_once(tmp_pat
                         seen[program] += drained(client, log, program)
             for reader in readers:
                 assert seen[reader] + drained(client, log, reader) == EVENTS, (order, reader)
+
+
+@pytest.mark.parametrize("count", [1, 1500])
+def test_an_append_to_a_stream_creates_a_log_although_the_defaults_describe_a_work_queue(tmp_path, count):
+    events, defaults = list(range(count)), "workQueue=true retention=256MiB"
+    with single_node(tmp_path, topic_defaults=defaults) as node, Client(node.url) as client:
+        body, headers = json.dumps(events).encode(), {"Content-Type": "application/json"}
+        urlopen(Request(f"{node.url}/v1/topics/hooks/stream", body, headers), timeout=DEADLINE_SECONDS).close()
+        hooks = Queue("hooks", int, log=True)
+        assert drained(client, hooks, "billing") == drained(client, hooks, "mail") == events
+        assert client.topic("hooks").settings["retention"]["bytes"] == 256 * 1024**2
 
 
 @pytest.mark.slow

@@ -91,6 +91,8 @@ class StreamAppends(Routes):
         _refuse_unsupported(request)
         batch = traced_batch(request)
         batch.is_strict = batch.is_made_atomic = True
+        # The sender can't ask for a log, and a work queue would remove each event before a second reader got it.
+        batch.wants_work_queue = False
         batch.idempotency_key = read_batch_key(request)
         is_compressed = is_gzip(request.header("Content-Encoding"))
         self._service.check_room(0, request.caller)
