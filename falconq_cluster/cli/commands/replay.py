@@ -13,6 +13,8 @@ from falconq_cluster.cli.commands.consume import PAGE, Count, Full, Partition, p
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.output import EXIT_USAGE, stop
 from falconq_cluster.cli.stored_messages import stored_messages
+from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.common.exit_codes import exit_code_of
 from falconq_cluster.common.setting_spellings import parse_reader_position
 
 if TYPE_CHECKING:
@@ -38,7 +40,9 @@ def replay(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep waiting for new messages until Ctrl-C.")] = False,
     position_file: Annotated[
         Path | None,
-        typer.Option(dir_okay=False, help="Save the position in this file. If it exists, continue from there instead."),
+        typer.Option(
+            dir_okay=False, help="Save the position in this file. If it has one, continue from there instead."
+        ),
     ] = None,
     count: Count = None,
     partition: Partition = None,
@@ -55,7 +59,8 @@ def replay(
         falconq replay orders --position-file orders.position
         falconq replay orders --partition 2 --from offset:17
     """
-    position = parse_reader_position(start)
+    with connection.explained():
+        position = parse_reader_position(start)
     if partition is not None or "offset" in _fields(position):
         if follow or position_file is not None or position == "latest" or "streamOffset" in _fields(position):
             text = "--follow, --position-file, latest and a saved position are for all partitions"
@@ -63,14 +68,22 @@ def replay(
         with connection.client() as client:
             _print_partition(client, topic, partition, position, count=count, is_full=as_json)
         return
-    if position_file is not None and position_file.exists():
-        position = {"streamOffset": position_file.read_text().strip()}
+    if position_file is not None and (saved := _saved_offset(position_file)):
+        position = {"streamOffset": saved}
     with suppress(KeyboardInterrupt), connection.client() as client:
-        for page in _pages(client, topic, position, follow=follow, count=count):
-            for message in page.messages:
-                print_message(message, is_full=as_json)
+        try:
+            for page in _pages(client, topic, position, follow=follow, count=count):
+                for message in page.messages:
+                    print_message(message, is_full=as_json)
+                if position_file is not None:
+                    _save(position_file, page.offset)
+        except FalconQError as error:
+            if error.code.code != "offset_gone":
+                raise
+            remedy = "pass that offset to --from"
             if position_file is not None:
-                _save(position_file, page.offset)
+                remedy = f"write that offset into {position_file}"  # A saved position overrides --from.
+            raise stop(f"{error.message}; {remedy}", exit_code_of(error)) from error
 
 
 def _fields(position: Position) -> dict[str, Any]:
@@ -104,6 +117,15 @@ def _start_of(position: Position) -> str | datetime:
     if isinstance(position, str):
         return position
     return datetime.fromisoformat(position["time"]) if "time" in position else str(position["streamOffset"])
+
+
+def _saved_offset(file: Path) -> str:
+    """Returns "" if nothing is saved yet. It creates a missing file, so that a wrong path fails before any output."""
+    try:
+        file.touch()
+        return file.read_text().strip()
+    except OSError as error:
+        raise stop(f"can't use the --position-file {file}: {error.strerror}", EXIT_USAGE) from error
 
 
 def _save(file: Path, offset: str) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 from collections import defaultdict
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
@@ -107,6 +108,34 @@ def test_replay_prints_all_partitions_and_continues_from_its_position_file(clien
     falconq("consumer", "seek", "printed", "copy", position)
     assert sorted(str(each.message) for each in client.pull("printed", "copy", count=100)) == sorted(rest)
     falconq("replay", "printed", "--follow", "--partition", "1", code=2)
+
+
+def test_replay_explains_a_start_or_a_position_file_that_it_cannot_use(client, node, tmp_path):
+    def refusal(*words):
+        done = Cluster.cli("replay", "refused", *words, "--url", node.url)
+        assert (done.returncode != 0, done.stdout, "Traceback" in done.stderr) == (True, "", False), done.stderr
+        return done.stderr
+
+    fill(client, "refused", [0])
+    assert "time zone" in refusal("--from", "2026-01-31")
+    assert "--position-file" in refusal("--position-file", str(tmp_path / "missing" / "position"))
+
+
+def test_replay_begins_with_an_empty_position_file_and_says_how_to_pass_removed_messages(client, node, tmp_path):
+    def replay():
+        return Cluster.cli("replay", "purged", "--position-file", str(saved), "--url", node.url)
+
+    saved = tmp_path / "position"
+    saved.touch()
+    fill(client, "purged", [0])
+    assert replay().stdout == "0\n"
+    fill(client, "purged", [1])
+    client.purge_topic("purged")
+    fill(client, "purged", [2])
+    refused = replay()
+    assert (refused.returncode != 0, refused.stdout) == (True, "")
+    saved.write_text(re.search(rf"(\S+); write that offset into {re.escape(str(saved))}", refused.stderr)[1])
+    assert replay().stdout == "2\n"
 
 
 async def test_after_a_restore_only_the_offsets_within_the_backup_are_valid(make_cluster, tmp_path):
