@@ -29,7 +29,7 @@ def rules() -> set[str]:
 
 def test_the_pages_explain_each_rule_and_each_defect():
     found = RULE.findall((ROOT / "docs" / "internals/protocol.md").read_text())
-    assert found == [f"P{number}" for number in range(1, 35)]
+    assert found == [f"P{number}" for number in range(1, 36)]
     assert {f"{kind}{number}" for kind, last in (("S", 22), ("L", 13)) for number in range(1, last + 1)} <= rules()
 
 

@@ -105,14 +105,16 @@ async def test_what_is_rejected_or_fails_too_often_moves_once_while_leaders_die_
     await kill_leader(cluster)
 
     async def all_are_back() -> bool:
-        return len(await stored(http, nodes[2], "jobs")) >= MESSAGES + len(dead)
+        return await left(cluster, http) == len(dead)
 
     await until("all dead letters are back", all_are_back)
     again = await http.call("POST", f"{nodes[1].url}/v1/topics/jobs/dead-letters:redrive")
     assert (again.status, again.body["count"]) == (200, 0)
     assert await stored(http, nodes[1], "jobs.dead") == []
     everything = await stored(http, nodes[0], "jobs")
-    job_ids, back = {each["message"]: each["id"] for each in everything[:MESSAGES]}, everything[MESSAGES:]
+    assert len(everything) == MESSAGES
+    job_ids = {each["message"]: each["id"] for each in everything}
+    back = await queue.pull(nodes[2], max=400)
     assert sorted(message["message"] for message in back) == sorted(letter["message"] for letter in dead)
     for message in back:
         assert message["priority"] == ("low", "high")[message["message"] % 2]

@@ -11,6 +11,8 @@ from tests.cluster.commands.test_removals import falconq
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import wait_for
 
+pytestmark = pytest.mark.rule("P35")
+
 EVENTS = ["placed", "paid", "cancelled"]
 _numbers = count()
 
