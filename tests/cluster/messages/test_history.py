@@ -88,12 +88,13 @@ def test_a_seek_beyond_the_original_keeps_a_retry_that_has_not_run(client, topic
 
 @pytest.mark.slow
 def test_an_export_has_a_retried_message_once_also_if_its_original_is_gone(node, client, topic, tmp_path):
-    def exported(name):
-        assert falconq(node, f"topic export {topic} {tmp_path / name}").returncode == 0
+    def exported(name, options=""):
+        assert falconq(node, f"topic export {topic} {tmp_path / name} {options}").returncode == 0
         return [json.loads(line)["message"] for line in (tmp_path / name / "messages.jsonl").read_text().splitlines()]
 
     retry_payment(client, topic)
     assert exported("log") == EVENTS
+    assert exported("unsettled", "--unsettled-by mail") == ["paid"]
     client.put_topic(topic, {"workQueue": True})
     wait_for("the finished jobs are removed", lambda: client.topic(topic).stored_count == 1)
     assert exported("queue") == shown(client.peek(topic)) == ["paid"]
