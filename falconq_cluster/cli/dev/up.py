@@ -148,7 +148,7 @@ def _show_next(cluster: LocalCluster, console: Console) -> None:
         f"export FALCONQ_URL={urls}",
         "falconq publish orders newsletter",
         f"curl http://127.0.0.1:{last}/v1/topics/orders/messages {header} {body}",
-        "falconq consume orders billing",
+        "falconq consume orders billing --max 10",
         "falconq top",
     ]
     console.print("\n[bold]Try next[/], in another terminal:")
