@@ -66,8 +66,8 @@ async def test_the_cluster_is_whole_on_every_node_after_a_stop_of_all(make_clust
         assert await contents(third) == expected
         assert (await send(third, "POST", "jobs/consumers/workers/ack", {"ack": held}))["ok"] == len(held)
         assert (await send(third, "POST", "mail/dead-letters:redrive"))["count"] == 2
-        mail = (await contents(second))["mail"]["messages"]
-        assert [each["message"] for each in mail[6:]] == ["mail0", "mail1", "mail2"]
+        back = await send(second, "POST", "mail/consumers/sender/pull", {"max": 10})
+        assert [each["message"] for each in back["deliveries"] if each["offset"] >= 6] == ["mail0", "mail1", "mail2"]
         assert (await send(second, "POST", "jobs/purge?delayed=true"))["count"] == len(expected["jobs"]["messages"]) + 1
         assert (await send(first, "GET", "aged"))["scheduler"] == {"policy": "aged", "overdueAfterMs": {"a": 60_000}}
         await cluster.compare_stores()

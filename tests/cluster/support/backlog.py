@@ -42,7 +42,8 @@ class Backlog:
         nodes = self._cluster.running
         url = nodes[self._turn % len(nodes)].url + self._path + path
         data = io.BytesIO(msgspec.json.encode(body))
-        return await self._cluster.http.call(method, url, data=data, headers={"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json", "Prefer": "handling=lenient"}
+        return await self._cluster.http.call(method, url, data=data, headers=headers)
 
     async def create(self, **settings: object) -> None:
         answer = await self._call("PUT", "", settings)

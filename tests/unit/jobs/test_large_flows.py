@@ -65,6 +65,7 @@ def test_a_poll_reads_only_what_has_changed_whatever_has_failed(large, work, tro
 @pytest.mark.parametrize("seed", range(4))
 def test_remembered_counts_agree_with_a_list_of_all_steps(large, monkeypatch, seed):
     monkeypatch.setattr(tallies, "SEGMENT_WORK", 40)
+    monkeypatch.setattr(tallies, "BURST_MS", 10**15)  # Polls beyond their share of the time may get an earlier count.
     client, random = large.client, Random(seed)
     client.put_topic(large.photos, {"retention": {"acked": False}})
     first, consumers = large.begin(range(150), despite_failures=True), ["c"]
