@@ -173,7 +173,7 @@ async def test_a_seek_and_a_deletion_name_the_jobs_that_they_skip(visit):
     await expect(dialog).to_contain_text("It has 1,824 unfinished jobs. They stay in the topic")
     await page.keyboard.press("Escape")
     await page.get_by_role("button", name="Seek").click()
-    await page.get_by_label("Position").select_option("latest")
+    await page.get_by_role("dialog").get_by_label("Position").select_option("latest")
     await dialog.locator("button.primary").click()
     await expect(dialog).to_contain_text("Skip 1,824 unfinished jobs?")
     await expect(dialog).to_contain_text("The queue deletes them.")
