@@ -1,24 +1,23 @@
 """Replacements that disable the rules of flows and their questions."""
 
+import dataclasses
+
 from msgspec.structs import replace
 
-from falconq_cluster.server.broker.upkeep.flow_checks import FlowChecks
+from falconq_cluster.server.broker.upkeep.flow_tasks import Release
 from falconq_cluster.server.machine.operations import forgetting, forgetting_jobs, questions
 from tests.sim.ablations.patches import Patches
 
 
 def ignores_failures() -> Patches:
-    walk = FlowChecks._walk
-    return [(FlowChecks, "_walk", lambda self, row, position: walk(self, replace(row, needs_success=False), position))]
+    return [(Release, "_failure_in", lambda _self, _seen: None)]
 
 
 def blocks_despite_failures() -> Patches:
-    walk = FlowChecks._walk
+    def own_failure(_self, seen):
+        return dataclasses.replace(seen.branch) if seen.branch.joint is None else None
 
-    def strict_walk(self, row, position):
-        return walk(self, row if row.closes_flow else replace(row, needs_success=True), position)
-
-    return [(FlowChecks, "_walk", strict_walk)]
+    return [(Release, "_failure_in", own_failure)]
 
 
 def forgets_open_flows() -> Patches:

@@ -21,6 +21,7 @@ from falconq_cluster.server.machine.events import FlowTaskAdded
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import Awaited, Flow, FlowState, FlowTaskRow, Steps
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, PAGE_SIZE, FactsRow, JobRun, JobsRow, Stored
+from falconq_cluster.server.machine.format.pages import mask_of, with_entry
 from falconq_cluster.server.machine.format.rows import decode_row, encode_row
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
@@ -94,12 +95,12 @@ def put_state(tx: Transaction, first: JobRef, state: FlowState) -> bool:
     """Stores the flow's state with its first job. Returns False, and stores nothing, if that outcome is gone."""
     if (topic := topic_of(tx.state, first)) is None:
         return False
-    key, member = facts_key(topic, first.log_index, first.number), first.number % PAGE_SIZE
+    key = facts_key(topic, first.log_index, first.number)
     jobs = tx.job_pages.read(keys.job_key(keys.JOBS, topic.number, first.log_index, first.number >> PAGE_BITS), JobsRow)
-    if not jobs.members >> member & 1 or not tx.job_pages.read(key, FactsRow).published_ms:
+    if not jobs.members & mask_of(first.number) or not tx.job_pages.read(key, FactsRow).published_ms:
         return False
     facts = tx.job_pages.change(key, FactsRow)
-    facts.flow_states = (*(each for each in facts.flow_states if each[0] != member), (member, state))
+    facts.flow_states = with_entry(facts.flow_states, first.number, state)
     return True
 
 
@@ -149,10 +150,8 @@ def note_step_redriven(tx: Transaction, topic: TopicState, dead: Stored, copy: S
     That is the job that forwarded it, its flow and, for a final job, the steps that it waits for.
     """
     before = tx.job_pages.read(facts_key(topic, dead.log_index, dead.number), FactsRow)
-    facts, member = (
-        tx.job_pages.change(facts_key(topic, copy.log_index, copy.number), FactsRow),
-        1 << copy.number % PAGE_SIZE,
-    )
+    facts = tx.job_pages.change(facts_key(topic, copy.log_index, copy.number), FactsRow)
+    member = mask_of(copy.number)
     if (source := before.source_of(dead.number)) is not None:
         facts.sources.append((member, *source))
     if (flow := before.flow_of(dead.number)) is not None:
