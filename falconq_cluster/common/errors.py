@@ -162,6 +162,13 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
         remedy="`GET` the message to see which consumer has received it.",
     ),
     ErrorCode(
+        "ambiguous_key",
+        409,
+        "Several partition keys have this unique key",
+        cause="A unique key belongs to its job's partition key, and the request names none.",
+        remedy="Send `partitionKey` too.",
+    ),
+    ErrorCode(
         "already_exists",
         409,
         "The resource exists and differs from the request",

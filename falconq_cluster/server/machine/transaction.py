@@ -36,6 +36,7 @@ from falconq_cluster.server.machine.versions import (
     SORTED_CHANGES_VERSION,
     STALE_CURSORS_VERSION,
     STORED_RETRIES_VERSION,
+    WHOLE_FLOWS_VERSION,
 )
 from falconq_cluster.server.storage.store import Change, Reader
 
@@ -242,6 +243,10 @@ class Transaction:
     @property
     def keeps_flows(self) -> bool:
         return self.state.cluster.version >= FLOW_LIVES_VERSION
+
+    @property
+    def has_whole_flows(self) -> bool:
+        return self.state.cluster.version >= WHOLE_FLOWS_VERSION
 
     @property
     def job_pages(self) -> JobPages:

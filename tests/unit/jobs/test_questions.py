@@ -48,15 +48,16 @@ def test_the_first_answer_counts_whether_or_not_the_question_was_asked(album, is
     assert answer(album, {"by": "Zoë"}) == "ok"
 
 
-def publish_again(album, **options):
-    return album.client.publish(album.albums, "edited", unique_key="doc-7", keep_outcome_ms="1h", **options).id
+def publish_again(album, message="edited", **options):
+    keys = {"unique_key": "doc-7", "partition_key": "acme"}
+    return album.client.publish(album.albums, message, keep_outcome_ms="1h", **keys, **options).id
 
 
 def test_a_key_keeps_naming_its_flow_until_the_open_question_is_answered(album, first):
     ask(album, "")
-    assert (publish_again(album), album.client.pull(album.albums, "c")) == (first, [])
+    assert (publish_again(album, "album"), album.client.pull(album.albums, "c")) == (first, [])
     assert answer(album, True) == "ok"
-    assert publish_again(album) != first
+    assert publish_again(album, "album") != first
     assert answers_seen(album) == [("", "true")]
 
 
@@ -195,3 +196,64 @@ def test_a_job_without_a_kept_outcome_that_asks_after_a_retry_is_answered_by_its
     assert album.post(path, {"topic": album.photos, "answer": 7}).status == 200
     assert answers_seen(album) == [("", "7")]
     assert album.client.flow_progress(album.albums, first).flow_status == "running"
+
+
+def reopen(album):
+    """Lets the question's step refuse its answer, and returns the response's error code or None."""
+    [step] = album.take(album.photos)
+    body = {"lease": step.lease.id, "error": "it is mistyped", "timeoutMs": HOUR_MS}
+    code = album.post(f"{album.photos}/consumers/c/reopen", body).json().get("code")
+    if code is not None:
+        step.reject("its answer can't be read")
+    return code
+
+
+def open_questions(album):
+    return album.get(f"{album.albums}/messages/-/steps/progress?uniqueKey=doc-7")["openQuestions"]
+
+
+@pytest.mark.usefixtures("first")
+def test_an_answer_that_cannot_be_read_reopens_its_question_with_the_same_deadline(album):
+    ask(album, "")
+    [before] = open_questions(album)
+    answer(album, "mistyped")
+    assert (open_questions(album), reopen(album)) == ([], None)
+    [after] = open_questions(album)
+    assert (before["error"], after["error"]) == (None, "it is mistyped")
+    assert after["timesOutAt"] == before["timesOutAt"]
+    assert [answer(album, each) for each in (True, False)] == ["ok", "answered"]
+    assert answers_seen(album) == [("", "true")]
+
+
+def test_a_reopened_question_times_out_with_its_old_answer_and_a_retry_reopens_it(album, first):
+    ask(album, "")
+    answer(album, "mistyped")
+    reopen(album)
+    album.client.change_message(album.photos, open_questions(album)[0]["id"], delay_ms=0)
+    assert reopen(album) == "precondition_failed"
+    album.client.retry_flow(album.albums, first)
+    assert (reopen(album), answer(album, True)) == (None, "ok")
+    assert answers_seen(album) == [("", "true")]
+
+
+@pytest.mark.usefixtures("first")
+def test_only_the_answered_step_of_a_question_can_reopen_it(album):
+    album.client.publish(album.photos, "other")
+    assert reopen(album) == "precondition_failed"
+    ask(album, "", timeout_ms=1)
+    assert reopen(album) == "precondition_failed"
+
+
+@pytest.mark.usefixtures("first")
+def test_the_response_says_whether_an_answer_has_met_its_question(album):
+    ask(album, "ann")
+    path = f"{album.albums}/messages/-/steps/answer?uniqueKey=doc-7"
+    found = [album.post(path, {"topic": album.photos, "name": name, "answer": 1}).json() for name in ("ann", "anne")]
+    assert [each["asked"] for each in found] == [True, False]
+
+
+@pytest.mark.usefixtures("first")
+def test_answers_for_another_topic_do_not_use_up_the_early_answers(album):
+    path = f"{album.albums}/messages/-/steps/answer?uniqueKey=doc-7"
+    statuses = [album.post(path, {"topic": "other", "name": str(name), "answer": 1}).status for name in range(101)]
+    assert (statuses, answer(album, True)) == ([200] * 100 + [400], "ok")

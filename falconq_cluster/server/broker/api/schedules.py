@@ -7,6 +7,7 @@ import msgspec
 
 from falconq_cluster.server.broker.api.publish import Priority
 from falconq_cluster.server.machine.commands.schedules import ScheduleOptions, ScheduleOwner, Timing
+from falconq_cluster.server.machine.format.records import ON_FAILURE
 from falconq_cluster.server.machine.format.rows import ScheduleRow
 from falconq_cluster.server.machine.stored_settings import Quotas
 
@@ -67,6 +68,10 @@ class MessageTemplate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """These are sorted, so that equal messages have equal bytes."""
     ttl_ms: int = 0
     quotas: OwnerQuotas | None = None
+
+    @property
+    def on_failure(self) -> str | None:
+        return dict(self.headers).get(ON_FAILURE)
 
 
 class ScheduleSettings(msgspec.Struct, frozen=True, gc=False):

@@ -5,13 +5,26 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from falconq_cluster.server.broker.api.message import JobReport, LookupRequest
+from falconq_cluster.server.broker.api.message import JobReport, LookupRequest, MessageId
 from falconq_cluster.server.machine.views.jobs import Status
-from falconq_cluster.server.machine.views.steps import Path
+from falconq_cluster.server.machine.views.steps import OpenQuestion, Path
 
 FIRST_PAGE: Path = ((0, 1),)
 Cancellation = Literal["pending", "effective"]
 FlowStatus = Literal["running", "succeeded", "failed", "cancelled", "unknown"]
+
+
+class KeyJobs(msgspec.Struct, frozen=True, kw_only=True):
+    """The jobs of a unique key."""
+
+    unique_key: str
+    partition_key: str
+    """It is empty if they have none."""
+    latest: MessageId
+    earlier: MessageId | None
+    """The job before the latest one, which may still wait."""
+    holder: MessageId | None
+    """The first job of the running flow that holds the key, unless that was cancelled."""
 
 
 class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,6 +36,8 @@ class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
     start: Path | None = None
     """The first step of a page. None asks for all steps, as far as one response holds them."""
     limit: int | None = None
+    key: KeyJobs | None = None
+    """The key by which a cancellation has named its flow."""
 
 
 class AnswerRequest(msgspec.Struct, frozen=True):
@@ -33,6 +48,22 @@ class AnswerRequest(msgspec.Struct, frozen=True):
     name: str
     answer: str
     """This is JSON without white space."""
+
+
+class Answered(msgspec.Struct, frozen=True):
+    index: int
+    is_asked: bool
+    """Whether the flow has asked the question. Otherwise the answer was only stored."""
+
+
+class ReopenRequest(msgspec.Struct, frozen=True, kw_only=True):
+    topic: str
+    consumer: str
+    lease_id: str
+    """The lease of the question's step."""
+    error: str
+    timeout_ms: int
+    """How long the question waits if its own deadline has passed, or is not known."""
 
 
 class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -75,6 +106,9 @@ class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The number of steps whose results are the flow's."""
     last: JobStep | None = None
     """The only one of those, if the flow has succeeded and its result was asked for."""
+    cause: JobStep | None = None
+    """The step that has failed the flow. While that is running, it is the first step that has failed."""
+    open_questions: Sequence[OpenQuestion] = ()
 
     @property
     def flow_status(self) -> FlowStatus:
@@ -85,6 +119,36 @@ class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
         if self.cancellation is not None or self.status == "cancelled":
             return "cancelled"
         return "unknown" if self.status == "unknown" else "failed"
+
+
+class FlowsRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Asks for a page of the flows that begin in a topic."""
+
+    topic: str
+    status: FlowStatus | None
+    partition_key: str | None
+    after: MessageId | None
+    """The page has only lower ids."""
+    limit: int
+    check_topic: Callable[[str], None]
+    deadline_ms: int
+
+
+class ListedFlow(NamedTuple):
+    """The first job of a flow."""
+
+    id: MessageId
+    unique_key: str | None
+    partition_key: str | None
+    published_ms: int
+    progress: FlowProgress | None = None
+    """It is None until the steps were counted."""
+
+
+class FlowPage(msgspec.Struct, frozen=True):
+    flows: Sequence[ListedFlow]
+    following: MessageId | None
+    index: int
 
 
 class DeadSteps(msgspec.Struct, frozen=True):

@@ -31,6 +31,7 @@ from falconq_cluster.server.machine.operations.homes import FAMILY_MOVING, mispl
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
 from falconq_cluster.server.machine.views.jobs import ENDED, JobView, JobViews
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
+from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
 
 EXPIRY_MARGIN_MS = 1000
 """If no log entry has recorded a message's expiry, a lookup reports it only this long after the expiry time."""
@@ -117,16 +118,20 @@ class Lookups:
         return found
 
     def _of_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
-        """Raises: wrong_shard, topic_not_found."""
+        """Raises: wrong_shard, topic_not_found, ambiguous_key."""
         views, bytes_left = self._engine.views(), self._engine.limits.pull_bytes_max
         check_home(views, request.topic)
         topic, now_ms = known_topic(views, request.topic), self.views().passed_ms
+        unique_keys = UniqueKeyViews(self.views(), topic)
         found: list[KeyMessage | None] = []
         for key in request.keys:
             if bytes_left <= 0:
                 break
-            view = views.messages.of_key(topic, key, now_ms)
-            message = view.message if view else self._moved(request.topic, key) if topic.history_count else None
+            own = unique_keys.find(key, request.partition_key)
+            view = None if own is None else views.messages.of_key(topic, own.row, now_ms)
+            message = None if view is None else view.message
+            if own is not None and view is None and topic.history_count:
+                message = self._moved(request.topic, own.latest)
             if message is None:
                 found.append(None)
                 continue
@@ -135,13 +140,12 @@ class Lookups:
             bytes_left -= len(content)
         return found
 
-    def _moved(self, topic: str, key: str) -> DeliveredMessage | None:
+    def _moved(self, topic: str, latest: tuple[int, int]) -> DeliveredMessage | None:
         """Returns the dead letter or redriven copy of a unique key's latest job, whose original message is gone."""
         jobs = self.views()
-        for latest in self._engine.views().messages.latest_of(topic, key)[:1]:
-            job = jobs.follow(topic, *latest, None, None)
-            if job is not None and (job.together.status == "dead" or job.together.status not in ENDED):
-                return jobs.body(topic, *latest, None)
+        job = jobs.follow(topic, *latest, None, None)
+        if job is not None and (job.together.status == "dead" or job.together.status not in ENDED):
+            return jobs.body(topic, *latest, None)
         return None
 
     def follow(self, request: LookupRequest) -> JobView | None:

@@ -42,6 +42,7 @@ from falconq_cluster.server.machine.operations.topics import dead_letter_count
 from falconq_cluster.server.machine.stored_settings import dead_letter_topic
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
 from falconq_cluster.server.machine.views.jobs import ENDED, JobState, JobView
+from falconq_cluster.server.machine.views.waiting_steps import BLOCKED
 
 EDITS_AT_ONCE = 50
 RETRY_MS = 5
@@ -72,7 +73,7 @@ class Selections:
         self._engine, self._waits, self._confirm_read = engine, waits, confirm_read
 
     async def retry(self, selection: Selection, consumer: str, status: str | None) -> ActionResult:
-        """Ends the wait of retrying and delayed jobs, and redrives dead ones to this consumer."""
+        """Ends the wait of retrying, delayed and blocked final jobs, and redrives dead ones to this consumer."""
         action = await self._begin(selection)
         states = await action.states(consumer, status)
         held: dict[MessageId, MessagePosition] = {}
@@ -85,13 +86,14 @@ class Selections:
                 action.fail(job, "message_not_found", _NO_LETTER)
             elif state.status == "cancelled":
                 action.fail(job, WRONG_STATE, "the job's status is cancelled, so it can't be retried; publish it again")
+            elif state.reason is BLOCKED:
+                edits[job] = _due_now(selection.topic, state)
             elif state.status not in ("retrying", "delayed") or state.position is None:
                 action.fail(job, WRONG_STATE, f"the job's status is {state.status}, so it has no wait to end")
             elif state.position.offset >= 0:
                 held[job] = state.position
             else:
-                current = MessageId.of(state.id)
-                edits[job] = ChangeMessage(NO_DEADLINE, selection.topic, current.log_index, current.number, delay_ms=0)
+                edits[job] = _due_now(selection.topic, state)
         for holder, ids in letters.items():
             if (refusal := self._why_unreachable(selection.topic, holder)) is None:
                 edits |= await action.redrives(holder, ids, RedriveMessageToFailed)
@@ -498,6 +500,11 @@ def _has_ended(state: JobState) -> str:
         return text
     advice = "name its steps there, or cancel the job together with its steps"
     return f"{text}; it has forwarded its work to topic {steps.topic!r}, so {advice}"
+
+
+def _due_now(topic: str, state: JobState) -> ChangeMessage:
+    current = MessageId.of(state.id)
+    return ChangeMessage(NO_DEADLINE, topic, current.log_index, current.number, delay_ms=0)
 
 
 def _cancellation(topic: str, message: MessageId, at: MessagePosition) -> CancelMessage:

@@ -15,6 +15,7 @@ from falconq_cluster.server.broker.api.job_lists import SELECTION_MAX
 from falconq_cluster.server.broker.api.message import JobReport, LookupRequest, MessageId
 from falconq_cluster.server.broker.api.steps import (
     FIRST_PAGE,
+    Answered,
     AnswerRequest,
     Cancellation,
     DeadSteps,
@@ -28,14 +29,17 @@ from falconq_cluster.server.broker.delivery.results import check_home, known_top
 from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.broker.jobs.lookups import Lookups
 from falconq_cluster.server.broker.jobs.reports import Reports, consumer_not_found, has_consumer, not_found, not_kept
-from falconq_cluster.server.broker.jobs.tallies import POLL_WAIT_MS, Tallies, Tally
+from falconq_cluster.server.broker.jobs.tallies import POLL_WAIT_MS, Tallies
+from falconq_cluster.server.broker.jobs.tally import Tally
 from falconq_cluster.server.broker.proposals.waiters import error_of
 from falconq_cluster.server.broker.quotas.token_quotas import Account
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
-from falconq_cluster.server.machine.commands.flows import AnswerFlow, CancelFlow, JobRef
-from falconq_cluster.server.machine.format.flow_rows import Awaited, Steps
+from falconq_cluster.server.machine.commands.flows import AnswerFlow, CancelFlow, CancelKeyFlow, JobRef
+from falconq_cluster.server.machine.delivery.flows import is_job_id
+from falconq_cluster.server.machine.format.flow_rows import Awaited, QuestionRow, Steps
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.operations.questions import ENDED
+from falconq_cluster.server.machine.versions import WHOLE_FLOWS_VERSION
 from falconq_cluster.server.machine.views.jobs import JobView
 from falconq_cluster.server.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
 
@@ -62,8 +66,13 @@ class StepLookups:
         """Returns the id under which the job's flow is kept.
 
         That is the id of its redriven message, if the job had no kept outcome until that message began the flow.
+        For a job that has yielded its unique key, it is the id of its successor.
         """
         found = self._engine.views().state.topics.get(topic)
+        if found is not None and found.unique_count and is_job_id(job_id.log_index, job_id.number):
+            job_id = _id_of(
+                self._views(None).flow_named(JobRef(topic, found.receipt_number, job_id.log_index, job_id.number))
+            )
         if found is None or not found.history_count:
             return job_id
         job = self._lookups.views().follow(topic, job_id.log_index, job_id.number, None)
@@ -110,7 +119,7 @@ class StepLookups:
         try:
             start, first = self._start(request)
             tally = await self._count(request.job, start, is_poll=True)
-            return self._shown(request, tally, self._cancellation(first))
+            return self._explained(request, tally, first, self._shown(request, tally, self._cancellation(first)))
         except FalconQError:
             return None
 
@@ -151,15 +160,15 @@ class StepLookups:
         start, first = await self._wait_for_end(request)
         # A step can't be cancelled like this. It is proposed anyway, so that the state machine's refusal says why.
         is_step = self._first(asked).facts.first is not None
-        if is_step or self._cancellation(first) is None:
+        has_later_job = request.key is not None and request.key.latest != asked.id
+        if is_step or has_later_job or self._cancellation(first) is None:
             # This also checks that the caller may access the topics of all steps.
             tally = await self._tallies.count(start, asked.consumer)
             before = self._shown(request, tally, None)
-            if before.status == "acked" and not is_step and not tally.has_replaced_steps:
+            if before.status == "acked" and not (is_step or has_later_job or tally.has_replaced_steps):
                 return self._with_last(request, tally, before)
             assert start.steps is not None
-            named = asked.topic, start.steps.topic_number, asked.id.log_index, asked.id.number
-            await self._waits.apply(CancelFlow(NO_DEADLINE, *named), asked.deadline_ms)
+            await self._waits.apply(self._cancelling(request, start.steps.topic_number), asked.deadline_ms)
         began_ms = clock.monotonic_ms()
         while self._cancellation(first) == "pending" and (now_ms := clock.monotonic_ms()) < until_ms:
             if self._lookups.is_cut_short(asked):
@@ -167,13 +176,20 @@ class StepLookups:
             await self._waits.rest(min(max((now_ms - began_ms) // 4, CANCEL_POLL_MS_MIN), CANCEL_POLL_MS_MAX))
         return await self._progress(request, start, first)
 
-    async def answer(self, request: AnswerRequest, account: Account | None = None) -> int:
-        """Answers a question of the job's flow, and returns the log index."""
+    def _cancelling(self, request: StepsRequest, topic_number: int) -> CancelFlow:
+        asked, key = request.job, request.key
+        named = NO_DEADLINE, asked.topic, topic_number, asked.id.log_index, asked.id.number
+        if key is None or self._engine.views().version < WHOLE_FLOWS_VERSION:
+            return CancelFlow(*named)
+        return CancelKeyFlow(*named, key.unique_key, key.partition_key)
+
+    async def answer(self, request: AnswerRequest, account: Account | None = None) -> Answered:
+        """Answers a question of the job's flow."""
         asked, usage, size = request.job, None if account is None else account.usage, len(request.answer.encode())
         start, first = await self._wait_for_end(StepsRequest(job=asked, check_topic=lambda _: None))
         if (step_of := self._first(asked).facts.first) is not None:
             raise bad_field("id", f"job {asked.id} is a step; name the first job of its flow, which is {step_of.id}")
-        is_early = not self._views(None).has_question(first, request.topic, request.name)
+        is_early = self._question(first, request) is None
         if usage is not None:
             usage.check_rates()
             if is_early:  # Only the end of a flow frees its room, so a waiting question always gets its answer.
@@ -182,14 +198,22 @@ class StepLookups:
             # The state machine learns of a flow's end only a moment later, and never if the job has forwarded nothing.
             tally = await self._tallies.count(start, None)
             is_over = tally.has_ended and tally.status != "dead"
-            if is_over and not self._views(None).has_question(first, request.topic, request.name):
+            if is_over and self._question(first, request) is None and not self._has_yielded(first):
                 raise error_of(ENDED)
         named = asked.topic, first.topic_number, asked.id.log_index, asked.id.number
         operation = AnswerFlow(NO_DEADLINE, *named, request.topic, request.name, request.answer)
         index = await self._waits.apply(operation, asked.deadline_ms)
         if usage is not None:
             usage.take(1, size)
-        return index
+        row = self._question(first, request)
+        return Answered(index, is_asked=row is not None and row.step is not None)
+
+    def _question(self, first: JobRef, request: AnswerRequest) -> QuestionRow | None:
+        views = self._views(None)
+        return views.question(views.flow_named(first), request.topic, request.name)
+
+    def _has_yielded(self, first: JobRef) -> bool:
+        return self._views(None).flow_named(first) != first
 
     async def _count(self, asked: LookupRequest, start: Awaited, *, is_poll: bool) -> Tally:
         if not is_poll:
@@ -203,7 +227,20 @@ class StepLookups:
         cancellation = self._cancellation(first)
         tally = await self._count(request.job, start, is_poll=is_poll)
         self._check_kept(request.job, tally, first)
-        return self._with_last(request, tally, self._shown(request, tally, cancellation))
+        shown = self._explained(request, tally, first, self._shown(request, tally, cancellation))
+        return self._with_last(request, tally, shown)
+
+    def _explained(self, request: StepsRequest, tally: Tally, first: JobRef, shown: FlowProgress) -> FlowProgress:
+        """Adds the step that has failed the flow, and the questions for which it waits."""
+        views = self._views(request.job.consumer)
+        if not shown.has_ended and shown.cancellation is None:
+            questions = [each for each in views.open_questions(first) if each.step.topic in tally.stages]
+            shown = replace(shown, open_questions=questions)
+        cause = tally.cause if shown.has_ended else tally.failure
+        if cause is None or shown.cancellation is not None:
+            return shown
+        seen = views.follow(cause)
+        return replace(shown, cause=_step_of(self._engine, seen)) if seen.has_ended else shown
 
     def _check_kept(self, asked: LookupRequest, tally: Tally, first: JobRef) -> None:
         """Raises: message_not_found if the flow's time is over, and its steps were forgotten before its first job."""
@@ -416,6 +453,10 @@ class _Page:
         return [
             replace(steps[at], parent=places.get(steps[at].parent)) for at in order
         ], None if is_whole else FIRST_PAGE
+
+
+def _id_of(job: JobRef) -> MessageId:
+    return MessageId(job.log_index, job.number)
 
 
 def _step_of(engine: BrokerEngine, seen: Seen) -> JobStep:

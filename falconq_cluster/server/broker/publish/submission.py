@@ -25,6 +25,7 @@ from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.codec import ClientOperation, Result
 from falconq_cluster.server.machine.commands.topics import SetTopic
 from falconq_cluster.server.machine.operations.append import PARTITIONS_CHANGED
+from falconq_cluster.server.machine.operations.delayed.waiting import NEVER_MS
 
 WORK_PER_ITERATION = 2_000
 """One loop iteration submits this many messages, which takes 1 to 3 ms."""
@@ -305,7 +306,7 @@ class Submission:
                 f"{id_index}.{appended.first_id + start}",
                 index,
                 appended.timestamp_ms,
-                part.due_ms or None,
+                part.due_ms if 0 < part.due_ms < NEVER_MS else None,
                 first_index > 0,
                 part.level,
                 uniqueness,

@@ -2,9 +2,18 @@
 
 from collections.abc import Sequence
 
+from msgspec.structs import asdict
+
 from falconq_cluster.server.machine.commands.deliver import CancelJobs
 from falconq_cluster.server.machine.commands.edit import CancelMessage
-from falconq_cluster.server.machine.commands.flows import ADVANCES_MAX, AdvanceFlowLives, JobRef
+from falconq_cluster.server.machine.commands.flows import (
+    ADVANCES_MAX,
+    AdvanceFlowLives,
+    AdvanceWholeFlows,
+    FlowFailure,
+    JobRef,
+    NewStart,
+)
 
 
 class Findings:
@@ -12,6 +21,8 @@ class Findings:
 
     def __init__(self) -> None:
         self._advance = AdvanceFlowLives([], [], [], [], [], [])
+        self._starts: list[NewStart] = []
+        self._failures: list[FlowFailure] = []
         self._needs_time = False
 
     @property
@@ -19,6 +30,8 @@ class Findings:
         return max(self._lengths()) >= ADVANCES_MAX
 
     def operations(self) -> list[AdvanceFlowLives]:
+        if self._starts or self._failures:
+            return [AdvanceWholeFlows(**asdict(self._advance), starts=self._starts, failures=self._failures)]
         has_found = self._needs_time or any(self._lengths())
         return [self._advance] if has_found else []
 
@@ -27,6 +40,13 @@ class Findings:
         self._advance.finished.append((job, revision))
         if has_failed:
             self._advance.failed.append(job)
+
+    def report(self, failure: FlowFailure) -> None:
+        """Publishes a flow's notice. The same entry must finish the flow's task."""
+        self._failures.append(failure)
+
+    def move_start(self, start: NewStart) -> None:
+        self._starts.append(start)
 
     def revive(self, first: JobRef) -> None:
         """Withdraws the stored failures of a flow."""
@@ -50,4 +70,4 @@ class Findings:
     def _lengths(self) -> list[int]:
         advance = self._advance
         lists = advance.cancellations, advance.finished, advance.marks, advance.revived, advance.inherited
-        return [len(each) for each in lists]
+        return [len(each) for each in (*lists, self._starts)]

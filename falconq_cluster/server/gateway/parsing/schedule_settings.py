@@ -8,9 +8,16 @@ from falconq_cluster.common.errors import bad_field
 from falconq_cluster.server.broker.api.schedules import SCHEDULED_AT, MessageTemplate, ScheduleSettings
 from falconq_cluster.server.gateway.declarations import PARTITION_MAX, describe
 from falconq_cluster.server.gateway.parsing.bodies import read_body, utf8_body
-from falconq_cluster.server.gateway.parsing.publish import HEADER_COUNT_MAX, PARTITION_KEY_CHARS_MAX, stored_headers
+from falconq_cluster.server.gateway.parsing.fields import read_name
+from falconq_cluster.server.gateway.parsing.publish import (
+    HEADER_COUNT_MAX,
+    PARTITION_KEY_CHARS_MAX,
+    OnFailure,
+    stored_headers,
+)
 from falconq_cluster.server.gateway.parsing.units import without_units
 from falconq_cluster.server.machine.commands.schedules import ScheduleOptions, Timing
+from falconq_cluster.server.machine.format.records import ON_FAILURE
 from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.server.machine.stored_settings import KEEP_MS_MAX
 
@@ -40,7 +47,7 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
         Literal["once", "skip"], describe("Whether the runs that an outage has missed fire `once`, or not at all.")
     ] = "once"
     skip_if_unsettled: Annotated[
-        bool, describe("Whether a run is skipped while a consumer has not settled the previous message.")
+        bool, describe("Whether a run is skipped while the previous job or its flow has not ended.")
     ] = False
     priority: Annotated[
         Annotated[str, msgspec.Meta(max_length=200)] | Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)] | None,
@@ -70,6 +77,7 @@ class ScheduleBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rena
         bool | None,
         describe("`true` sets `keepOutcomeMs` to a day unless the schedule or the topic has one; default `false`."),
     ] = None
+    on_failure: OnFailure = None
     work_queue: Annotated[
         bool | None,
         describe("`true` creates a missing topic as a work queue, `false` as a log; an existing one stays as it is."),
@@ -89,6 +97,8 @@ def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
     headers = msgspec.json.decode(stored_headers(msgspec.json.encode(body.headers or {})))
     if SCHEDULED_AT in headers:
         raise bad_field("headers", f"each run sets the header '{SCHEDULED_AT}'; remove it")
+    if body.on_failure is not None:
+        headers[ON_FAILURE] = read_name(body.on_failure, "onFailure")
     # Take the message from the original bytes, because `read_body` re-encodes it if an integer field is written like
     # 60000.0.
     message = bytes(_read_fields(utf8_body(data))["message"])
@@ -98,6 +108,6 @@ def read_schedule(data: bytes, *, depth_max: int) -> ScheduleSettings:
         ScheduleOptions(body.missed == "skip", body.skip_if_unsettled),
         MessageTemplate(message, *placement, tuple(sorted(headers.items())), body.ttl_ms or 0),
         body.keep_outcome_ms or 0,
-        keeps_outcome=bool(body.keep_outcome),
+        keeps_outcome=bool(body.keep_outcome or body.on_failure),
         wants_work_queue=body.work_queue,
     )

@@ -51,7 +51,10 @@ class ForwardedAnswer(msgspec.Struct, frozen=True):
 
 ShownAwaits = Annotated[
     Awaits | None,
-    describe("It is `steps` for a final job that waits, which has no due time, and `answer` for an open question."),
+    describe(
+        "It is `steps` for a final job that waits, `flow` for a job behind the flow that holds its unique key, and "
+        "`answer` for an open question. Only a question has a due time."
+    ),
 ]
 ShownQuestion = Annotated[str | None, describe("The name of the question, while it awaits its answer.")]
 
@@ -93,7 +96,7 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     forwarded: Annotated[ForwardedAnswer | None, describe("The jobs that an `acked` job has forwarded, if it is kept.")]
     final_job: Annotated[JobAddressAnswer | None, describe("The final job that its forward has named.")]
     postponed_for: Annotated[str | None, describe("The reason that a worker has given for postponing it.")]
-    replaced_by: Annotated[str | None, describe("Id of the newer unique job for which it was `cancelled`.")]
+    replaced_by: Annotated[str | None, describe("Id of the job of its unique key for which it was `cancelled`.")]
     redrives: Annotated[int, describe("How often the job was redriven.")]
     current_id: Annotated[str, describe("Id of the job's latest message. A redrive makes a new one.")]
     dead_letter: Annotated[

@@ -17,6 +17,7 @@ from falconq_cluster.server.gateway.parsing.cloudevents import error_of_event
 from falconq_cluster.server.gateway.parsing.publish import IDEMPOTENCY_KEY_CHARS_MAX, read_idempotency_key
 from falconq_cluster.server.gateway.rendering.problems import problem
 from falconq_cluster.server.gateway.routes.base import Backend
+from falconq_cluster.server.gateway.routes.failure_topics import admit_notices
 
 KEY_CHARS_MAX = IDEMPOTENCY_KEY_CHARS_MAX - 6
 """The longest idempotency key of a batch. It leaves room for the suffix of a message or a part."""
@@ -55,6 +56,7 @@ class Batches:
 
     async def publish(self, request: Request, batch: PublishBatch) -> PublishResult:
         """Publishes an admitted batch. Raises: an error that applies to all its messages."""
+        await admit_notices(self._service, request, batch)
         has_many_keys = batch.idempotency_key is not None and not (batch.is_atomic or batch.is_made_atomic)
         per_unit = KEYED_MESSAGES_PER_UNIT if has_many_keys else MESSAGES_PER_UNIT
         units = 1 + len(batch.options) + len(batch.records) // per_unit

@@ -48,10 +48,12 @@ from falconq_cluster.server.gateway.parsing.schedule_settings import EXAMPLE, Sc
 from falconq_cluster.server.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.routes.base import READ, Routes, condition_of, next_page, refuse_body
+from falconq_cluster.server.gateway.routes.failure_topics import admit_failure_topics
 from falconq_cluster.server.gateway.routes.operating.activity import FILTER, OFFSET, Matching, filter_words, has_words
 from falconq_cluster.server.gateway.routes.operating.activity import MAX as ROWS_MAX
 from falconq_cluster.server.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
 from falconq_cluster.server.machine.commands.schedules import RunOutcome, ScheduleOwner
+from falconq_cluster.server.machine.format.records import ON_FAILURE
 from falconq_cluster.server.machine.format.rows import LastRun, ScheduleRow
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
 
@@ -111,6 +113,7 @@ class ScheduleAnswer(msgspec.Struct, frozen=True, rename="camel"):
     headers: Annotated[dict[str, str] | None, describe("Message headers.")]
     ttl_ms: Annotated[int | None, describe("Time to live of each message, in ms.")]
     keep_outcome_ms: Annotated[int | None, describe("How long the outcome of each run is kept, in ms.")]
+    on_failure: Annotated[str | None, describe("The topic that hears of each run that has finally failed.")]
     paused: Annotated[bool, describe("Whether its runs are paused.")]
     created_at: Annotated[str, describe("Time of creation.", format="date-time")]
     next_run_at: Annotated[str | None, describe("Time of the next run; null during a pause.", format="date-time")]
@@ -282,6 +285,10 @@ class ScheduleRoutes(Routes):
                 settings = read_schedule(await request.body() or b"{}", depth_max=self._limits.json_depth_max)
                 await self._wait_min_index(request)
                 await self._confirm_token(request)
+                if (target := settings.message.on_failure) is not None:
+                    await admit_failure_topics(
+                        self._service, request, [target], wants_work_queue=settings.wants_work_queue
+                    )
                 account, if_version = _account_of(request.caller), condition_of(request)
                 info = await schedules.put(
                     topic, name, settings, account=account, if_version=if_version, deadline_ms=request.deadline_ms
@@ -343,7 +350,7 @@ def _account_of(caller: Caller) -> ScheduleAccount | None:
 def _response(request: Request, info: ScheduleInfo) -> Response:
     shown, headers = shown_schedule(info), {"ETag": f'"{info.row.version:x}"'}
     if request.method != "PUT" and not request.caller.may(Role.CONSUME, request.topic):
-        shown = replace(shown, message=msgspec.Raw(b"null"), partition_key=None, headers=None)
+        shown = replace(shown, message=msgspec.Raw(b"null"), partition_key=None, headers=None, on_failure=None)
     if info.is_new:
         headers["Location"] = f"/v1/topics/{info.topic}/schedules/{info.name}"
     return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)
@@ -364,7 +371,8 @@ def shown_schedule(info: ScheduleInfo) -> ScheduleAnswer:
         priority=message.priority,
         partition_key=message.partition_key,
         partition=message.partition,
-        headers=dict(message.headers) or None,
+        headers={name: value for name, value in message.headers if name != ON_FAILURE} or None,
+        on_failure=message.on_failure,
         ttl_ms=message.ttl_ms or None,
         keep_outcome_ms=row.keep_ms or None,
         paused=row.is_paused,

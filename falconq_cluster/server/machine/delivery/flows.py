@@ -27,6 +27,8 @@ from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
 
 NO_STATE = FlowState()
+SUCCESSORS_MAX = 10
+"""A request follows this many successors of a job that has yielded its unique key."""
 
 
 def topic_of(state: State, named: JobRef | Steps) -> TopicState | None:
@@ -57,6 +59,32 @@ def published_as(tx: Transaction, topic: TopicState, log_index: int, number: int
     if (job_id := dict(facts.job_ids).get(number % PAGE_SIZE)) is not None:
         log_index, number = map(int, job_id.split("."))
     return JobRef(topic.name, topic.receipt_number, log_index, number)
+
+
+def kept_job(tx: Transaction, job: JobRef) -> JobRun | None:
+    """Returns the job, unless its outcome is not kept."""
+    if (topic := topic_of(tx.state, job)) is None:
+        return None
+    page = keys.job_key(keys.JOBS, topic.number, job.log_index, job.number >> PAGE_BITS)
+    return tx.job_pages.read(page, JobsRow).job(job.number)
+
+
+def note_successor(tx: Transaction, first: JobRef, successor: JobRef) -> None:
+    if kept_job(tx, first) is not None:
+        facts = tx.job_pages.change(facts_key(tx.state.topics[first.topic], first.log_index, first.number), FactsRow)
+        facts.successors = with_entry(facts.successors, first.number, successor)
+
+
+def flow_named(tx: Transaction, topic: TopicState, log_index: int, number: int) -> JobRef:
+    """Returns the first job that a request with this id means. That is its successor if it has yielded its key."""
+    first = published_as(tx, topic, log_index, number)
+    for _ in range(SUCCESSORS_MAX):
+        facts = tx.job_pages.read(facts_key(topic, first.log_index, first.number), FactsRow)
+        successor = facts.successor_of(first.number)
+        if successor is None:
+            break
+        first = successor
+    return first
 
 
 def flow_of_step(tx: Transaction, topic: TopicState, log_index: int, number: int) -> Flow | None:

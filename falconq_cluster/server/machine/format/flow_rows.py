@@ -5,9 +5,9 @@ from typing import ClassVar
 
 import msgspec
 
-from falconq_cluster.server.machine.commands.flows import JobRef
+from falconq_cluster.server.machine.commands.flows import JobRef, PassedSteps
 from falconq_cluster.server.machine.format.rows import Row
-from falconq_cluster.server.machine.times import DurationMs, ElapsedMsOrZero
+from falconq_cluster.server.machine.times import DurationMs, ElapsedMsOrZero, LogTimeMs
 
 
 class Flow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -29,7 +29,11 @@ class FlowState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keep_ms: DurationMs = 0
     """It is 0 until the flow gets its first final job, and then `Flow.keep_ms`."""
     step_count: int = 0
-    """The number of steps that were forwarded. Before cluster version 14, counting begins with the first final job."""
+    """The number of steps for which no final job waits, since the flow's start has last moved.
+
+    An outermost final job has a `FlowState` too, only for the number of its own steps. In cluster version 14, the first
+    job counts all steps, and before that, counting begins with the first final job.
+    """
     revision: int = 0
     """This rises when a step that had ended can run again, and with each phase of a cancellation."""
     is_cancelled: bool = False
@@ -57,6 +61,17 @@ class FlowLife(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """This is false once it has more than `flow_steps_max` steps, as an endless chain of forwards will."""
     early_count: int = 0
     """The number of its answers whose questions were not asked yet."""
+
+
+class FlowStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Lets a flow that goes round in a circle forget its earlier rounds. Walks jump from the first job to `job`."""
+
+    job: JobRef
+    """All steps that have not ended descend from this one."""
+    passed: tuple[PassedSteps, ...]
+    """The counts of the steps that the jump leaves out."""
+    set_in: int
+    """The entry that stored this, as it appears in ids. The jump does not leave out the first job's later forwards."""
 
 
 class Awaited(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -111,6 +126,8 @@ class FlowTaskRow(Row, frozen=True):
     """Whether a failed step blocks the final job. It is None while the job has the deadline of cluster version 13."""
     blocked_in: int | None = None
     """The flow's revision in which the leader has found that a failed step blocks the final job."""
+    reported_in: int | None = None
+    """The flow's revision in which its notice was published."""
 
     @property
     def is_cancellation(self) -> bool:
@@ -120,5 +137,21 @@ class FlowTaskRow(Row, frozen=True):
 class QuestionRow(Row, frozen=True):
     """A question's step and its answer (machine/operations/questions.py)."""
 
+    written_count: ClassVar[int] = 2
     step: JobRef | None = None
     answer: str = ""
+    due_ms: LogTimeMs = 0
+    """The time at which the question would have timed out without its answer, or 0 if that is not known."""
+    error: str = ""
+    """Why a worker could not read the answer and has reopened the question. A further answer clears it."""
+
+    @property
+    def takes_answer(self) -> bool:
+        return not self.answer or bool(self.error)
+
+
+class NoticeRow(Row, frozen=True):
+    """What is published if a flow fails (machine/delivery/notices.py)."""
+
+    topic: str
+    record: bytes

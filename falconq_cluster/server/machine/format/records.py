@@ -33,6 +33,11 @@ ANSWER = "falconq-answer"
 """This header has the JSON with which somebody has answered a question. No publisher can set it."""
 JOB_ID = "falconq-job-id"
 """In this header, a dead letter or a redriven message has the id of its publish. No publisher can set it."""
+ON_FAILURE = "falconq-on-failure"
+"""This header has the `onFailure` of the message's publish. Only the gateway sets it."""
+ON_FAILURE_BYTES = ON_FAILURE.encode()
+CAUSE = "falconq-cause"
+"""In this header, the notice of a failure has its cause as JSON. No publisher can set it."""
 
 _BATCH = struct.Struct("<BIQIQQ")
 BATCH_HEADER_BYTES = _BATCH.size

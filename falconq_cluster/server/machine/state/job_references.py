@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.flow_rows import QuestionRow
+from falconq_cluster.server.machine.format.flow_rows import NoticeRow, QuestionRow
 from falconq_cluster.server.machine.format.job_rows import (
     PAGE_BITS,
     DeadRow,
@@ -49,7 +49,7 @@ class JobReferences:
                 page = number >> PAGE_BITS if isinstance(row, NotesRow) else number
                 if self._page(log_index, page) is None:
                     yield from self._see_forgotten(log_index, page)
-            case QuestionRow():
+            case QuestionRow() | NoticeRow():
                 log_index, number = keys.read_job_key(key)
                 if (jobs := self._page(log_index, number >> PAGE_BITS)) is None or jobs.job(number) is None:
                     yield "the first job of its flow is forgotten"

@@ -37,6 +37,7 @@ from falconq_cluster.server.machine.views.messages import MessageViews
 from falconq_cluster.server.machine.views.quota_usage import QuotaUsage
 from falconq_cluster.server.machine.views.reading import StoredMessages, partitions_of
 from falconq_cluster.server.machine.views.sqs_queues import QueueViews
+from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
 
 MANY_DELAYED = 5_000
 """A margin below the limits of delayed messages that publishes in progress can't use up.
@@ -178,12 +179,13 @@ class Views(StoredMessages):
         reader, settles = self._reader, (topic, consumer, leases)
         return claim_of_forward(self.state, reader, lambda key: reader.get(key) or b"", settles, claim)
 
-    def waiting_size(self, name: str, unique_key: str) -> int:
+    def waiting_size(self, name: str, unique_key: str, partition_key: str | None) -> int:
         """Returns the size of the job that a publish with this unique key would keep or replace, or 0 without one."""
         if (topic := self._topic(name)) is None or not topic.unique_count:
             return 0
         jobs = self.jobs(self._machine.elapsed_ms)
-        for job_id, position in self.messages.positions_of_key(topic, unique_key):
+        key = UniqueKeyViews(jobs, topic).find(unique_key, partition_key or "")
+        for job_id, position in () if key is None else self.messages.positions_of_key(topic, key.row):
             job = jobs.follow(name, *job_id, position)
             states = [] if job is None else [job.together, *job.consumers]
             is_waiting = states and all(each.status in ("waiting", "delayed") and not each.tries for each in states)

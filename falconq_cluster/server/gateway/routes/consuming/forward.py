@@ -105,13 +105,14 @@ FORWARD = HttpOperation(
     text="One log entry settles all leases and appends all messages, or changes nothing. So each message has its "
     "results exactly once, whatever fails. A retry gets the first response for the target topic's `dedupeWindowMs`. "
     "A token needs the role `publish` for the target topic too. A job whose flow was cancelled ends as `cancelled`, "
-    "and the response is then `lease_lost`.",
+    "and the response is then `lease_lost`. So does a first job with `finalJob` or `questions` whose unique key "
+    "another flow holds.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: ForwardBody}, examples={JSON: EXAMPLE}, hint=_HINT),
     replies=(
         HttpReply(text="The result of each message.", body=BatchResultsAnswer, headers=("Idempotency-Replayed",)),
     ),
-    problems=("lease_lost", "other_shard", "forbidden", "precondition_failed", *PROBLEMS_OF_PUBLISHES),
+    problems=("lease_lost", "forbidden", "precondition_failed", *PROBLEMS_OF_PUBLISHES),
 )
 
 
@@ -179,6 +180,8 @@ class ForwardRoutes(Routes):
         if messages and not request.caller.may(Role.PUBLISH, topic):
             raise forbidden(request.caller, Role.PUBLISH, topic)
         await read_each(batch, list(map(bytes, messages)), read_message, self._limits.json_depth_max)
+        if batch.failure_topics:
+            raise bad_field("onFailure", "a step can't have 'onFailure'; give it to the first job of the flow")
         return batch
 
     async def _final(self, request: Request, body: FinalJobBody) -> PublishBatch:

@@ -41,6 +41,7 @@ class UniqueKeysBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, re
     seen: Annotated[
         Annotated[list[Version], msgspec.Meta(max_length=KEYS_MAX)], describe("Versions from an earlier response.")
     ] = []
+    partition_key: Annotated[Key | None, describe("The partition key to which the unique keys belong.")] = None
 
 
 class KeyMessageAnswer(msgspec.Struct, frozen=True):
@@ -76,7 +77,7 @@ LOOK_UP = HttpOperation(
     headers=(MIN_INDEX,),
     body=Body(content={JSON: UniqueKeysBody}, examples={JSON: {"keys": ["doc-7", "doc-8"]}}),
     replies=(HttpReply(text="The messages.", body=KeyMessagesAnswer),),
-    problems=("topic_not_found", *PROBLEMS_OF_READS),
+    problems=("topic_not_found", "ambiguous_key", *PROBLEMS_OF_READS),
 )
 
 
@@ -93,6 +94,7 @@ class UniqueKeysRoutes(Routes):
         asked = KeysRequest(
             topic=request.topic,
             keys=body.keys,
+            partition_key=body.partition_key,
             seen=frozenset(body.seen),
             deadline_ms=request.deadline_ms,
             wait_ms=body.wait_ms,

@@ -1,4 +1,4 @@
-"""The route that answers a question of a flow: /v1/topics/{topic}/messages/{id}/steps/answer."""
+"""The routes that answer a question of a flow, and that reopen one whose answer can't be read."""
 
 from typing import Annotated
 
@@ -7,7 +7,7 @@ import msgspec
 from falconq_cluster.common.errors import bad_field
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.response import JSON, Response
-from falconq_cluster.server.broker.api.steps import AnswerRequest
+from falconq_cluster.server.broker.api.steps import AnswerRequest, ReopenRequest
 from falconq_cluster.server.gateway.declarations import (
     MIN_INDEX,
     PROBLEMS_OF_WRITES,
@@ -21,9 +21,13 @@ from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.fields import read_name
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.routes.base import Routes
+from falconq_cluster.server.gateway.routes.consuming.ack import LeaseId
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY
-from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job
-from falconq_cluster.server.machine.commands.flows import ANSWER_BYTES_MAX, QUESTION_NAME_CHARS_MAX
+from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, live_flow
+from falconq_cluster.server.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
+from falconq_cluster.server.machine.commands.flows import ANSWER_BYTES_MAX, KEEP_FLOW_MS, QUESTION_NAME_CHARS_MAX
+from falconq_cluster.server.machine.delivery.failures import shortened
+from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX
 
 QuestionName = Annotated[str, msgspec.Meta(max_length=QUESTION_NAME_CHARS_MAX)]
 
@@ -41,6 +45,24 @@ class QuestionAnsweredAnswer(msgspec.Struct, frozen=True):
 
     topic: Annotated[str, describe("The topic of the flow's first job.")]
     id: Annotated[str, describe("The id of that job.")]
+    asked: Annotated[bool, describe("Whether the flow has asked this question. Otherwise the answer was only stored.")]
+
+
+class ReopenBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, rename="camel"):
+    """The step of a question whose answer can't be read."""
+
+    lease: Annotated[LeaseId, describe("The lease of that step.")]
+    error: Annotated[Annotated[str, msgspec.Meta(min_length=1)], describe("What is wrong with the answer.")]
+    timeout_ms: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=DELAY_MS_MAX)],
+        describe("How long the question waits if a retry reopens it after its own timeout, in ms; default: a day."),
+    ] = KEEP_FLOW_MS
+
+
+class ReopenedAnswer(msgspec.Struct, frozen=True):
+    """The question is open again."""
+
+    id: Annotated[str, describe("The id of the step that now waits for an answer.")]
 
 
 ANSWER = HttpOperation(
@@ -50,7 +72,8 @@ ANSWER = HttpOperation(
     role=Role.CONSUME,
     limited_roles=(Role.TRACK,),
     text="The path names the flow's first job. The answer makes the question's step due, and is in its header "
-    "`falconq-answer`. It may come before the question. The first answer counts, and repeating it succeeds. Any other "
+    "`falconq-answer`. It may come before the question. The first answer counts, unless its step has reopened the "
+    "question, and repeating it succeeds. Any other "
     "gets `precondition_failed`, whose `details.reason` is `answered`, `timed_out`, `cancelled` or `ended`. A token "
     "also needs the role `publish` for the topic of the question, and the answer counts toward its quotas.",
     variables=(FIRST_JOB,),
@@ -60,15 +83,36 @@ ANSWER = HttpOperation(
     replies=(HttpReply(text="The answer counts.", body=QuestionAnsweredAnswer),),
     problems=(
         *("topic_not_found", "message_not_found", "precondition_failed", "topic_full", "quota_exceeded", "other_shard"),
-        *("request_timeout", "body_too_large", "index_not_reached"),
+        *("ambiguous_key", "request_timeout", "body_too_large", "index_not_reached"),
         *PROBLEMS_OF_WRITES,
     ),
+)
+REOPEN = HttpOperation(
+    id="reopenQuestion",
+    settles=True,
+    summary="Reopen a question whose answer can't be read",
+    on_retry="`lease_lost`",
+    tag="Queues",
+    role=Role.CONSUME,
+    text="It acknowledges the question's step, and forwards a copy that waits for another answer until the question's "
+    "timeout. The copy then runs with the old answer. If that is still unreadable, this request gets "
+    "`precondition_failed`: reject the job. After a retry of that dead job, it succeeds again.",
+    headers=(MIN_INDEX,),
+    body=Body(
+        content={JSON: ReopenBody},
+        examples={JSON: {"lease": "0.5.3f2a9c4e8b7d61500f1e2d3c4b5a6978", "error": "the field 'approved' is missing"}},
+    ),
+    replies=(HttpReply(text="The question is open again.", body=ReopenedAnswer),),
+    problems=("lease_lost", "precondition_failed", *PROBLEMS_OF_PUBLISHES),
 )
 
 
 class QuestionRoutes(Routes):
     def routes(self) -> list[Route]:
-        return [Route(("POST",), "/v1/topics/{topic}/messages/{id}/steps/answer", self.answer, ANSWER)]
+        return [
+            Route(("POST",), "/v1/topics/{topic}/messages/{id}/steps/answer", self.answer, ANSWER),
+            Route(("POST",), "/v1/topics/{topic}/consumers/{consumer}/reopen", self.reopen, REOPEN),
+        ]
 
     async def answer(self, request: Request) -> Response:
         body = await self._read_body(request, QuestionAnswerBody)
@@ -81,6 +125,20 @@ class QuestionRoutes(Routes):
             raise bad_field("answer", f"the answer has {len(answer)} bytes, and may have {ANSWER_BYTES_MAX}")
         await self._wait_min_index(request)
         await self._confirm_token(request)
-        job = await first_job(self._service, request)
-        index = await self._service.steps.answer(AnswerRequest(job, topic, body.name, answer.decode()), request.caller)
-        return Response(encode(QuestionAnsweredAnswer(job.topic, str(job.id))), index=index)
+        job, _ = await live_flow(self._service, request)
+        done = await self._service.steps.answer(AnswerRequest(job, topic, body.name, answer.decode()), request.caller)
+        return Response(encode(QuestionAnsweredAnswer(job.topic, str(job.id), done.is_asked)), index=done.index)
+
+    async def reopen(self, request: Request) -> Response:
+        body = await self._read_body(request, ReopenBody)
+        await self._wait_min_index(request)
+        asked = ReopenRequest(
+            topic=request.topic,
+            consumer=request.variable("consumer"),
+            lease_id=body.lease,
+            error=shortened(body.error),
+            timeout_ms=body.timeout_ms,
+        )
+        result = await self._service.reopen(asked, account=request.caller, deadline_ms=request.deadline_ms)
+        step = result.ranges[0].first
+        return Response(encode(ReopenedAnswer(step.id or "")), index=step.index)

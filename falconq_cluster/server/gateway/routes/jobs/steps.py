@@ -41,7 +41,7 @@ from falconq_cluster.server.gateway.rendering.jobs import (
 )
 from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, wait_parameter
-from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job
+from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job, live_flow
 from falconq_cluster.server.gateway.routes.jobs.selections import FailedJobAnswer, selection_of
 from falconq_cluster.server.machine.views.jobs import Forwarded
 from falconq_cluster.server.machine.views.steps import Path
@@ -122,7 +122,7 @@ OF = Choice(
     text="With `awaited`, the steps are those that this final job has waited for.",
     choices=("job", "awaited"),
 )
-_NOT_FOUND = "topic_not_found", "message_not_found", "precondition_failed"
+_NOT_FOUND = "topic_not_found", "message_not_found", "ambiguous_key", "precondition_failed"
 _read = partial(
     HttpOperation,
     tag="Messages",
@@ -162,7 +162,7 @@ CANCEL = HttpOperation(
     text="The job needs `keepOutcomeMs`, and must not be a step itself. From now on none of its steps forwards "
     "or becomes a dead letter. The response waits a few seconds until all steps are cancelled, for all consumers; "
     "repeat the request while `cancellation` is `pending`. A running step is told to stop, and can still succeed. "
-    "A flow that has succeeded stays as it is. "
+    "A flow that has succeeded stays as it is. By `uniqueKey`, the job that waits behind the flow is cancelled too. "
     "The role `manage` for the topic of every step is enough too.",
     variables=(FIRST_JOB,),
     parameters=(PARTITION_KEY, UNIQUE_KEY),
@@ -239,9 +239,8 @@ class StepRoutes(Routes):
 
     async def cancel(self, request: Request) -> Response:
         await refuse_body(request)
-        asked = StepsRequest(
-            job=await first_job(self._service, request), check_topic=_unless_tracking(request, (Role.MANAGE,))
-        )
+        job, key = await live_flow(self._service, request)
+        asked = StepsRequest(job=job, key=key, check_topic=_unless_tracking(request, (Role.MANAGE,)))
         await self._confirm_token(request)
         return _progress_response(request, await self._asked(request, self._service.steps.cancel, asked))
 

@@ -1,0 +1,37 @@
+"""A step whose result can't be stored has not succeeded, because its final job or its caller needs that result.
+
+Another try would most likely return the same, so the step becomes a dead letter at once.
+"""
+
+from msgspec.structs import replace
+
+from falconq_cluster.server.machine.commands.deliver import SettleItem, SettleKind, SettleWithDetails
+from falconq_cluster.server.machine.delivery.facts import kept_at
+from falconq_cluster.server.machine.delivery.flows import flow_of_step
+from falconq_cluster.server.machine.format.job_rows import NO_RESULT, OVER_WORKERS_QUOTA
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import REASON_CHARS_MAX
+from falconq_cluster.server.machine.state.state import TopicState
+from falconq_cluster.server.machine.transaction import Transaction
+
+
+def failing_lost_results(tx: Transaction, topic: TopicState, operation: SettleWithDetails) -> SettleWithDetails:
+    """Returns the operation with a reject in place of each step's acknowledgement that lacks its result."""
+    lost = [at for at, detail in enumerate(operation.details) if detail.startswith(NO_RESULT)]
+    if not lost:
+        return operation
+    items, details = list(operation.items), list(operation.details)
+    for at in lost:
+        cause = details[at].removeprefix(NO_RESULT).decode(errors="replace")
+        if items[at].kind is SettleKind.ACK and cause != OVER_WORKERS_QUOTA and _is_step(tx, topic, items[at]):
+            reason = f"its result could not be stored: {cause}"[:REASON_CHARS_MAX]
+            items[at] = replace(items[at], kind=SettleKind.REJECT, reason=reason)
+            details[at] = b""
+    return replace(operation, items=items, details=details)
+
+
+def _is_step(tx: Transaction, topic: TopicState, item: SettleItem) -> bool:
+    partitions = topic.partitions
+    if not (0 <= item.partition < len(partitions) and 0 <= item.offset < partitions[item.partition].next_offset):
+        return False
+    jobs = kept_at(tx, topic, (item.partition, item.offset, 1))
+    return any(flow_of_step(tx, topic, job.log_index, job.number) is not None for job in jobs)

@@ -1,0 +1,184 @@
+"""A failed flow names its cause, is reported by `onFailure`, and has no state that an operator can't leave."""
+
+import json
+
+import pytest
+import urllib3
+
+from tests.cluster.support.waiting import wait_for
+from tests.unit.jobs.album import ADMIN
+
+FAILURES = "albums.failures"
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def _as_admin(album):
+    album.token = ADMIN
+
+
+def publish(album, message="album", **more):
+    body = {"message": message, "partitionKey": "acme", "onFailure": FAILURES, **more}
+    found = album.post(f"{album.albums}/messages", body).json()
+    return found.get("id") or found["code"]
+
+
+def split(album, **more):
+    album.forward(album.albums, *album.take(album.albums), ["a", "b"], final_job=(album.zips, "zip"), **more)
+    return album.take(album.photos, 2)
+
+
+def notice(album):
+    """Returns the message and the cause of the next notice."""
+    [job] = album.take(FAILURES)
+    job.ack()
+    assert job.partition_key == "acme"
+    return job.message, json.loads(job.headers["falconq-cause"])
+
+
+def has_no_notice(album):
+    """Lets a later job fail, whose notice must be the next one."""
+    publish(album, "later")
+    album.take(album.albums)[0].reject("it is broken")
+    return notice(album)[0] == "later"
+
+
+def progress(album, first):
+    return album.get(f"{album.albums}/messages/{first}/steps/progress")
+
+
+def test_a_dead_job_is_reported_again_after_each_failed_retry(album):
+    first = publish(album)
+    for reason in ("it is broken", "it still is"):
+        album.take(album.albums)[0].reject(reason)
+        message, cause = notice(album)
+        assert (message, cause["status"], cause["reason"]) == ("album", "dead", reason)
+        assert cause["firstJob"] == {"topic": album.albums, "id": first}
+        album.client.retry_flow(album.albums, first)
+    album.complete(*album.take(album.albums))
+    assert has_no_notice(album)
+
+
+def test_a_flow_is_reported_once_all_its_steps_have_ended_and_not_when_its_dead_letter_goes(album):
+    first = publish(album)
+    good, bad = split(album)
+    bad.reject("it is broken")
+    assert (progress(album, first)["flowStatus"], progress(album, first)["cause"]["id"]) == ("running", bad.id)
+    good.ack()
+    assert notice(album)[1]["id"] == bad.id
+    found = progress(album, first)
+    assert (found["flowStatus"], found["failed"], found["total"]) == ("failed", 1, 4)
+    album.client.purge_dead_letters(album.photos)
+    assert has_no_notice(album)
+
+
+def test_an_expiry_is_reported(album):
+    publish(album, ttlMs=1)
+    assert notice(album)[1]["status"] == "expired"
+
+
+def test_a_crashed_worker_is_reported(album):
+    album.client.put_topic(album.albums, {"workQueue": True, "partitions": 4, "maxDeliveries": 1})
+    publish(album)
+    assert album.client.pull(album.albums, "c", lease_ms=100)
+    assert notice(album)[1]["leaseExpired"]
+
+
+def test_neither_a_cancellation_nor_a_failure_that_a_final_job_has_handled_is_reported(album):
+    album.cancel(publish(album))
+    publish(album)
+    good, bad = split(album, despite_failures=True)
+    good.ack()
+    bad.reject("it is broken")
+    album.complete(*album.take(album.zips))
+    assert has_no_notice(album)
+
+
+def test_a_notice_has_the_message_that_has_replaced_another(album):
+    for message in ("old", "new"):
+        publish(album, message, uniqueKey="doc-7", ifWaiting="replace")
+    album.take(album.albums)[0].reject("it is broken")
+    assert notice(album)[0] == "new"
+
+
+def test_a_notice_waits_for_room_in_its_topic(album):
+    album.client.put_topic(FAILURES, {"workQueue": True, "retention": {"messages": 1}})
+    album.client.publish(FAILURES, "other")
+    first = publish(album)
+    album.take(album.albums)[0].reject("it is broken")
+    assert progress(album, first)["flowStatus"] == "failed"
+    album.take(FAILURES)[0].ack()
+    assert notice(album)[0] == "album"
+
+
+def test_a_batch_and_a_schedule_can_name_a_topic_for_failures(album):
+    message = {"partitionKey": "acme", "onFailure": FAILURES}
+    album.post(f"{album.albums}/messages/batch", [{"message": name, **message} for name in "ab"])
+    schedule = {"message": "c", "everyMs": HOUR_MS, **message}
+    url = f"{album.urls[0]}/v1/topics/{album.albums}/schedules/night"
+    shown = urllib3.request("PUT", url, json=schedule, headers={"Authorization": f"Bearer {ADMIN}"}).json()
+    assert (shown["onFailure"], shown["headers"]) == (FAILURES, None)
+    album.client.run_schedule(album.albums, "night")
+    for job in album.take(album.albums, 3):
+        job.reject("it is broken")
+    assert [each.message for each in album.take(FAILURES, 3)] == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("roles", "is_allowed"),
+    [
+        (["publish:albums*"], True),
+        (["publish:albums"], False),
+        (["publish:albums*", f"consume:{FAILURES}"], False),
+        (["publish:albums*", "consume:albums*"], True),
+    ],
+)
+def test_a_token_can_neither_reach_another_topic_nor_read_errors_through_a_notice(album, roles, is_allowed):
+    album.token = album.client.create_token("web", roles).token
+    assert (publish(album) != "forbidden") == is_allowed
+
+
+def test_no_publisher_can_forge_a_cause_or_smuggle_a_topic_for_failures(album):
+    album.client.publish(album.albums, "album", headers={"falconq-cause": "{}", "falconq-on-failure": album.zips})
+    assert not album.take(album.albums)[0].headers
+
+
+def test_a_held_final_job_can_be_started_by_hand_but_not_one_whose_steps_still_run(album):
+    first = album.begin(["a", "b"])
+    final = album.client.job(album.albums, first).final_job.id
+    good, bad = album.take(album.photos, 2)
+    bad.reject("it is broken")
+    assert album.client.retry_jobs(album.zips, "c", [final]).count == 0
+    good.ack()
+    wait_for("the final job is held", lambda: album.final_status(first) == "skipped")
+    album.client.purge_dead_letters(album.photos)
+    assert album.client.retry_jobs(album.zips, "c", [final]).count == 1
+    album.complete(*album.take(album.zips))
+    assert progress(album, first)["flowStatus"] == "succeeded"
+
+
+def test_a_step_whose_result_is_too_large_is_dead_and_can_be_retried(album):
+    first = album.begin(["a"])
+    [step] = album.take(album.photos)
+    album.post(f"{album.photos}/consumers/c/ack", {"complete": [{"id": step.lease.id, "result": "x" * 70_000}]})
+    assert "its result could not be stored" in progress(album, first)["cause"]["reason"]
+    album.client.retry_flow(album.albums, first)
+    album.complete(*album.take(album.photos))
+    assert album.run_final() == ["a"]
+
+
+def test_flows_are_listed_by_status_and_customer(album):
+    failed = album.begin(["a"], key="acme")
+    album.take(album.photos)[0].reject("it is broken")
+    wait_for("the final job is held", lambda: album.final_status(failed) == "skipped")
+    running, other = album.begin(["b"], key="acme"), album.begin(["c"], key="birch")
+
+    def listed(query):
+        page = album.get(f"{album.albums}/flows?{query}")
+        return [each["id"] for each in page["flows"]], page["next"]
+
+    assert listed("") == ([other, running, failed], None)
+    assert listed("status=running&partitionKey=acme") == ([running], None)
+    assert listed("max=2") == ([other, running], running)
+    assert listed(f"after={running}") == listed("status=failed") == ([failed], None)
+    assert album.get(f"{album.photos}/flows")["flows"] == []
