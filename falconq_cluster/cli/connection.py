@@ -41,6 +41,7 @@ FLAGS = {
     "delayMs": "--delay",
     "ttlMs": "--ttl",
     "keepOutcomeMs": "--keep-outcome",
+    "onFailure": "--on-failure",
     "uniqueKey": "--unique-key",
     "ifWaiting": "--if-waiting",
     "replaceWithinMs": "--replace-within",

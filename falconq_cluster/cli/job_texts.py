@@ -35,12 +35,12 @@ def status_text(status: str, *, abandoned: bool, cancel_requested: bool) -> str:
 
 
 def awaited_text(awaits: str | None, question: str | None, reason: str | None) -> str | None:
-    """Returns what a final job or an open question waits for, or None for any other job."""
+    """Returns what a final job, an open question or a job behind a flow waits for, or None for any other job."""
     if awaits == "answer":
         return f"an answer to {question!r}" if question else "an answer"
     if awaits == "steps":
         return "a retry of its failed steps" if reason else "its steps"
-    return None
+    return "the flow that holds its unique key" if awaits == "flow" else None
 
 
 def json_text(raw: msgspec.Raw) -> str | None:

@@ -27,6 +27,7 @@ def _not_empty(text: str | None) -> str | None:
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 KeyFilter = Annotated[str | None, typer.Option("--key", "--partition-key", help="Only those with this partition key.")]
+KeyOwner = Annotated[str | None, typer.Option("--key", "--partition-key", help="The partition key of the job.")]
 ErrorFilter = Annotated[
     str | None,
     typer.Option(

@@ -8,7 +8,7 @@ Rules:
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from datetime import datetime
-from types import TracebackType
+from types import GenericAlias, TracebackType
 from typing import Any, Concatenate, Self
 
 from falconq_cluster.client import waiting as of_waits
@@ -20,7 +20,7 @@ from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
 from falconq_cluster.client.calls.building import Calls
-from falconq_cluster.client.calls.jobs import JobPage
+from falconq_cluster.client.calls.jobs import ListPage
 from falconq_cluster.client.calls.only_consumer import consumer_of_stream, default_consumer
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Token
@@ -30,7 +30,7 @@ from falconq_cluster.client.connections.slots import MAX_CONNECTIONS
 from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
 from falconq_cluster.client.event_stream import PAUSE_S, Following
-from falconq_cluster.client.job_info import ListedJob
+from falconq_cluster.client.job_info import ListedFlow, ListedJob
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
 from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, is_failure, log_failures
@@ -78,19 +78,21 @@ def _drives[**P, T](build: Callable[P, Calls[T]]) -> Callable[Concatenate[AsyncC
     return ask_all
 
 
-def _lists[**P](build: Callable[P, Call[JobPage]]) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[ListedJob]]:
-    """Returns a client method that yields the jobs of one page after the other."""
+def _lists[**P, Item](
+    build: Callable[P, Call[ListPage[Item]]], kind: type[Item]
+) -> Callable[Concatenate[AsyncClient, P], AsyncGenerator[Item]]:
+    """Returns a client method that yields the items of one page after the other."""
 
-    @described_as(build, returns=AsyncGenerator[ListedJob])
-    async def jobs(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[ListedJob]:
-        call: Call[JobPage] | None = build(*args, **kwargs)
+    @described_as(build, returns=GenericAlias(AsyncGenerator, kind))
+    async def items(self: AsyncClient, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[Item]:
+        call: Call[ListPage[Item]] | None = build(*args, **kwargs)
         while call is not None:
-            page: JobPage = await self.ask(call)
-            for job in page.jobs:
-                yield job
+            page: ListPage[Item] = await self.ask(call)
+            for item in page.items:
+                yield item
             call = page.following
 
-    return jobs
+    return items
 
 
 def _waits[**P, T](build: Callable[P, Waiting[T]]) -> Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]]:
@@ -213,7 +215,8 @@ class AsyncClient(BaseClient[AsyncTransport]):
 
     pull = _pulls(of_queues.pull)
     pull_topics = _pulls(of_queues.pull_topics)
-    jobs = _lists(of_jobs.jobs)
+    jobs = _lists(of_jobs.jobs, ListedJob)
+    flows = _lists(of_jobs.flows, ListedFlow)
     retry_jobs = _drives(of_jobs.retry_jobs)
     give_up_jobs = _drives(of_jobs.give_up_jobs)
     cancel_jobs = _drives(of_jobs.cancel_jobs)

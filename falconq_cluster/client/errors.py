@@ -158,6 +158,10 @@ class AlreadyDelivered(ProblemError):
     kind = "already_delivered"
 
 
+class AmbiguousKey(ProblemError):
+    kind = "ambiguous_key"
+
+
 class AlreadyExists(ProblemError):
     kind = "already_exists"
 

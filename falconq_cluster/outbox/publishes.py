@@ -17,6 +17,7 @@ from falconq_cluster.common.units import DAY_MS
 from falconq_cluster.outbox.table import BODY_BYTES_MAX, Row
 
 BAD_MESSAGE = (
+    errors.AmbiguousKey,
     errors.BadRequest,
     errors.BodyTooLarge,
     errors.KeyReused,
@@ -33,6 +34,7 @@ OF_ONE_TOPIC = (
     errors.DelayedFull,
     errors.FamilyMoving,
     errors.Forbidden,
+    errors.OtherShard,
     errors.PartitionsChanged,
     errors.QuotaExceeded,
     errors.ShardUnavailable,

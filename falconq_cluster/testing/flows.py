@@ -33,6 +33,7 @@ def drain_flow(
     topic: Queue[Any, Any] | str,
     *id_and_workers: str | Handlers | Worker[Any],
     unique_key: Key | None = None,
+    partition_key: Key | None = None,
     answers: Answers | None = None,
     idle_s: float = IDLE_S,
 ) -> FlowProgress:
@@ -41,13 +42,15 @@ def drain_flow(
     Pass the job's id before the workers, or else its `unique_key`. `answers` maps a `Question`, or a pair of it and a
     name, to the answer that it gets once it is asked. None makes it time out.
 
-    A final job is due a moment after its last step, so a single `drain` may miss it. This returns early if the flow
-    waits only for other answers. If no worker has had anything to do for `idle_s`, as when a step waits for its retry,
-    it logs a warning and returns. So check `ended`.
+    This returns early if the flow waits only for other answers. If no worker has had anything to do for `idle_s`, as
+    when a step waits for its retry, it logs a warning and returns. So check `ended`.
     """
     if any(isinstance(each, AsyncClient | AsyncWorker) for each in (client, *id_and_workers)):
         raise TypeError("drain_flow blocks; with an AsyncClient or its workers, await drain_flow_async instead")
-    requests, response = _Drain(client, topic, id_and_workers, unique_key, answers or {}, idle_s).run(), None
+    requests, response = (
+        _Drain(client, topic, id_and_workers, unique_key, partition_key, answers or {}, idle_s).run(),
+        None,
+    )
     try:
         while True:
             response = requests.send(response)
@@ -61,13 +64,17 @@ async def drain_flow_async(
     topic: Queue[Any, Any] | str,
     *id_and_workers: str | Handlers | AsyncWorker[Any],
     unique_key: Key | None = None,
+    partition_key: Key | None = None,
     answers: Answers | None = None,
     idle_s: float = IDLE_S,
 ) -> FlowProgress:
     """Works like `drain_flow`, for an `AsyncClient`. Handlers that are `async` run in the test's event loop."""
     if any(isinstance(each, Client | Worker) for each in (client, *id_and_workers)):
         raise TypeError("drain_flow_async takes an AsyncClient and its workers; for a Client, call drain_flow instead")
-    requests, response = _Drain(client, topic, id_and_workers, unique_key, answers or {}, idle_s).run(), None
+    requests, response = (
+        _Drain(client, topic, id_and_workers, unique_key, partition_key, answers or {}, idle_s).run(),
+        None,
+    )
     try:
         while True:
             response = await requests.send(response)
@@ -85,6 +92,7 @@ class _Drain:
         topic: Queue[Any, Any] | str,
         id_and_workers: Sequence[Any],
         unique_key: Key | None,
+        partition_key: Key | None,
         answers: Answers,
         idle_s: float,
     ) -> None:
@@ -93,7 +101,8 @@ class _Drain:
             raise TypeError("name the flow by either the id or the unique_key of its first job")
         self._client, self._idle_s = client, idle_s
         self._topic = topic if isinstance(topic, str) else topic.name
-        self._flow = {"job_id": ids[0]} if ids else {"unique_key": unique_key}
+        self._name = ids[0] if ids else unique_key
+        self._flow: dict[str, Any] = {"job_id" if ids else "unique_key": self._name, "partition_key": partition_key}
         self._workers = [each for each in id_and_workers if not isinstance(each, str)]
         self._answers: dict[tuple[str, str | None], tuple[Question[Any, Any, Any], Any]] = {}
         for key, answer in answers.items():
@@ -119,9 +128,8 @@ class _Drain:
             elif _waits_only_for_answers(steps, time.time() + self._idle_s):
                 return progress
             elif time.monotonic() >= idle_until:
-                [name] = self._flow.values()
                 log.warning(
-                    "The flow of job %s has not ended, but no worker has had a job for %g s.", name, self._idle_s
+                    "The flow of job %s has not ended, but no worker has had a job for %g s.", self._name, self._idle_s
                 )
                 return progress
 

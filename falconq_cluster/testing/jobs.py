@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress, Question, Queue
 from falconq_cluster.client.calls.messages import encode_message, encode_value
-from falconq_cluster.client.job_info import JobStep, JobSteps, result_decoder, with_result_type
+from falconq_cluster.client.job_info import Cause, JobAddress, JobStep, JobSteps, result_decoder, with_result_type
 from falconq_cluster.client.question import ANSWER_HEADER, queue_of
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
@@ -23,7 +23,7 @@ from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.typed.round_trip import RoundTrip
 from falconq_cluster.client.values import Key, rfc3339
 from falconq_cluster.client.workers.decoding import job_decoder
-from falconq_cluster.client.workers.job import WorkerLink, job_of
+from falconq_cluster.client.workers.job import CAUSE_HEADER, WorkerLink, job_of
 from falconq_cluster.client.workers.options import LEASE_MS
 from falconq_cluster.client.workers.outcomes import RejectMessage
 
@@ -47,6 +47,7 @@ def make_job[Body = Any](
     is_cancelled: bool = False,
     cancel_requested: bool = False,
     step_results: Sequence[Any] | Exception = (),
+    cause: Cause | Exception | None = None,
 ) -> Job[Body]:
     """Returns a job as a worker would hand it to a handler, without any node.
 
@@ -57,6 +58,7 @@ def make_job[Body = Any](
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
     `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`. An
     exception among them stands for a step that has died of it.
+    `cause` is what the handler of `on_failure` reads. An exception stands for a job that has died of it.
     Raises: TypeError or ValueError if the message could not be published, and ValueError if it does not fit.
     """
     now, published = datetime.now(UTC), message
@@ -71,6 +73,8 @@ def make_job[Body = Any](
         own = queue._new(message, given)  # noqa: SLF001
         published, headers, partition_key, unique_key = own.message, own.headers, own.partition_key, own.unique_key
         message_type = message_type or queue.message_type
+    if cause is not None:
+        headers = {**(headers or {}), CAUSE_HEADER: msgspec.json.encode(_as_cause(cause)).decode()}
     if unique_key is not None:
         headers = {**(headers or {}), "falconq-unique-key": str(unique_key)}
     new = NewMessage(published, priority, partition_key, dict(headers) if headers else None)
@@ -99,6 +103,16 @@ def make_job[Body = Any](
     elif not isinstance(message, BINARY):
         force_setattr(job, "message", message)
     return job
+
+
+def _as_cause(cause: Cause | Exception) -> Cause:
+    if isinstance(cause, Cause):
+        return cause
+    first = JobAddress("jobs", "1.0")
+    if isinstance(cause, RejectMessage):
+        return Cause(topic=first.topic, id=first.id, status="dead", reason=str(cause), first_job=first)
+    error = describe(cause)
+    return Cause(topic=first.topic, id=first.id, status="dead", reason="maxDeliveries", error=error, first_job=first)
 
 
 def _read(

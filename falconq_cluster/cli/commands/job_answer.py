@@ -21,8 +21,8 @@ def answer_job(
 ) -> None:
     """Answer an open question of a flow, which makes its job due.
 
-    The first answer counts, and can't be changed. 'falconq job list --status delayed' shows a topic's open questions,
-    and 'falconq job show --steps' those of a flow.
+    The first answer counts, unless its worker can't read it. 'falconq job list --status delayed' shows a topic's open
+    questions, and 'falconq job show' those of a flow.
 
     Examples:
         falconq job answer reviews 36.0 '{"approved": true}'

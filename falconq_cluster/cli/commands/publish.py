@@ -228,6 +228,9 @@ def publish(
     replace_within_s: Annotated[
         float | None, duration_option("--replace-within", "Replace that job only this long after it was first due.")
     ] = None,
+    on_failure: Annotated[
+        str | None, typer.Option(metavar="TOPIC", help="Publish a copy there if the job or its flow finally fails.")
+    ] = None,
     wait: Annotated[
         bool, typer.Option("--wait", help="Print the job's result, as 'falconq wait' does. Implies --keep-outcome 1h.")
     ] = False,
@@ -280,6 +283,7 @@ def publish(
             "delay_ms": to_ms(delay_s),
             "ttl_ms": to_ms(ttl_s),
             "keep_outcome_ms": to_ms(keep_outcome_s),
+            "on_failure": on_failure,
             "unique_key": unique_key,
             "if_waiting": if_waiting and if_waiting.value,
             "replace_within_ms": to_ms(replace_within_s),

@@ -115,6 +115,9 @@ def set_schedule(
     keep_outcome_s: Annotated[
         float | None, duration_option("--keep-outcome", "Keep each run's outcome for this long after its end.")
     ] = None,
+    on_failure: Annotated[
+        str | None, typer.Option(metavar="TOPIC", help="Publish a copy there if the job or its flow finally fails.")
+    ] = None,
     is_text: Annotated[bool, typer.Option("--text", help="Take the message as text, even if it is JSON.")] = False,
     as_json: AsJson = False,
     connection: Connection,
@@ -142,6 +145,7 @@ def set_schedule(
             headers=headers_of(header or []),
             ttl_ms=to_ms(ttl_s),
             keep_outcome_ms=to_ms(keep_outcome_s),
+            on_failure=on_failure,
         )
         found, verb = client.ask(with_verb(call))
     show(as_stored(found), as_json=as_json, text=f"{verb} schedule {topic}/{name}; next run: {_next_run(found)}")

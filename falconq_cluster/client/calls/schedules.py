@@ -52,6 +52,7 @@ def put_schedule(
     ttl_ms: Duration | None = None,
     partition: int | None = None,
     keep_outcome_ms: Duration | None = None,
+    on_failure: str | None = None,
 ) -> Call[Schedule]:
     """Creates or replaces a schedule, which runs by `cron` or `every_ms`. Repeating the call changes nothing."""
     new = new_message(
@@ -62,6 +63,7 @@ def put_schedule(
         ttl_ms=ttl_ms,
         partition=partition,
         keep_outcome_ms=keep_outcome_ms,
+        on_failure=on_failure,
     )
     timing = body(
         cron=cron, timeZone=time_zone, everyMs=milliseconds(every_ms), missed=missed, skipIfUnsettled=skip_if_unsettled

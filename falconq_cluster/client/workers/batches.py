@@ -24,8 +24,31 @@ def batches_of(jobs: Sequence[Job], batching: Batching) -> list[list[Job]]:
     groups: defaultdict[object, list[Job]] = defaultdict(list)
     for job in jobs:
         groups[None if batching.mixes_keys else (job.topic, job.partition_key)].append(job)
-    size = batching.size
-    return [group[start : start + size] for group in groups.values() for start in range(0, len(group), size)]
+    return [batch for group in groups.values() for batch in _divided(group, batching.size)]
+
+
+def _divided(jobs: Sequence[Job], size: int) -> list[list[Job]]:
+    batches: list[list[Job]] = []
+    most = 0
+    for job in jobs:
+        own_most = _batch_max(job, size)
+        most = min(most, own_most)
+        if not batches or len(batches[-1]) >= most:
+            batches.append([])
+            most = own_most
+        batches[-1].append(job)
+    return batches
+
+
+def _batch_max(job: Job, size: int) -> int:
+    """A batch halves with each failed try, and a last try is alone, so that a bad job kills no other.
+
+    The node has the same rule for a consumer with `batchSize`, whose pulls therefore stay whole.
+    """
+    failed_count = job.delivery_count - 1
+    if failed_count < 1:
+        return size
+    return 1 if job.is_last_try else max(size >> failed_count, 1)
 
 
 class Filling:

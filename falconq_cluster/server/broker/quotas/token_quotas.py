@@ -170,7 +170,7 @@ class Usage:
         return refusal(self.whose, STORED_BYTES, self.quotas.stored_bytes, no_room(self._stored_bytes, size))
 
     def take_result(self, size: int) -> None:
-        """Counts a job's result of `size` bytes, which no further work frees."""
+        """Counts `size` bytes that no further work frees, such as a job's result."""
         self._remains_bytes += size
         self.take(0, size)
 

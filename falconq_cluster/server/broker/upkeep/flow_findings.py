@@ -29,6 +29,14 @@ class Findings:
     def is_full(self) -> bool:
         return max(self._lengths()) >= ADVANCES_MAX
 
+    @property
+    def finished_count(self) -> int:
+        return len(self._advance.finished)
+
+    @property
+    def has_failures(self) -> bool:
+        return bool(self._failures)
+
     def operations(self) -> list[AdvanceFlowLives]:
         if self._starts or self._failures:
             return [AdvanceWholeFlows(**asdict(self._advance), starts=self._starts, failures=self._failures)]

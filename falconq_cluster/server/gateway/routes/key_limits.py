@@ -29,6 +29,7 @@ from falconq_cluster.server.gateway.parsing.publish import PARTITION_KEY_CHARS_M
 from falconq_cluster.server.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.routes.base import READ, Routes, next_page
+from falconq_cluster.server.machine.commands.key_limits import KEY_LIMIT_BYTES
 from falconq_cluster.server.machine.format.key_limit_rows import KeyLimitRow
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.server.machine.stored_settings import IN_FLIGHT_MAX
@@ -80,8 +81,8 @@ KEY_LIMITS = {
         summary="List the keys that have limits of their own",
         tag="Topics",
         role=Role.CONSUME,
-        limited_roles=(Role.MANAGE,),
-        text="The role `manage` is enough too.",
+        limited_roles=(Role.LIMIT, Role.MANAGE),
+        text="The role `limit` or `manage` is enough too.",
         has_large_responses=True,
         parameters=(KEY, MAX, AFTER, CONSISTENCY),
         headers=(MIN_INDEX,),
@@ -92,13 +93,15 @@ KEY_LIMITS = {
         id="limitKey",
         summary="Set or remove the limits of one key",
         tag="Topics",
-        role=Role.MANAGE,
+        role=Role.LIMIT,
+        limited_roles=(Role.MANAGE,),
         text="The limits act at once, and each consumer counts by itself. A body with neither `maxInFlight` nor `rate` "
-        f"removes them. A missing topic is created unless `auto_create` is off. {UNITS_TEXT}",
+        f"removes them. A missing topic is created unless `auto_create` is off. The role `manage` is enough too. "
+        f"Each key with limits counts as {KEY_LIMIT_BYTES} bytes toward a token's quota `storedBytes`. {UNITS_TEXT}",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: KeyLimitBody}, examples={JSON: {"partitionKey": "acme", "maxInFlight": 20}}),
         replies=(HttpReply(text="The key's new limits.", body=KeyLimitAnswer),),
-        problems=("topic_not_found", "precondition_failed", *PROBLEMS_OF_WRITES),
+        problems=("topic_not_found", "precondition_failed", "quota_exceeded", *PROBLEMS_OF_WRITES),
         creates_topic=True,
     ),
 }
@@ -118,7 +121,11 @@ class KeyLimitRoutes(Routes):
         limit = KeyLimitRow(body.partition_key, body.max_in_flight or 0, read_rate(body.rate))
         await self._wait_min_index(request)
         index = await self._service.key_limits.put(
-            request.topic, limit, wants_work_queue=body.work_queue, deadline_ms=request.deadline_ms
+            request.topic,
+            limit,
+            usage=request.caller.usage,
+            wants_work_queue=body.work_queue,
+            deadline_ms=request.deadline_ms,
         )
         return Response(encode(shown_limit(limit)), index=index)
 

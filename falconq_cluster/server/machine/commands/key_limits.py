@@ -8,6 +8,8 @@ from falconq_cluster.server.machine.versions import KEY_LIMITS_VERSION
 
 KEY_LIMITS_MAX = 1_000_000
 """The topics of one shard have at most this many keys with limits of their own."""
+KEY_LIMIT_BYTES = 400
+"""A key with limits counts as this many bytes toward the quota of a token."""
 WOKEN_CONSUMERS_MAX = 64
 """A change of a key's limits acts on every consumer at once, so its topic may have at most this many."""
 _CONSUMER_KEYS = 6

@@ -31,7 +31,7 @@ from falconq_cluster.server.machine.delivery.taken import TakenBits, pass_taken
 from falconq_cluster.server.machine.delivery.undeliverable import ROW_STEPS, TURN_SHARE, drop_gone, is_gone
 from falconq_cluster.server.machine.events import LeftUndone
 from falconq_cluster.server.machine.format.keys import RecordBatch
-from falconq_cluster.server.machine.format.rows import RUN, KeyIndex, KeyQueue
+from falconq_cluster.server.machine.format.rows import RUN, InFlightRow, KeyIndex, KeyQueue
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.key_holders import UNRANKED
 from falconq_cluster.server.machine.state.key_store import RETRY_LEVELS, KeyEntry
@@ -97,6 +97,9 @@ class KeyTurns:
         self.is_batch = consumer.batch_size > 1
         self.batch_key = b""
         """The hash of the batch's key, once the pull has a message."""
+        self._batch_count = room.count_left
+        self._retries_max = room.count_left
+        """The most messages that the batch may have, given the failures of those that it has."""
         has_long_turns = is_for_one_worker and tx.state.cluster.version >= LONG_TURNS_VERSION
         self._turn_count = max(room.count_left // TURNS_PER_PULL, 1) if has_long_turns else 1
         """The most messages that a key without an order delivers in one turn."""
@@ -134,6 +137,20 @@ class KeyTurns:
             self.rates.charge(key, 1 if self.is_batch else count)
         if self.is_batch:
             self.batch_key = key
+
+    def has_place_for(self, row: InFlightRow) -> bool:
+        """Whether this message may join the pull's other redeliveries."""
+        return len(self._taken.returned) < min(self._retries_max, self._batch_max(row))
+
+    def note_returned(self, row: InFlightRow) -> None:
+        self._retries_max = min(self._retries_max, self._batch_max(row))
+
+    def _batch_max(self, row: InFlightRow) -> int:
+        """A batch halves with each failed try, and a last try is alone, so that a bad message kills no other."""
+        if not (self.is_batch and row.failed_count and self._tx.has_whole_flows):
+            return self._batch_count
+        is_last_try = 0 < self._topic.config.deliveries_max <= row.failed_count + 1
+        return 1 if is_last_try else max(self._batch_count >> row.failed_count, 1)
 
     @property
     def checks_returns(self) -> bool:
@@ -340,7 +357,7 @@ class KeyTurns:
             elif self._skips_apart and is_gone(topic, held, tx.log_time_ms):
                 self._queues.remove_retry(entry, retries)
                 drop_gone(tx, topic, consumer, held, self._steps_end)
-            elif self._room.fits(held.row.size_bytes):
+            elif self._room.fits(held.row.size_bytes) and (not self.batch_key or self.has_place_for(held.row)):
                 self._queues.remove_retry(entry, retries)
                 self._turn_key = entry.key
                 count = self._redeliver(with_key(held, entry.key), level, count_max)

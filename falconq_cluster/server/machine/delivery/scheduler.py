@@ -550,7 +550,7 @@ class _KeyChoice(_Choice):
         if not turns.checks_returns or is_gone(self.topic, held, self.tx.log_time_ms):
             return super()._redeliver(held)
         key = self.finder.key_of(held)
-        if turns.batch_key not in (b"", key):
+        if turns.batch_key and (turns.batch_key != key or not turns.has_place_for(held.row)):
             self.room.is_full = True
             return False
         if until_ms := turns.return_ms(key):
@@ -560,6 +560,7 @@ class _KeyChoice(_Choice):
         is_taken = super()._redeliver(held)
         if is_taken:
             turns.charge(key, 1)
+            turns.note_returned(held.row)
             turns.hold_returned(key, (held.partition, held.offset))
         return is_taken
 

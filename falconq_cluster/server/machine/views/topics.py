@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from falconq_cluster.server.machine.commands.capacity import Capacity
+from falconq_cluster.server.machine.commands.key_limits import KEY_LIMIT_BYTES
 from falconq_cluster.server.machine.delivery.consumers import in_flight_max_of
 from falconq_cluster.server.machine.delivery.key_index import current_index
 from falconq_cluster.server.machine.delivery.rates import next_allowed_ms, total_allowed, waits_for_rate
@@ -150,13 +151,13 @@ class Views(StoredMessages):
     def stored_bytes(self, patterns: Sequence[str]) -> tuple[int, int, int]:
         """Returns the bytes of all topics whose names fit one of the patterns, with their dead letters.
 
-        The second number is the part that dead letters and outcomes take, and the third that of delayed messages.
+        The second number is what dead letters, outcomes and keys' limits take, and the third that of delayed messages.
         """
         state = self._machine.state
         topics = {name: state.topics[name] for name in state.topics.matching(patterns)}
         dead = [dead_letters_of(state, topic) for topic in topics.values()]
         topics |= {topic.name: topic for topic in dead if topic is not None}
-        total = sum(topic.stored_bytes for topic in topics.values())
+        total = sum(topic.stored_bytes + topic.key_limit_count * KEY_LIMIT_BYTES for topic in topics.values())
         queues = [each for each in topics.values() if not each.is_dead_letters]
         delayed_bytes = sum(each.delayed_bytes for each in queues)
         return total, total - delayed_bytes - sum(each.retained_bytes for each in queues), delayed_bytes

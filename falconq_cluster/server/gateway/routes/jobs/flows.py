@@ -1,4 +1,4 @@
-"""The route that lists the flows which begin in a topic: /v1/topics/{topic}/flows."""
+"""The routes about the flows of a topic: /v1/topics/{topic}/flows."""
 
 from typing import Annotated, cast, get_args
 
@@ -50,6 +50,12 @@ class FlowPageAnswer(msgspec.Struct, frozen=True):
     next: Annotated[str | None, describe("Value of `after` for the next page; null on the last page.")]
 
 
+class DueFlowsAnswer(msgspec.Struct, frozen=True):
+    """Whether the cluster is about to start a job of a flow."""
+
+    due: Annotated[bool, describe("If this is true, pull again in a moment.")]
+
+
 LIST = HttpOperation(
     id="listFlows",
     summary="List the flows that begin in a topic",
@@ -66,11 +72,31 @@ LIST = HttpOperation(
     replies=(HttpReply(text="One page.", body=FlowPageAnswer, headers=("Link",)),),
     problems=("topic_not_found", *PROBLEMS_OF_READS),
 )
+DUE = HttpOperation(
+    id="getDueFlows",
+    summary="Learn whether a flow is about to go on",
+    tag="Messages",
+    role=Role.CONSUME,
+    text="A final job, a job behind a flow and a notice of `onFailure` can be pulled a moment after the last step has "
+    "ended. This covers the topic's final jobs and the flows that begin in it, so that a test can wait for that "
+    "moment. The read is linearizable.",
+    headers=(MIN_INDEX,),
+    replies=(HttpReply(text="The verdict.", body=DueFlowsAnswer),),
+    problems=("topic_not_found", *PROBLEMS_OF_READS),
+)
 
 
 class FlowRoutes(Routes):
     def routes(self) -> list[Route]:
-        return [Route(READ, "/v1/topics/{topic}/flows", self.listed, LIST)]
+        return [
+            Route(READ, "/v1/topics/{topic}/flows", self.listed, LIST),
+            Route(READ, "/v1/topics/{topic}/flows/due", self.due, DUE),
+        ]
+
+    async def due(self, request: Request) -> Response:
+        await self._wait_min_index(request)
+        await self._service.confirm_read(request.deadline_ms)
+        return Response(encode(DueFlowsAnswer(await self._service.has_due_flows(request.topic))))
 
     async def listed(self, request: Request) -> Response:
         query = request.parameters

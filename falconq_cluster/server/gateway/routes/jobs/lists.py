@@ -7,7 +7,7 @@ from typing import Annotated, Literal, cast, get_args
 import msgspec
 from msgspec.structs import replace
 
-from falconq_cluster.common.errors import FalconQError, bad_field
+from falconq_cluster.common.errors import bad_field
 from falconq_cluster.common.times import rfc3339
 from falconq_cluster.server.auth.caller import Caller
 from falconq_cluster.server.auth.roles import Role
@@ -78,8 +78,7 @@ MAX = Number(name="max", text="Maximum number of jobs in the response.", least=1
 AFTER = Text(name="after", text="`next` of the previous page.")
 FLOWS = Choice(
     name="flows",
-    text="Whether each `acked` job that has steps comes with their counts in `flow`. A `delayed` job then comes with "
-    "those of the steps or the flow that it waits for.",
+    text="Whether each `acked` job that has steps comes with their counts in `flow`.",
     choices=("false", "true"),
 )
 
@@ -214,8 +213,8 @@ RETRY = _action(
     id="retryJobs",
     summary="Retry jobs now",
     on_retry="the same or the ids in `failed`, and retries a job that has failed again",
-    text="A retrying job becomes due. So does a delayed message or a blocked final job, for all consumers. "
-    "A dead job is redriven to this consumer only. Each id succeeds or fails alone.",
+    text="A retrying job becomes due. So does a delayed message, for all consumers. A dead job is redriven to this "
+    "consumer only. Each id succeeds or fails alone.",
     body=Body(content={JSON: RetryJobsBody}, examples={JSON: {"ids": ["9.0"]}}),
 )
 GIVE_UP = _action(
@@ -282,26 +281,15 @@ class JobRoutes(Routes):
             if query.choice(FLOWS) != "true":
                 return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
         for at, each in enumerate(page.jobs):  # A count may wait for its turn, so it must not hold up other reads.
-            if each.state.forwarded is not None or each.state.awaits in ("steps", "flow"):
-                jobs[at] = replace(jobs[at], flow=await self._flow(request, jobs[at]))
+            if each.state.forwarded is not None:
+                jobs[at] = replace(jobs[at], flow=await self._flow(request, jobs[at].id))
         return _page_response(request, limit, JobPageAnswer(jobs, following, page.scanned_count), page.index)
 
-    async def _flow(self, request: Request, listed: ListedJobAnswer) -> FlowSummaryAnswer | None:
+    async def _flow(self, request: Request, job_id: str) -> FlowSummaryAnswer | None:
         await asyncio.sleep(0)
-        job_id = self._holder(request, listed) if listed.awaits == "flow" else MessageId.of(listed.id)
-        if job_id is None:
-            return None
-        job = LookupRequest(topic=request.topic, id=job_id, deadline_ms=request.deadline_ms)
-        asked = StepsRequest(job=job, check_topic=reader_check(request), is_awaited=listed.awaits == "steps")
-        found = await self._service.steps.summary(asked)
+        job = LookupRequest(topic=request.topic, id=MessageId.of(job_id), deadline_ms=request.deadline_ms)
+        found = await self._service.steps.summary(StepsRequest(job=job, check_topic=reader_check(request)))
         return None if found is None else FlowSummaryAnswer(**flow_fields(request.caller, found))
-
-    def _holder(self, request: Request, listed: ListedJobAnswer) -> MessageId | None:
-        """Returns the first job of the flow behind which this job waits."""
-        try:
-            return self._service.key_jobs(request.topic, listed.unique_key or "", listed.partition_key or "").holder
-        except FalconQError:
-            return None
 
     async def _dead(self, request: Request, limit: int) -> Response:
         topic, consumer = request.topic, request.variable("consumer")
