@@ -88,6 +88,27 @@ export interface components {
             finalJob?: components["schemas"]["JobAddressAnswer"];
         };
         /**
+         * CauseAnswer
+         * @description A step that has ended without success.
+         */
+        CauseAnswer: {
+            /** @description Its topic; null if the token has no role for it. */
+            topic: string | null;
+            /** @description Its id in that topic. */
+            id: string;
+            /**
+             * @description How it has ended.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Why it is dead; null without the role `consume` for its topic. */
+            reason: string | null;
+            /** @description Its last error; null without the role `consume` for its topic. */
+            error: string | null;
+            /** @description Whether it is dead because its lease ran out, as after a crash. */
+            leaseExpired: boolean;
+        };
+        /**
          * CompleteBody
          * @description A processed message with its result. The result is stored only if the message has `keepsOutcome`.
          */
@@ -327,8 +348,8 @@ export interface components {
             traceback: string | null;
             /** @description Why the job is `dead`, a step is `unknown`, or a final job is `skipped`. */
             reason: string | null;
-            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
-            awaits: ("answer" | "steps") | null;
+            /** @description It is `steps` for a final job that waits, `flow` for a job behind the flow that holds its unique key, and `answer` for an open question. Only a question has a due time. */
+            awaits: ("answer" | "flow" | "steps") | null;
             /** @description The name of the question, while it awaits its answer. */
             question: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
@@ -356,7 +377,7 @@ export interface components {
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The reason that a worker has given for postponing it. */
             postponedFor: string | null;
-            /** @description Id of the newer unique job for which it was `cancelled`. */
+            /** @description Id of the job of its unique key for which it was `cancelled`. */
             replacedBy: string | null;
             /**
              * Format: int64
@@ -621,8 +642,8 @@ export interface components {
             traceback: string | null;
             /** @description Why the job is `dead`, a step is `unknown`, or a final job is `skipped`. */
             reason: string | null;
-            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
-            awaits: ("answer" | "steps") | null;
+            /** @description It is `steps` for a final job that waits, `flow` for a job behind the flow that holds its unique key, and `answer` for an open question. Only a question has a due time. */
+            awaits: ("answer" | "flow" | "steps") | null;
             /** @description The name of the question, while it awaits its answer. */
             question: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
@@ -650,7 +671,7 @@ export interface components {
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The reason that a worker has given for postponing it. */
             postponedFor: string | null;
-            /** @description Id of the newer unique job for which it was `cancelled`. */
+            /** @description Id of the job of its unique key for which it was `cancelled`. */
             replacedBy: string | null;
             /**
              * Format: int64
@@ -722,7 +743,7 @@ export interface components {
             succeeded: number;
             /**
              * Format: int64
-             * @description Number of those that have ended without success, or are a blocked final job.
+             * @description Number of those that have ended without success. A blocked final job is not among them.
              */
             failed: number;
             /**
@@ -751,6 +772,10 @@ export interface components {
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
             cancellation: ("effective" | "pending") | null;
+            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
+            cause: components["schemas"]["CauseAnswer"] | null;
+            /** @description Up to 100 questions for which the flow waits. */
+            openQuestions: components["schemas"]["OpenQuestionAnswer"][];
             /** @description Why a flow that has `succeeded` shows no result. */
             resultError: string | null;
             /** @description Once it has `succeeded`, the result of its final job or only last step. It is absent without one. */
@@ -773,7 +798,7 @@ export interface components {
             succeeded: number;
             /**
              * Format: int64
-             * @description Number of those that have ended without success, or are a blocked final job.
+             * @description Number of those that have ended without success. A blocked final job is not among them.
              */
             failed: number;
             /**
@@ -802,6 +827,10 @@ export interface components {
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
             cancellation: ("effective" | "pending") | null;
+            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
+            cause: components["schemas"]["CauseAnswer"] | null;
+            /** @description Up to 100 questions for which the flow waits. */
+            openQuestions: components["schemas"]["OpenQuestionAnswer"][];
         };
         /**
          * ForwardedAnswer
@@ -948,8 +977,8 @@ export interface components {
             diedAt: string | null;
             /** @description Its dead letter. */
             deadLetter: components["schemas"]["StoredDeadLetterAnswer"] | null;
-            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
-            awaits?: ("answer" | "steps") | null;
+            /** @description It is `steps` for a final job that waits, `flow` for a job behind the flow that holds its unique key, and `answer` for an open question. Only a question has a due time. */
+            awaits?: ("answer" | "flow" | "steps") | null;
             /** @description The name of the question, while it awaits its answer. */
             question?: string | null;
             /** @description The `uniqueKey` of its publish. */
@@ -1013,6 +1042,25 @@ export interface components {
             error?: string | null;
             /** @description Where it went wrong. Its last 1000 bytes are kept, and the job's lookup shows them. */
             traceback?: string | null;
+        };
+        /**
+         * OpenQuestionAnswer
+         * @description A question that waits for its answer.
+         */
+        OpenQuestionAnswer: {
+            /** @description The topic of its step; null if the token has no role for it. */
+            topic: string | null;
+            /** @description The id of its step. */
+            id: string;
+            /** @description Its name, which may be empty; null if the token has no role for its topic. */
+            name: string | null;
+            /**
+             * Format: date-time
+             * @description When its step runs without an answer.
+             */
+            timesOutAt: string;
+            /** @description Why its last answer could not be read. It needs the role `publish` or `consume` for its topic. */
+            error: string | null;
         };
         /**
          * OriginAnswer
@@ -1227,12 +1275,14 @@ export interface components {
             keepOutcomeMs?: number | null;
             /** @description `true` keeps the outcome for a day if neither the message nor the topic has a `keepOutcomeMs`, or for `keep_outcome_ms_max` if that is less; default `false`. */
             keepOutcome?: boolean | null;
-            /** @description While a job with this key waits for its first delivery, no second one is created. */
+            /** @description While a job with this key and partition key waits for its first delivery, no second one is created. While a flow holds the key, the job waits behind it. */
             uniqueKey?: string | null;
             /** @description Whether the waiting job of `uniqueKey` stays as it is, which is the default, or gets this content. */
             ifWaiting?: ("keep" | "replace") | null;
             /** @description A job that was first due this long ago is not put off, and another is created; default: no limit. */
             replaceWithinMs?: number | null;
+            /** @description A topic that gets a copy of the message, with the header `falconq-cause`, each time that the job or its flow has finally failed. It implies `keepOutcome`, and needs the role `publish` for that topic; not allowed in a forward. */
+            onFailure?: string | null;
             /** @description The message's own key, which means the same as the `Idempotency-Key` of a single publish; not allowed in an atomic batch or a forward. */
             idempotencyKey?: string | null;
             /** @description The message's own W3C trace context, instead of the request's; ignored if invalid. */
@@ -1506,6 +1556,8 @@ export interface components {
             ttlMs: number | null;
             /** @description How long the outcome of each run is kept, in ms. */
             keepOutcomeMs: number | null;
+            /** @description The topic that hears of each run that has finally failed. */
+            onFailure: string | null;
             /** @description Whether its runs are paused. */
             paused: boolean;
             /**
@@ -1554,7 +1606,7 @@ export interface components {
              * @enum {unknown}
              */
             missed?: "once" | "skip";
-            /** @description Whether a run is skipped while a consumer has not settled the previous message. Default: `false`. */
+            /** @description Whether a run is skipped while the previous job or its flow has not ended. Default: `false`. */
             skipIfUnsettled?: boolean;
             /** @description Priority level, by name or number; the default is the topic's `defaultPriority`. */
             priority?: string | number | null;
@@ -1572,6 +1624,8 @@ export interface components {
             keepOutcomeMs?: number | string | null;
             /** @description `true` sets `keepOutcomeMs` to a day unless the schedule or the topic has one; default `false`. */
             keepOutcome?: boolean | null;
+            /** @description A topic that gets a copy of the message, with the header `falconq-cause`, each time that the job or its flow has finally failed. It implies `keepOutcome`, and needs the role `publish` for that topic; not allowed in a forward. */
+            onFailure?: string | null;
             /** @description `true` creates a missing topic as a work queue, `false` as a log; an existing one stays as it is. */
             workQueue?: boolean | null;
         };
@@ -1628,7 +1682,7 @@ export interface components {
             succeeded: number;
             /**
              * Format: int64
-             * @description Number of those that have ended without success, or are a blocked final job.
+             * @description Number of those that have ended without success. A blocked final job is not among them.
              */
             failed: number;
             /**
@@ -1705,8 +1759,8 @@ export interface components {
             traceback: string | null;
             /** @description Why the job is `dead`, a step is `unknown`, or a final job is `skipped`. */
             reason: string | null;
-            /** @description It is `steps` for a final job that waits, which has no due time, and `answer` for an open question. */
-            awaits: ("answer" | "steps") | null;
+            /** @description It is `steps` for a final job that waits, `flow` for a job behind the flow that holds its unique key, and `answer` for an open question. Only a question has a due time. */
+            awaits: ("answer" | "flow" | "steps") | null;
             /** @description The name of the question, while it awaits its answer. */
             question: string | null;
             /** @description Whether it is `retrying` or `dead` because its lease ran out. */
@@ -1734,7 +1788,7 @@ export interface components {
             finalJob: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The reason that a worker has given for postponing it. */
             postponedFor: string | null;
-            /** @description Id of the newer unique job for which it was `cancelled`. */
+            /** @description Id of the job of its unique key for which it was `cancelled`. */
             replacedBy: string | null;
             /**
              * Format: int64
