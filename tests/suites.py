@@ -31,6 +31,7 @@ SHORT = [
         "cluster/client/test_basics.py",
         "cluster/commands/test_commands.py",
         "cluster/delivery/test_delivery.py",
+        "cluster/jobs/test_pipeline.py",
         "cluster/replication/test_kill.py",
         "cluster/messages/test_publishing.py",
     )

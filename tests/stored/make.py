@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict, astuple, replace
 
 from falconq_cluster.server.machine.commands.access import (
     ChangeRoles,
@@ -122,11 +122,17 @@ from falconq_cluster.server.machine.commands.edit import (
 from falconq_cluster.server.machine.commands.flows import (
     AdvanceFlowLives,
     AdvanceFlows,
+    AdvanceWholeFlows,
     AnswerFlow,
     CancelFlow,
+    CancelKeyFlow,
+    FlowFailure,
     ForwardFlow,
     ForwardSteps,
     JobRef,
+    NewStart,
+    PassedSteps,
+    ReopenQuestion,
 )
 from falconq_cluster.server.machine.commands.imports import ExpectFamilies, FinishImport, ImportRows
 from falconq_cluster.server.machine.commands.key_limits import LimitKey
@@ -166,7 +172,7 @@ from falconq_cluster.server.machine.commands.topics import (
     SetTopicWithDefault,
 )
 from falconq_cluster.server.machine.format.keys import TABLES
-from falconq_cluster.server.machine.format.records import UNIQUE_KEY, pack_record, write_headers
+from falconq_cluster.server.machine.format.records import ON_FAILURE, UNIQUE_KEY, pack_record, write_headers
 from falconq_cluster.server.machine.format.rows import ConsumerRow, TopicRow, encode_row
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.server.machine.limits import MachineLimits
@@ -576,6 +582,41 @@ def _version_15(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     yield 0, [DeleteTopic(0, "reborn", ANY_VERSION)]
     yield 0, [append("reborn", "2")]
     assert machine.state.topics["reborn.dead"].left_behind
+    for operations in _whole_flows(machine):
+        yield 0, operations
+
+
+def _whole_flows(machine: Machine) -> Iterator[list[AnyOperation]]:
+    """Yields a flow that holds its key with a job behind it, a reopened question, a new start and a notice."""
+
+    def unique(message: str, key: str) -> AppendUnique:
+        record = pack_record(message.encode(), "acme", write_headers({ON_FAILURE: "notices", UNIQUE_KEY: key}))
+        head = 0, "held", [Part(0, 0, 1, record)], True
+        return AppendUnique(*head, keeps_ms=[10**9], unique_key=key, replaces=False, replace_within_ms=1000)
+
+    def question(name: str) -> AppendManyKept:
+        part = Part(0, 0, 1, records("asked"), delay_ms=10**9)
+        return AppendManyKept(0, "held", [part], False, (), DedupeId(name, 0, bytes(16)), keeps_ms=[0])
+
+    def latest() -> JobRef:
+        return JobRef("held", machine.state.topics["held"].receipt_number, machine.id_index, 0)
+
+    yield [unique("1", "doc-7")]
+    first = latest()
+    yield [lease("held", "c", 1)]
+    yield [ForwardFlow(0, "held", "c", [(0, 0, NONCE)], question("asked"), {}, questions=("",))]
+    yield [unique("2", "doc-7")]
+    yield [AnswerFlow(0, *astuple(first), "held", "", "true"), lease("held", "c", 1)]
+    yield [ReopenQuestion(0, "held", "c", [(0, 1, NONCE)], question("again"), {}, questions=("",), error="a misfit")]
+    start = NewStart(first, 0, latest(), (PassedSteps("held", 1, 1),))
+    yield [AdvanceWholeFlows([], [], [], [], [], [], [start], [])]
+    yield [unique("3", "doc-8")]
+    failed = latest()
+    yield [lease("held", "c", 1), Settle(0, "held", "c", [SettleItem(SettleKind.REJECT, 0, 2, NONCE)])]
+    failure = FlowFailure(failed, '{"status":"dead"}', partition=0, level=0, routed_by=1)
+    yield [AdvanceWholeFlows([], [(failed, 0)], [], [failed], [], [], [], [failure])]
+    yield [unique("4", "doc-9")]
+    yield [CancelKeyFlow(0, *astuple(latest()), "doc-9", "acme")]
 
 
 def _flow_lives(machine: Machine) -> Iterator[list[AnyOperation]]:
