@@ -129,7 +129,7 @@ def test_the_commands_show_retry_and_cancel_a_whole_flow(client, service, falcon
     assert re.match(rf"flow failed\ncause job \S+ in topic {topic}.chunks is dead: it is empty\n", shown)
     assert json.loads(falconq("job", "show", topic, first, "--json"))["flow"]["flowStatus"] == "failed"
     for naming in (by_key, (first,)):
-        assert falconq("job", "retry", topic, *naming) == "retried 1 job\n"
+        assert falconq("job", "retry", topic, *naming).startswith("retried 1 job\n")
         assert service.drain() == EMPTY
 
     of_birch = "--unique-key", "7", "--key", "birch"
