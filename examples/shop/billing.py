@@ -14,8 +14,8 @@ handlers = Handlers(time_limit_s=60)
 
 @handlers.on(ORDERS)
 def split(job: Job[Order]) -> None:
-    ITEMS.forward(job, job.message.items, keep_key=True)
-    INVOICES.set_final_job(job, job.message.id, keep_key=True, despite_failures=True)
+    ITEMS.forward(job, job.message.items)
+    INVOICES.set_final_job(job, job.message.id, despite_failures=True)
 
 
 @handlers.on(ITEMS)
