@@ -32,6 +32,7 @@ class SentMessage(msgspec.Struct, frozen=True, kw_only=True):
     producer: Producer | None = None
     expected_last_offset: int | None = None
     unique: Unique | None = None
+    on_failure: str | None = None
     ignores_content: bool = False
 
 

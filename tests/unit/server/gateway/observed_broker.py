@@ -63,6 +63,7 @@ class ObservedBroker(Broker):
         self.work = WorkBudget(LoopClock(loop), node.limits.request_work_ms_max)  # The cluster's clock stands still.
         self._begin_publish, self.begin_publish = self.begin_publish, self._begin_observed_publish
         self._check_room, self.check_room = self.check_room, self._check_observed_room
+        self._topics_after, self.topics_after = self.topics_after, self._observed_topics_after
         for owner, name in ((node, "request_step"), (node, "ask_read_index"), (cluster.clock, "call_later")):
             setattr(owner, name, self._moving(cluster, getattr(owner, name)))
 
@@ -164,9 +165,9 @@ class ObservedBroker(Broker):
         self.asked_rooms.append(size)
         self._check_room(size, account)
 
-    def topics_after(self, *arguments: Any) -> Any:
+    def _observed_topics_after(self, *arguments: Any) -> Any:
         self.on_read()
-        return super().topics_after(*arguments)
+        return self._topics_after(*arguments)
 
     async def confirm_read(self, deadline_ms: int) -> None:
         self.confirmed_count += 1
