@@ -89,7 +89,15 @@ class Application:
         self.until("the tasks have met the fault", lambda: all(map(is_over, task_ids)))
 
     def settle(self):
-        self.until("the queue is empty", self.is_empty)
+        try:
+            self.until("the queue is empty", self.is_empty)
+        except AssertionError as error:
+            for status in ("running", "retrying", "waiting", "delayed"):
+                left = [job.message["headers"]["id"] for job in self.client.jobs(self.queue, "celery", status=status)]
+                error.add_note(f"These tasks are {status}: {left}")
+            error.add_note(f"The tasks have noted: {recorded(self.folder)[-30:]}")
+            error.add_note(f"The worker's log ends with:\n{self.log()[-6000:]}")
+            raise
 
     def is_empty(self):
         topic = self.client.topic(self.queue)
