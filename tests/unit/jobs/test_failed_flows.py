@@ -113,7 +113,7 @@ def test_a_notice_waits_for_room_in_its_topic(album):
 
 def test_a_batch_and_a_schedule_can_name_a_topic_for_failures(album):
     message = {"partitionKey": "acme", "onFailure": FAILURES}
-    album.post(f"{album.albums}/messages/batch", [{"message": name, **message} for name in "ab"])
+    album.post(f"{album.albums}/messages:batch", [{"message": name, **message} for name in "ab"])
     schedule = {"message": "c", "everyMs": HOUR_MS, **message}
     url = f"{album.urls[0]}/v1/topics/{album.albums}/schedules/night"
     shown = urllib3.request("PUT", url, json=schedule, headers={"Authorization": f"Bearer {ADMIN}"}).json()
@@ -182,3 +182,11 @@ def test_flows_are_listed_by_status_and_customer(album):
     assert listed("max=2") == ([other, running], running)
     assert listed(f"after={running}") == listed("status=failed") == ([failed], None)
     assert album.get(f"{album.photos}/flows")["flows"] == []
+
+
+def test_a_batch_whose_leases_have_run_out_is_halved(album):
+    album.client.put_consumer(album.albums, "c", {"batchSize": 4})
+    for message in "abcd":
+        album.client.publish(album.albums, message, partition_key="acme")
+    assert len(album.client.pull(album.albums, "c", count=4, lease_ms=100)) == 4
+    assert len(album.client.pull(album.albums, "c", count=4, wait_ms=20_000)) == 2

@@ -200,3 +200,29 @@ def test_a_flow_without_a_final_job_or_a_question_does_not_hold_its_key(album):
     album.forward(album.albums, *album.take(album.albums), ["photo"])
     publish(album, "edited")
     assert [each.message for each in album.take(album.albums)] == ["edited"]
+
+
+def test_a_cancellation_by_key_also_stops_a_job_that_came_between_a_flow_and_its_repeat(album):
+    running = []
+    for body in ("album", "edited", "album"):
+        publish(album, body)
+        running += album.take(album.albums)
+    first, edited, repeat = running
+    assert (ask(album, first), ask(album, repeat)) == (None, "lease_lost")
+    album.client.cancel_flow(album.albums, unique_key="doc-7")
+    assert album.client.flow_progress(album.albums, first.id, wait_ms=20_000).flow_status == "cancelled"
+    assert ask(album, edited) == "lease_lost"
+    assert album.client.job(album.albums, edited.id).replaced_by is None
+
+
+def test_a_final_job_is_not_started_by_hand_while_an_earlier_job_holds_its_key(album):
+    publish(album)
+    [slow] = album.take(album.albums)
+    failed = publish(album, "edited").id
+    split(album, *album.take(album.albums))
+    album.client.cancel_message(album.photos, album.client.steps(album.albums, failed).steps[1].id)
+    publish(album, "behind")
+    album.take(album.albums)[0].ack()
+    assert split(album, slow) is None
+    final = album.client.job(album.albums, failed).final_job.id
+    assert album.client.retry_jobs(album.zips, "c", [final]).count == 0

@@ -147,10 +147,10 @@ class KeyTurns:
 
     def _batch_max(self, row: InFlightRow) -> int:
         """A batch halves with each failed try, and a last try is alone, so that a bad message kills no other."""
-        if not (self.is_batch and row.failed_count and self._tx.has_whole_flows):
+        if not (self.is_batch and row.try_count and self._tx.has_whole_flows):
             return self._batch_count
-        is_last_try = 0 < self._topic.config.deliveries_max <= row.failed_count + 1
-        return 1 if is_last_try else max(self._batch_count >> row.failed_count, 1)
+        is_last_try = 0 < self._topic.config.deliveries_max <= row.try_count + 1
+        return 1 if is_last_try else max(self._batch_count >> row.try_count, 1)
 
     @property
     def checks_returns(self) -> bool:
