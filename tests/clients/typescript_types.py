@@ -15,6 +15,7 @@ USED = ("PublishBody", "BatchResultsAnswer", "PullBody", "DeliveriesAnswer", "Ac
 USED += ("ExplainedMessageAnswer", "ListedJobAnswer", "ConnectedWorkerAnswer", "ActionAnswer")
 USED += ("DeadLetterAnswer", "RedriveBody", "ScheduleBody", "ScheduleAnswer", "StepsAnswer")
 USED += ("TopicAnswer", "ConsumerBody", "ConsumerAnswer", "FlowProgressAnswer", "KeyLimitAnswer")
+USED += ("ListedFlowAnswer",)
 """The client needs these schemas and those that they refer to. All types of the document would take a megabyte."""
 REFERENCE = re.compile(r'"#/components/schemas/(\w+)"')
 

@@ -928,6 +928,68 @@ export interface components {
             expiresAt: string;
         };
         /**
+         * ListedFlowAnswer
+         * @description A flow with its first job.
+         */
+        ListedFlowAnswer: {
+            /**
+             * Format: int64
+             * @description Number of steps that exist so far.
+             */
+            total: number;
+            /**
+             * Format: int64
+             * @description Number of those that are `acked`.
+             */
+            succeeded: number;
+            /**
+             * Format: int64
+             * @description Number of those that have ended without success. A blocked final job is not among them.
+             */
+            failed: number;
+            /**
+             * Format: int64
+             * @description Number of those whose outcome is gone, or in another shard.
+             */
+            unknown: number;
+            /**
+             * Format: int64
+             * @description Number of the failed steps that are `dead`. Those with a dead letter can be retried.
+             */
+            dead: number;
+            /**
+             * @description It is `running` until all steps have ended. A flow has `succeeded` if its final job has, even with failed steps, and without a final job if all its steps have. Otherwise a cancellation outranks a failure.
+             * @enum {unknown}
+             */
+            flowStatus: "cancelled" | "failed" | "running" | "succeeded" | "unknown";
+            /**
+             * @description The status of an unfinished step. Without one, it is the first of this list that any step has, apart from failed ones whose final job has succeeded.
+             * @enum {string}
+             */
+            status: "running" | "retrying" | "waiting" | "delayed" | "dead" | "expired" | "cancelled" | "purged" | "dropped" | "unknown" | "acked" | "skipped";
+            /** @description Whether all steps have ended. */
+            ended: boolean;
+            /** @description The counts for each topic, beginning with that of the job. */
+            stages: components["schemas"]["StageAnswer"][];
+            /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
+            cancellation: ("effective" | "pending") | null;
+            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
+            cause: components["schemas"]["CauseAnswer"] | null;
+            /** @description Up to 100 questions for which the flow waits. */
+            openQuestions: components["schemas"]["OpenQuestionAnswer"][];
+            /** @description The id of the first job. */
+            id: string;
+            /** @description Its `uniqueKey`; null without the role `consume`. */
+            uniqueKey: string | null;
+            /** @description Its partition key; null without the role `consume`. */
+            partitionKey: string | null;
+            /**
+             * Format: date-time
+             * @description When it was published.
+             */
+            publishedAt: string;
+        };
+        /**
          * ListedJobAnswer
          * @description A job of one consumer. Fields that don't apply to its status are null.
          */

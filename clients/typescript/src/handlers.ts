@@ -3,7 +3,7 @@
 import type { Client } from "./client.js";
 import type { WithUnits } from "./durations.js";
 import { DEFAULT_CONSUMER } from "./only-consumer.js";
-import type { Question } from "./question.js";
+import { type Question, READ_OR_REOPEN } from "./question.js";
 import type { Queue } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
 import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./schema.js";
@@ -38,6 +38,9 @@ interface Entry extends OfQueue {
   options: WithUnits<HandlerOptions>;
 }
 
+/** Makes a job ready for its handler, and returns whether the handler gets it. */
+type Prepare = (job: Job) => Promise<boolean>;
+
 /** The handlers that run in one process. It needs no client until they run. */
 export class Handlers {
   readonly #options: WithUnits<HandlerOptions>;
@@ -70,7 +73,10 @@ export class Handlers {
     options?: WithUnits<HandlerOptions>,
   ): (job: Job<Message>) => ResultInput | Promise<ResultInput>;
   on(
-    queue: Pick<Queue<unknown, unknown>, "name" | "messageSchema" | "resultSchema"> & { isLog?: boolean },
+    queue: Pick<Queue<unknown, unknown>, "name" | "messageSchema" | "resultSchema"> & {
+      isLog?: boolean;
+      [READ_OR_REOPEN]?(job: Job): Promise<boolean>;
+    },
     handler: Handler | BatchHandler,
     given: WithUnits<HandlerOptions & Partial<BatchHandlerOptions>> = {},
   ): Handler | BatchHandler {
@@ -85,7 +91,8 @@ export class Handlers {
       const text = `queue ${name} has a handler already for the consumer ${consumer}`;
       throw new Error(`${text}, and a job has only one; give a further subscriber a consumer of its own`);
     }
-    const checking = validating(queue.messageSchema, handler, options.batch !== undefined) as Handler;
+    const prepare = preparation(queue.messageSchema, queue[READ_OR_REOPEN]?.bind(queue));
+    const checking = preparing(prepare, handler, options.batch !== undefined) as Handler;
     const storedResult = async (value: unknown) => (await awaiting(roundTrip(value, queue.resultSchema))).stored;
     this.#entries.set(key, { name, isLog, handler: checking, storedResult, options });
     return handler;
@@ -120,7 +127,10 @@ export class Handlers {
     }
   }
 
-  /** Runs the handlers until no job is due, and returns how many jobs have succeeded. */
+  /**
+   * Runs the handlers until no job is due, and returns how many jobs have succeeded.
+   * It also waits for the final jobs and the notices of `onFailure` that those jobs have made due.
+   */
   async drain(client: Client, { signal }: Pick<RunOptions, "signal"> = {}): Promise<number> {
     const delivered: string[] = [];
     const workers = this.#workers(client, (handler, queue) => (given) => {
@@ -131,29 +141,40 @@ export class Handlers {
   }
 }
 
-/** Returns a handler that first decodes the messages. In a batch, one that does not fit fails alone. */
-function validating(
-  schema: StandardSchema | undefined,
+/** Returns what decodes a job's message, and then reads the answer of a question. */
+function preparation(schema: StandardSchema | undefined, readOrReopen: Prepare | undefined): Prepare | undefined {
+  if (!schema) return readOrReopen;
+  return async (job) => {
+    await decode(schema, job);
+    return readOrReopen ? await readOrReopen(job) : true;
+  };
+}
+
+/** Returns a handler that first prepares the jobs. In a batch, one whose message does not fit fails alone. */
+function preparing(
+  prepare: Prepare | undefined,
   handler: Handler | BatchHandler,
   takesBatches: boolean,
 ): Handler | BatchHandler {
-  if (!schema) return handler;
+  if (!prepare) return handler;
   if (!takesBatches) {
-    return async (job: Job) => {
-      await decode(schema, job);
-      return await (handler as Handler)(job);
-    };
+    return async (job: Job) => ((await prepare(job)) ? await (handler as Handler)(job) : undefined);
   }
   return async (jobs: Job[]) => {
-    const decoded = await Promise.allSettled(jobs.map((job) => decode(schema, job)));
-    const fitting = jobs.filter((_, index) => decoded[index]?.status === "fulfilled");
+    const ready = new Set<Job>();
+    const prepared = await Promise.allSettled(
+      jobs.map(async (job) => {
+        if (await prepare(job)) ready.add(job);
+      }),
+    );
+    const fitting = jobs.filter((job) => ready.has(job));
     let outcomes: Outcomes<unknown> = new Map();
     try {
       if (fitting.length > 0) outcomes = await outcomesOf(handler as BatchHandler, fitting);
     } catch (reason) {
       for (const job of fitting) outcomes.set(job, { status: "rejected", reason });
     }
-    return jobs.map((job, index) => outcomes.get(job) ?? decoded[index]);
+    return jobs.map((job, index) => outcomes.get(job) ?? prepared[index]);
   };
 }
 

@@ -7,10 +7,13 @@ import { checkedClient, Queue, type QueueOptions } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
 import { asMisfit, awaiting, isSchema, Misfit, readStored, type StandardSchema } from "./schema.js";
 import type { AnswerOptions, FlowName } from "./types.js";
-import { ASK, type Asking } from "./worker/job.js";
+import { ANSWER_HEADER, ASK, type Asking, REOPEN } from "./worker/job.js";
+import { validReason } from "./worker/outcomes.js";
 import type { ForwardOptions, Job } from "./worker/types.js";
 
-const ANSWER_HEADER = "falconq-answer";
+/** The key of a question's method that reads a job's answer before its handler. All copies of this package share it. */
+export const READ_OR_REOPEN: unique symbol = Symbol.for("falconq-cluster.readOrReopen");
+
 const OPTIONS = ["timeoutMs", "partitionKey", "priority"];
 
 /** The timeout of a question, and the options of its steps, which work as for a `Queue`. */
@@ -29,7 +32,8 @@ export interface AskOptions extends ForwardOptions {
 /**
  * A kind of step that runs once somebody has answered it, or else after its timeout. It holds no worker meanwhile.
  *
- * Register its handler with `Handlers.on`, as for a `Queue`.
+ * Register its handler with `Handlers.on`, as for a `Queue`. An answer that does not fit its schema never reaches the
+ * handler, and reopens the question.
  */
 export class Question<
   in out Message,
@@ -103,6 +107,21 @@ export class Question<
   }
 
   /**
+   * Returns whether the job's answer can be read. Otherwise it has the worker reopen the question.
+   * @internal
+   */
+  async [READ_OR_REOPEN](job: Job<Message>): Promise<boolean> {
+    try {
+      await this.answerOf(job);
+      return true;
+    } catch (error) {
+      const { message, summary } = asMisfit(error);
+      (job as Asking)[REOPEN]?.({ error: validReason(message) ?? summary, summary, timeoutMs: this.#timeoutMs });
+      return false;
+    }
+  }
+
+  /**
    * Works like `Client.answerFlow`, for the `flow` whose first job is in the queue or topic `to`.
    * It throws a `TypeError` if the handler would not get an equal answer.
    */
@@ -110,7 +129,7 @@ export class Question<
     client: Client,
     answer: AnswerInput,
     { to, flow, ...options }: WithUnits<AnswerOptions> & { to: { name: string } | string; flow: FlowName },
-  ): Promise<void> {
+  ): Promise<boolean> {
     let stored: unknown;
     try {
       ({ stored } = await awaiting(roundTrip(answer, this.answerSchema)));
@@ -118,7 +137,8 @@ export class Question<
       if (!(error instanceof Misfit)) throw error;
       throw new TypeError(`the answer does not fit question ${this.name}: ${error.message}`);
     }
-    await checkedClient(client).answerFlow(typeof to === "string" ? to : to.name, flow, this.name, stored, options);
+    const topic = typeof to === "string" ? to : to.name;
+    return await checkedClient(client).answerFlow(topic, flow, this.name, stored, options);
   }
 }
 

@@ -27,6 +27,31 @@ async function whileRunning(act) {
   await running;
 }
 
+/** Runs eight jobs, of which one fails its whole batch. `sizes` are the largest batches of the first tries. */
+async function killsOnlyTheBadJob(settings, ofConsumer, sizes, { calls = [], client: own = client } = {}) {
+  await client.putTopic(topic, { workQueue: true, retry: { minMs: 1, maxMs: 1 }, ...settings });
+  await client.putConsumer(topic, ofConsumer);
+  await WORDS.publishBatch(client, ["a0", "a1", "a2", "a bad one", "a4", "a5", "a6", "a7"]);
+  const handle = (jobs) => {
+    calls.push(jobs);
+    if (messagesOf(jobs).includes("a bad one")) throw new Error("the API has refused the batch");
+    return jobs.map(() => 0);
+  };
+  handlers.on(WORDS, handle, { batch: 8 });
+  let succeededCount = 0;
+  const dead = () => Array.fromAsync(client.deadLetters(topic), (letter) => letter.message);
+  await until(async () => {
+    succeededCount += await handlers.drain(own);
+    return succeededCount + (await dead()).length === 8;
+  });
+  assert.deepEqual(await dead(), ["a bad one"]);
+  for (const call of calls) {
+    const tryCount = Math.max(...call.map((job) => job.deliveryCount));
+    assert.ok(call.length <= (sizes[tryCount - 1] ?? 1), `try ${tryCount} had ${call.length} jobs`);
+  }
+  assert.equal(calls[0].length, 8);
+}
+
 const cases = {
   async each_job_succeeds_or_fails_alone() {
     const outcomes = {
@@ -165,6 +190,28 @@ const cases = {
     assert.equal(await handlers.drain(client), 0);
     assert.deepEqual([await failedCount(), lines.length], [6, 3]);
     assert.match(lines.sort().join(), /its array has 1.*must return nothing.*the API is down/);
+  },
+
+  async a_batch_halves_until_its_bad_job_dies_alone() {
+    await killsOnlyTheBadJob({ maxDeliveries: 20 }, {}, [8, 4, 2, 1]);
+  },
+
+  async a_last_try_is_alone() {
+    await killsOnlyTheBadJob({ maxDeliveries: 2 }, {}, [8, 1]);
+  },
+
+  async a_pull_that_the_node_has_halved_stays_one_call() {
+    const [calls, pulls, plainFetch] = [[], [], fetch];
+    const watching = async (address, request) => {
+      const response = await plainFetch(address, request);
+      const isPull = String(address).endsWith("/pull") && response.status === 200;
+      const { deliveries = [] } = isPull ? await response.clone().json() : {};
+      if (deliveries.length > 0) pulls.push(deliveries.length);
+      return response;
+    };
+    const watched = new Client(url, { fetch: watching });
+    await killsOnlyTheBadJob({ maxDeliveries: 4 }, { batchSize: 8 }, [8, 4, 2, 1], { calls, client: watched });
+    assert.deepEqual(calls.map((call) => call.length).sort(), pulls.sort());
   },
 
   async keys_share_a_batch_only_on_request_and_concurrency_counts_calls() {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { subscribe } from "node:diagnostics_channel";
 import { setTimeout } from "node:timers/promises";
-import { Client, Handlers, NoResult, Question, Queue, RejectMessage, Unreachable } from "falconq-cluster";
+import { Client, Handlers, NoResult, outboxRow, Question, Queue, RejectMessage, Unreachable } from "falconq-cluster";
 import { z } from "zod";
 
 const [url, token, name] = process.argv.slice(2);
@@ -88,6 +88,154 @@ const cases = {
     await client.answerFlow("docs", id, "docs.votes", 0, { name: "ann" });
     await until(async () => (await handlers.drain(client), (await UPLOADS.flowProgress(client, id)).ended));
     assert.deepEqual((await UPLOADS.flowProgress(client, id)).result, [0, false]);
+  },
+
+  async steps_inherit_their_key_unless_they_say_otherwise() {
+    const [STEPS, SUMS, keys] = [new Queue("docs.steps"), new Queue("docs.sums"), {}];
+    handlers.on(UPLOADS, (job) => {
+      if (job.message === "asks") return REVIEWS.ask(job, "question", { timeoutMs: 1 });
+      STEPS.forward(job, ["step"]);
+      STEPS.forward(job, ["own"], { partitionKey: "birch" });
+      STEPS.forward(job, ["none"], { keepKey: false });
+      job.forward(STEPS.name, [{ message: "by name" }]);
+      SUMS.setFinalJob(job, "final");
+    });
+    for (const each of [STEPS, SUMS, REVIEWS]) handlers.on(each, (job) => void (keys[job.message] = job.partitionKey));
+    await UPLOADS.publishBatch(client, ["forwards", "asks"]);
+    await until(async () => (await handlers.drain(client), "question" in keys));
+    const inherited = { step: "acme", "by name": "acme", final: "acme", question: "acme" };
+    assert.deepEqual(keys, { ...inherited, own: "birch", none: null });
+  },
+
+  async one_drain_runs_each_final_job() {
+    const [STEPS, SUMS] = [new Queue("docs.steps"), new Queue("docs.sums")];
+    handlers.on(UPLOADS, (job) => (STEPS.forward(job, [1]), SUMS.setFinalJob(job, "sum")));
+    for (const each of [STEPS, SUMS]) handlers.on(each, () => {});
+    for (let round = 0; round < 5; round++) {
+      const { id } = await UPLOADS.publish(client, `doc-${round}`);
+      assert.equal(await handlers.drain(client), 3);
+      assert.equal((await UPLOADS.flowProgress(client, id)).flowStatus, "succeeded");
+    }
+  },
+
+  async a_failed_flow_is_listed_with_its_cause_and_tells_its_failure_queue() {
+    const [FAILED, STEPS, heard] = [new Queue("docs.failed", z.string()), new Queue("docs.steps"), []];
+    const DOCS = new Queue("docs", z.string(), { onFailure: FAILED, partitionKey: (name) => name.split("-")[0] });
+    handlers.on(DOCS, (job) => (assert.equal(job.cause, undefined), STEPS.forward(job, [job.message])));
+    handlers.on(STEPS, (job) => (job.message.endsWith("bad") ? new RejectMessage("it is blurred") : undefined));
+    handlers.on(FAILED, (job) => void heard.push([job.message, job.partitionKey, job.cause]));
+    const [bad, good, other] = await DOCS.publishBatch(client, ["acme-bad", "acme-good", "birch-good"]);
+    assert.equal(await handlers.drain(client), 6);
+
+    const { id } = (await client.steps("docs", bad.id)).steps[1];
+    const died = { status: "dead", reason: "it is blurred", error: null, leaseExpired: false };
+    const cause = { topic: "docs.steps", id, ...died, failure: "it is blurred" };
+    assert.deepEqual(heard, [["acme-bad", "acme", { ...cause, firstJob: { topic: "docs", id: bad.id } }]]);
+    assert.deepEqual((await DOCS.flowProgress(client, bad.id)).cause, cause);
+    const listed = (filter) => Array.fromAsync(DOCS.flows(client, filter), (flow) => [flow.id, flow.cause]);
+    assert.deepEqual(await listed({ status: "failed" }), [[bad.id, cause]]);
+    assert.deepEqual(await listed({ status: "succeeded", partitionKey: "acme" }), [[good.id, null]]);
+    assert.deepEqual(await listed({ partitionKey: "birch" }), [[other.id, null]]);
+  },
+
+  async flows_are_listed_beyond_their_first_page() {
+    const published = await UPLOADS.publishBatch(client, Array.from({ length: 120 }, (_, at) => `doc-${at}`));
+    const ids = await Array.fromAsync(client.flows("docs"), ({ id }) => id);
+    assert.deepEqual(ids.reverse(), published.map(({ id }) => id));
+  },
+
+  async each_way_to_publish_names_the_failure_queue() {
+    const [FAILED, heard] = [new Queue("docs.failed"), []];
+    const [DOCS, onFailure] = [new Queue("docs", { onFailure: FAILED }), FAILED.name];
+    handlers.on(DOCS, () => new RejectMessage("no"));
+    handlers.on(FAILED, (job) => void heard.push(job.message));
+    await DOCS.publish(client, "queue");
+    await client.publish("docs", "name", { onFailure });
+    await client.publishBatch("docs", [{ message: "batch", onFailure }]);
+    await DOCS.putSchedule(client, "a", "queue's schedule", { cron: "@yearly" });
+    await client.putSchedule("docs", "b", "schedule", { cron: "@yearly", onFailure });
+    for (const schedule of ["a", "b"]) await DOCS.runSchedule(client, schedule);
+    const headers = { Authorization: `Bearer ${token}`, "Content-Type": "application/json" };
+    for (const { body } of [DOCS.outboxRow("queue's row"), outboxRow("docs", "row", { onFailure })]) {
+      assert.ok((await fetch(`${url}/v1/topics/docs/messages`, { method: "POST", headers, body })).ok);
+    }
+    await handlers.drain(client);
+    assert.deepEqual(heard.sort(), ["batch", "name", "queue", "queue's row", "queue's schedule", "row", "schedule"]);
+  },
+
+  async only_a_first_job_has_a_failure_queue_and_that_is_another_work_queue() {
+    for (const onFailure of [new Queue("steps"), new Queue("events", { log: true }), "failed", REVIEWS]) {
+      assert.throws(() => new Queue("steps", { onFailure }), /TypeError: .*onFailure/);
+    }
+    const STEPS = new Queue("steps", { onFailure: new Queue("failed") });
+    handlers.on(UPLOADS, (job) => {
+      assert.throws(() => job.forward("steps", [{ message: 1, onFailure: "failed" }]), /can't have onFailure/);
+      STEPS.forward(job, [1]);
+      STEPS.setFinalJob(job, 2);
+    });
+    handlers.on(STEPS, () => {});
+    await UPLOADS.publish(client, "doc");
+    assert.deepEqual([await handlers.drain(client), lines], [3, []]);
+  },
+
+  async a_unique_key_of_two_customers_needs_its_partition_key() {
+    const [flow, acme, birch] = [{ uniqueKey: "doc" }, { partitionKey: "acme" }, { partitionKey: "birch" }];
+    const [ofAcme, ofBirch] = [await UPLOADS.publish(client, "doc"), await UPLOADS.publish(client, "doc", birch)];
+    const answer = (options) => REVIEWS.answer(client, { by: 1n, at: new Date(0) }, { to: UPLOADS, flow, ...options });
+    const calls = [
+      (options) => UPLOADS.job(client, flow, options),
+      (options) => UPLOADS.flowProgress(client, flow, options),
+      (options) => client.steps("docs", flow, options),
+      (options) => UPLOADS.retryFlow(client, flow, options),
+      answer,
+      (options) => client.cancelUniqueJob("docs", "doc", options),
+    ];
+    for (const call of calls) await assert.rejects(call(), { code: "ambiguous_key", status: 409 });
+    for (const call of calls) await call(birch);
+    const statuses = [await UPLOADS.job(client, ofAcme.id), await UPLOADS.job(client, ofBirch.id)];
+    assert.deepEqual(statuses.map(({ status }) => status), ["waiting", "cancelled"]);
+    assert.equal((await UPLOADS.cancelFlow(client, flow, acme)).flowStatus, "cancelled");
+  },
+
+  async an_answer_that_does_not_fit_reopens_its_question() {
+    const [seen, verdict, flow] = [[], { by: 1n, at: new Date(0) }, { uniqueKey: "doc" }];
+    handlers.on(UPLOADS, (job) => REVIEWS.ask(job, job.message));
+    handlers.on(REVIEWS, async (job) => void seen.push(await REVIEWS.answerOf(job)));
+    await UPLOADS.publish(client, "doc");
+    assert.equal(await client.answerFlow("docs", flow, REVIEWS.name, { by: "a secret" }), false);
+    assert.deepEqual([await handlers.drain(client), seen], [1, []]);
+    const [open] = (await UPLOADS.flowProgress(client, flow)).openQuestions;
+    assert.match(open.error, /the answer does not fit its schema: by/);
+    assert.match(lines.join("\n"), /^warn: .* asks its question again\.[^\n]*$/);
+    assert.doesNotMatch(lines[0], /secret/);
+
+    assert.equal(await REVIEWS.answer(client, verdict, { to: UPLOADS, flow }), true);
+    assert.deepEqual([await handlers.drain(client), seen], [1, [verdict]]);
+    const { flowStatus, openQuestions } = await UPLOADS.flowProgress(client, flow);
+    assert.deepEqual([flowStatus, openQuestions], ["succeeded", []]);
+  },
+
+  async a_batch_has_only_the_answers_that_fit() {
+    const seen = [];
+    handlers.on(UPLOADS, (job) => REVIEWS.ask(job, job.message));
+    handlers.on(REVIEWS, (jobs) => void seen.push(jobs.map((job) => job.message)), { batch: 8 });
+    await UPLOADS.publishBatch(client, ["bad", "good"]);
+    await handlers.drain(client);
+    await client.answerFlow("docs", { uniqueKey: "bad" }, REVIEWS.name, "yes");
+    await REVIEWS.answer(client, { by: 1n, at: new Date(0) }, { to: UPLOADS, flow: { uniqueKey: "good" } });
+    assert.deepEqual([await handlers.drain(client), seen, lines.length], [1, [["good"]], 1]);
+    assert.equal((await UPLOADS.flowProgress(client, { uniqueKey: "bad" })).openQuestions.length, 1);
+  },
+
+  async a_question_that_times_out_with_an_answer_that_does_not_fit_is_dead() {
+    handlers.on(UPLOADS, (job) => REVIEWS.ask(job, job.message, { timeoutMs: 300 }));
+    handlers.on(REVIEWS, () => assert.fail("the handler has run"));
+    const { id } = await UPLOADS.publish(client, "doc");
+    await client.answerFlow("docs", id, REVIEWS.name, "yes");
+    await until(async () => (await handlers.drain(client), (await UPLOADS.flowProgress(client, id)).ended));
+    const { cause } = await UPLOADS.flowProgress(client, id);
+    assert.equal(cause.status, "dead");
+    assert.match(cause.failure, /^the question has timed out with an answer that can't be read/);
   },
 
   async a_question_needs_a_timeout() {
@@ -338,12 +486,15 @@ const cases = {
     assert.equal((await queue.wait(client, lastRun.id)).result.number, 17);
   },
 
-  async a_run_keeps_its_outcome_so_that_the_next_one_can_wait_for_its_steps() {
-    const queue = new Queue("apps", { ifWaiting: "replace", replaceWithinMs: "1m" });
-    const kept = async (options) =>
-      (await queue.putSchedule(client, "nightly", "a", { cron: "@daily", ...options })).keepOutcomeMs ?? 0;
-    assert.deepEqual([await kept(), await kept({ skipIfUnsettled: true })], [0, 86_400_000]);
-    assert.equal(await kept({ skipIfUnsettled: true, keepOutcomeMs: 0 }), 0);
+  async a_schedule_skips_its_runs_while_a_step_of_the_last_one_waits() {
+    const [queue, steps] = [new Queue("apps", { ifWaiting: "replace", replaceWithinMs: "1m" }), new Queue("apps.steps")];
+    handlers.on(queue, (job) => steps.forward(job, ["step"]));
+    const made = await queue.putSchedule(client, "often", "a", { everyMs: "1s", skipIfUnsettled: true });
+    assert.equal(made.keepOutcomeMs, null);
+    await until(async () => await handlers.drain(client));
+    const { skipped } = (await client.schedule("apps", "often")).runs;
+    await until(async () => (await client.schedule("apps", "often")).runs.skipped > skipped);
+    assert.equal(await handlers.drain(client), 0);
   },
 
   async subscribers_of_a_log_get_the_kinds_that_the_publisher_has_put_into_a_header() {

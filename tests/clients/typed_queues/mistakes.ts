@@ -29,5 +29,9 @@ export async function mistakes(client: Client, job: Job<s.Import>, other: s.Rein
   s.handlers.on(s.LENGTHS, async (jobs) => jobs.length, { batch: 8 }); // One result for a whole batch.
   s.handlers.on(s.LENGTHS, async () => {}, { batch: 8 }); // A batch handler that forgets its results.
   s.handlers.on(s.REINDEX, s.reindex, { fillMs: 5 }); // An option of batches without their size.
+  new Queue<s.Reindex>("late", { onFailure: s.ROWS }); // A failure queue for other messages.
+  await s.REINDEX.publish(client, other, { onFailure: s.REINDEX }); // An option of the queue in a call.
+  s.IMPORTS.flows(client, { status: "faild" }); // A mistyped status in a filter.
+  console.log((await s.IMPORTS.flowProgress(client, "1.0")).flowStatus === "acked"); // A job's status for a flow.
   client.worker<string>("audits", s.audit, { batch: 8 }); // The wrong batch handler by name.
 }

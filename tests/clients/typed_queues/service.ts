@@ -11,7 +11,8 @@ export type Import = z.infer<typeof Import>;
 export const WELCOME = new Queue("welcome", z.object({ userId: z.number() }), { partitionKey: (each) => each.userId });
 export const REINDEX = new Queue<Reindex>("reindex", { uniqueKey: (each) => each.documentId, delayMs: "3s" });
 export const THUMBNAILS = new Queue<{ photo: string }, string>("thumbnails", { keepOutcomeMs: "1h" });
-export const IMPORTS = new Queue("imports", Import, { keepOutcomeMs: "1d" });
+export const FAILED = new Queue("failed", Import, z.string());
+export const IMPORTS = new Queue("imports", Import, { keepOutcomeMs: "1d", onFailure: FAILED });
 export const ROWS = new Queue<string>("rows");
 export const SUMMARIES = new Queue("summaries", Import, z.array(z.number()));
 export const VISITS = new Queue("visits", Import, { uniqueKey: (each) => each.day?.getTime() });
@@ -22,6 +23,7 @@ export const handlers = new Handlers({ timeLimitMs: "30s" });
 export const reindex = handlers.on(REINDEX, async (job) => console.log(job.message.documentId), { concurrency: 1 });
 export const summarize = async (job: Job<Import>) => [job.message.rows.length];
 handlers.on(SUMMARIES, summarize);
+handlers.on(FAILED, (job) => `${job.cause?.firstJob.id}: ${job.cause?.failure}`);
 handlers.on(THUMBNAILS, (job) => job.message.photo);
 handlers.on(REVIEWS, async (job) => {
   VOTES.ask(job, job.message.rows.join(), { name: "second round" });
@@ -52,6 +54,7 @@ export async function publish(client: Client): Promise<[string, number[] | undef
   console.log((await IMPORTS.flowProgress(client, id)).ended);
   await REVIEWS.answer(client, true, { to: IMPORTS, flow: { uniqueKey: 7 }, partitionKey: "acme" });
   console.log((await IMPORTS.flowProgress(client, { uniqueKey: 7 }, { finalQueue: REVIEWS })).result?.length);
+  for await (const flow of IMPORTS.flows(client, { status: "failed" })) console.log(flow.cause?.status === "dead");
   await handlers.run(client, { signals: ["SIGTERM"] });
   return [
     (await THUMBNAILS.wait(client, id)).result,

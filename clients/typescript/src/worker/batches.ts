@@ -9,6 +9,7 @@
  */
 
 import { performance } from "../clock.js";
+import type { Delivery } from "../types.js";
 import { kindOf } from "../values.js";
 import { Cancelled } from "./outcomes.js";
 import { isError, judgeOutcome } from "./returns.js";
@@ -22,6 +23,18 @@ const SHORT_KEYS_MAX = 1000;
 const NO_ITEM = { status: "fulfilled", value: Symbol.for("falconq-cluster.no-item") } as const;
 
 export type Outcomes<T> = Map<Job<T>, PromiseSettledResult<unknown>>;
+
+/**
+ * Returns the size of the largest batch that may have this job. A batch halves with each failed try, and a last try is
+ * alone, so that a bad job kills no other.
+ *
+ * The node has the same rule for a consumer with `batchSize`, whose pulls therefore stay whole.
+ */
+export function batchMax({ deliveryCount, isLastTry }: Delivery, size: number): number {
+  const failedCount = deliveryCount - 1;
+  if (failedCount < 1) return size;
+  return isLastTry ? 1 : Math.max(Math.floor(size / 2 ** failedCount), 1);
+}
 
 /** Calls the handler, and waits for the promises in its array too. It rejects if the call has failed as a whole. */
 export async function outcomesOf<T>(handler: BatchHandler<T>, jobs: Job<T>[]): Promise<Outcomes<T>> {

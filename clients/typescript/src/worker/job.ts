@@ -1,22 +1,29 @@
 /** The delivery as a handler gets it. */
 
 import { messageFields } from "../encoding.js";
-import { awaitedResults, awaitedSteps, jobName, type ReadPage } from "../jobs.js";
+import { awaitedResults, awaitedSteps, causeOf, jobName, type ReadPage } from "../jobs.js";
 import { toJson } from "../json.js";
 import type { Delivery, NewMessage } from "../types.js";
 import type { Lease } from "./lease.js";
 import type { Leases } from "./leases.js";
 import { progressText } from "./progress.js";
-import type { FinalJobOptions, ForwardOptions, Job, Subscription } from "./types.js";
+import type { FinalJobOptions, ForwardOptions, Job, Reopening, Subscription } from "./types.js";
 
 export type StepReader = Pick<Subscription, "topic" | "readSteps">;
 
 /** The key of a job's method that makes its latest step a question. All copies of this package share it. */
 export const ASK: unique symbol = Symbol.for("falconq-cluster.ask");
 
+/** The key of a job's method that has the worker reopen its question. All copies of this package share it. */
+export const REOPEN: unique symbol = Symbol.for("falconq-cluster.reopen");
+
 export interface Asking {
   [ASK]?: (name: string) => void;
+  [REOPEN]?: (reopening: Reopening) => void;
 }
+
+export const ANSWER_HEADER = "falconq-answer";
+const CAUSE_HEADER = "falconq-cause";
 
 /** Writing a job to a log must not count as reading its signal. */
 function fieldsWithoutSignal(this: Record<string, unknown>): Record<string, unknown> {
@@ -51,6 +58,16 @@ export function jobOf<T>(delivery: Delivery<T>, lease: Lease, leases: Leases, qu
   Object.defineProperty(job, "stepResults", { value: stepResults, writable: true });
   Object.defineProperty(job, "steps", { value: steps, writable: true });
   Object.defineProperty(job, ASK, { value: (name: string) => addQuestion(lease, name) });
+  if (ANSWER_HEADER in delivery.headers) {
+    const reopen = (reopening: Reopening) => {
+      lease.forwarded = { to: queue.topic, texts: [], reopening };
+    };
+    Object.defineProperty(job, REOPEN, { value: reopen });
+  }
+  const cause = delivery.headers[CAUSE_HEADER];
+  // It is parsed in the handler, where a header that can't be read fails only this job.
+  if (cause !== undefined)
+    Object.defineProperty(job, "cause", { get: () => causeOf(JSON.parse(cause)), enumerable: true });
   return Object.defineProperty(job, "forward", { value: forward, writable: true });
 }
 
@@ -59,7 +76,7 @@ function pageReader<R>(queue: StepReader, id: string, { signal }: Lease, consume
 }
 
 /** Returns the JSON of each message. */
-export function messageTexts(messages: readonly NewMessage[]): string[] {
+export function messageTexts(messages: readonly NewMessage[], completed = (own: NewMessage) => own): string[] {
   const isMessage = (each: unknown) => typeof each === "object" && each !== null && "message" in each;
   if (!Array.isArray(messages) || !messages.every(isMessage)) {
     throw new TypeError("messages must be an array such as [{ message: 1 }]");
@@ -67,7 +84,10 @@ export function messageTexts(messages: readonly NewMessage[]): string[] {
   if (messages.some((each: NewMessage) => each.uniqueKey != null)) {
     throw new TypeError("a forwarded message can't have a uniqueKey; publish it with the client instead");
   }
-  return Array.from(messages, (each, index) => toJson(messageFields(each), `the message at index ${index}`));
+  if (messages.some((each: NewMessage) => each.onFailure != null)) {
+    throw new TypeError("a forwarded message can't have onFailure; give that to the first job of the flow");
+  }
+  return Array.from(messages, (each, index) => toJson(messageFields(completed(each)), `the message at index ${index}`));
 }
 
 function addForward(
@@ -113,13 +133,12 @@ function refuseQueue(to: unknown, example: string): void {
 function keptTexts(
   delivery: Delivery,
   messages: readonly NewMessage[],
-  { keepKey, keepPriority }: ForwardOptions = {},
+  { keepKey = true, keepPriority }: ForwardOptions = {},
 ): string[] {
   const kept = (own: NewMessage) => ({
     ...own,
     partitionKey: own.partitionKey ?? ((keepKey && own.partitionID == null && delivery.partitionKey) || undefined),
     priority: own.priority ?? (keepPriority ? delivery.priority : undefined),
   });
-  const given = messageTexts(messages);
-  return keepKey || keepPriority ? messageTexts(messages.map(kept)) : given;
+  return messageTexts(messages, kept);
 }
