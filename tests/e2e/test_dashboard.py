@@ -311,6 +311,7 @@ async def test_a_schedule_is_created_edited_run_paused_and_deleted(page: Page, s
     await expect(page.locator("[data-label=Message]")).to_have_text(BODY)
 
     hidden = {"headers": {"source": "cron"}, "ttlMs": 86_400_000, "priority": 1, "keepOutcomeMs": 90_500}
+    hidden["onFailure"] = "scratch-failures"
     await page.get_by_role("button", name="Edit").click()
     await expect(page.get_by_label("Message, as JSON")).to_have_value(BODY)
     await shop.call("PUT", path, {"cron": "0 0 29 2 *", "message": 1, **hidden})
@@ -440,6 +441,19 @@ async def test_a_keys_own_limits_are_set_shown_and_removed(
     await page.click("dialog[open] button.primary")
     await expect(limited).to_have_count(0)
     assert len((await shop.call("POST", f"{path}/pull", {"max": 9}))["deliveries"]) == 3
+
+
+async def test_a_token_with_the_role_limit_sets_the_limits_of_a_key(browser: Browser, shop: Shop, scratch: str) -> None:
+    await shop.call("PUT", f"topics/{scratch}")
+    secret = (await shop.call("POST", "tokens", {"name": "plans", "roles": [f"limit:{scratch}"]}))["token"]
+    async with visiting(browser) as own:
+        await own.add_init_script(f"sessionStorage.setItem('falconq-token', '{secret}')")
+        await opened(own, shop.url, f"#/topics/{scratch}")
+        await act(own, "Limit a key", key="acme", maxInFlight="2")
+        limited = own.get_by_role("region", name="Keys with limits of their own")
+        await expect(limited.locator("[data-label='Own limit']")).to_have_text(["2"])
+        await expect(own.locator("main").get_by_role("button")).to_have_text(["Limit a key", "Limit"])
+    await shop.call("DELETE", "tokens/plans")
 
 
 async def test_a_paused_key_shows_its_reason_and_is_resumed_and_another_is_paused(

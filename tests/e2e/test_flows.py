@@ -225,6 +225,8 @@ async def test_a_blocked_final_job_waits_for_the_retried_step_and_its_long_resul
         await opened(page, visit.url, f"#/topics/{IMPORTS}/messages/{first}")
         statuses = page.locator("[data-label=Status]")
         await expect(statuses).to_have_text(["Succeeded", "Dead", "Blocked"])
+        await expect(page.locator(".title .badge")).to_have_text(["Failed", "1 failed step"])
+        await expect(page.locator(".cause")).to_have_text(re.compile(f"^CauseDead.* in {ROWS}no such customer$"))
         await page.screenshot(path=tmp_path / "blocked.png")
         await page.get_by_role("button", name="Retry dead steps").click()
         await confirm(page, "Retried 1 step.")
@@ -266,3 +268,58 @@ async def test_a_deleted_dead_step_is_shown_as_such_and_offers_no_retry(browser,
         await page.get_by_role("button", name="Cancel flow").click()
         await confirm(page, f"job {first} with its steps.")
         await expect(page.locator("[data-label=Status]").last).to_have_text("Cancelled")
+
+
+async def test_a_final_job_behind_a_cancelled_step_is_started_by_hand(browser, tmp_path):
+    async with visited(browser, tmp_path, False) as visit:
+        page, client = visit.page, visit.client
+        first = await begin_import(visit, {"message": "row"})
+        _, row, final = (step.id for step in (await client.steps(IMPORTS, first)).steps)
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}/messages/{first}")
+        await page.get_by_role("button", name=f"Cancel job: {row}").click()
+        await expect(page.locator("dialog")).to_contain_text("holds back a final job")
+        await confirm(page, f"Cancelled job {row}.")
+        await expect(page.locator("[data-label=Status]")).to_have_text(["Succeeded", "Cancelled", "Blocked"])
+        await expect(page.locator(".cause")).to_have_text(f"CauseCancelled{row} in {ROWS}")
+        await expect(page.get_by_role("button", name=f"Run now: {final}")).to_be_visible()
+        await expect(page.get_by_role("button", name="Cancel flow")).to_be_visible()
+        await page.screenshot(path=tmp_path / "held.png")
+        assert await findings(page) == []
+
+        await page.get_by_role("link", name=f"{final} in {REPORTS}").first.click()
+        await expect(page.locator(".title .badge")).to_have_text(["Blocked"])
+        await page.get_by_role("button", name="Run now").click()
+        await confirm(page, f"Started final job {final}.")
+        assert [job.id for job in await client.pull(REPORTS, "worker", wait_ms=20_000)] == [final]
+
+
+async def test_a_reopened_question_shows_its_error_and_a_job_behind_its_flow_keeps_waiting(browser, tmp_path):
+    async with visited(browser, tmp_path, False) as visit, Http() as http:
+        page, client, error = visit.page, visit.client, "the field <b>approved</b> is missing"
+        first = await begin_import(visit, {"message": "draft", "delayMs": 7_200_000}, questions=["legal"])
+        await client.answer_flow(IMPORTS, first, question_topic=ROWS, answer={"aproved": True}, name="legal")
+        [step] = await client.pull(ROWS, "worker", wait_ms=20_000)
+        url = f"{visit.url}/v1/topics/{ROWS}/consumers/worker/reopen"
+        reopened = (await http.call("POST", url, json={"lease": step.lease.id, "error": error})).body["id"]
+        await client.publish(IMPORTS, "newer file", unique_key="file-7", keep_outcome_ms="1h")
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}")
+        await page.get_by_role("link", name="Delayed").first.click()
+        await expect(page.locator("[data-label=Due]")).to_have_text(["Waits for flow"])
+        await page.get_by_label("This page").check()
+        await page.get_by_role("button", name="Run now").click()
+        await expect(page.locator("#toast")).to_contain_text("None of these jobs can run now")
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}/messages/{first}")
+        await expect(page.get_by_role("region", name="Steps")).to_contain_text(f"Asked again: {error}")
+        await page.screenshot(path=tmp_path / "reopened.png")
+        await page.get_by_role("link", name=f"{reopened} in {ROWS}").first.click()
+        await expect(page.get_by_role("region", name="Status")).to_contain_text(error)
+        await page.get_by_role("button", name="Answer").click()
+        await expect(page.locator("dialog")).to_contain_text(error)
+        await page.get_by_label("Answer, as JSON").fill('{"approved": true}')
+        await page.screenshot(path=tmp_path / "answer.png")
+        await confirm(page, f"Answered the question of job {reopened}.")
+        [job] = await client.pull(ROWS, "worker", wait_ms=20_000)
+        assert job.headers["falconq-answer"] == '{"approved":true}'

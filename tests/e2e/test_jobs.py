@@ -54,6 +54,12 @@ async def test_a_job_is_found_by_its_unique_key(browser, tmp_path):
         await page.get_by_role("link", name=f"Open job {published.body['id']}").click()
         await expect(page.get_by_role("heading", name=f"Job {published.body['id']}")).to_be_visible()
 
+        ids = [(await visit.client.publish("webhooks", 1, unique_key="doc", partition_key=key)).id for key in "ab"]
+        await opened(page, visit.url, "#/topics/webhooks/messages?unique=doc")
+        await expect(page.locator("main .empty")).to_contain_text("name the partition key too")
+        await page.get_by_label("Partition key").fill("a")
+        await expect(page.get_by_role("link", name=f"Open job {ids[0]}")).to_be_visible()
+
 
 @pytest.mark.parametrize("is_secured", [False, True], ids=["plain", "tokens-and-shards"])
 async def test_a_stranger_finds_why_a_customers_jobs_fail_and_retries_just_those(browser, tmp_path, is_secured):

@@ -214,7 +214,7 @@ const ACTIONS = {
   limitKey: {
     label: "Limit",
     confirmation: "Save",
-    role: "manage",
+    anyRole: ["limit", "manage"],
     title: ({ key }) => ["Limits of the key ", userText(key)],
     isEditor: true,
     text: "They replace the limit and the rate for all keys. Empty a field to remove that limit of this key.",
@@ -225,7 +225,7 @@ const ACTIONS = {
   limitAnyKey: {
     label: "Limit a key",
     confirmation: "Save",
-    role: "manage",
+    anyRole: ["limit", "manage"],
     title: ({ topic }) => `Limit a key of ${topic}`,
     text: "These limits replace all that the key has of its own. For an empty field, the limit for all keys applies.",
     fields: () => [input("key", "Key", { required: true, maxlength: 256 }), limitFields()],

@@ -35,12 +35,13 @@ function expiry({ workQueue }, { expireAfterMs }) {
   return workQueue ? `${duration(expireAfterMs)}, once its jobs are finished` : duration(expireAfterMs);
 }
 
+export const readLimits = (topic) => get(topicPath(topic, "key-limits"), { max: KEYS_SHOWN });
+
 export const consumerTab = {
   title: "Overview",
   load({ owner: { topic, consumer } }) {
     const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, part), parameters);
-    const limits = get(topicPath(topic, "key-limits"), { max: KEYS_SHOWN });
-    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), limits, own("position")]);
+    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), readLimits(topic), own("position")]);
   },
   view: overview,
 };
@@ -149,14 +150,18 @@ const OWN_LIMITS = [
   { title: "Own rate", class: "n", cell: (row) => (row.rate ? limit(row.rate) : muted("–")) },
 ];
 
-function limitsCard(owner, { limits, next }, total) {
+export function limitsCard(owner, { limits, next }, total, button) {
+  const keyCell = ({ partitionKey: key }) => {
+    const attributes = { class: "name", title: key };
+    return owner.consumer ? link(tabHref(owner, "waiting", { key }), userText(key), attributes) : make("span", attributes, userText(key));
+  };
   const shown = [
-    { title: "Key", class: "first", cell: ({ partitionKey: key }) => link(tabHref(owner, "waiting", { key }), userText(key), { class: "name", title: key }) },
+    { title: "Key", class: "first", cell: keyCell },
     ...OWN_LIMITS,
     { title: "Actions", class: "n", cell: ({ partitionKey: key }) => actionButton("limitKey", { ...owner, key }) },
   ];
   const note = next && muted(`${number(limits.length)} of ${number(total ?? limits.length)}; falconq limit list shows all`);
-  return card("Keys with limits of their own", note, table(shown, limits, { key: (row) => row.partitionKey }));
+  return card("Keys with limits of their own", [note, button], table(shown, limits, { key: (row) => row.partitionKey, none: "No key has limits of its own." }));
 }
 
 function keysCard(owner, { keys: waiting, pauses = [], unsorted, exact: isExact }, ordering) {

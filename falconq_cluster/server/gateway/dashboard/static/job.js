@@ -4,6 +4,7 @@ import { actionButton, mayRun } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, dateTime, duration, exact } from "./format.js";
+import { readAnswerError } from "./job_actions.js";
 import { actionsFor, explanation, isDeleted, possibleIn, shownStatus, statusBadge } from "./job_status.js";
 import { details } from "./messages.js";
 import { flowBadges, progressBar } from "./progress.js";
@@ -24,7 +25,7 @@ function forwardedLinks({ topic, ids }) {
   return [ids.slice(0, FORWARDED_SHOWN).map((id) => [stepLink({ topic, id }), make("br")]), moreCount > 0 && muted(`and ${exact(moreCount)} more`)];
 }
 
-function stateCard(job, { topic, id, partitionKey, publishedAt }, consumer, actions) {
+function stateCard(job, { topic, id, partitionKey, publishedAt, answerError }, consumer, actions) {
   const owner = { topic, consumer: job.consumer, sole: consumer?.sole };
   const [isRunning, isNamed] = [job.status === "running", consumer && !consumer.sole];
   const rows = [
@@ -46,6 +47,7 @@ function stateCard(job, { topic, id, partitionKey, publishedAt }, consumer, acti
   const error = job.error ?? job.earlierError;
   const story = [
     make("p", {}, explanation(job, consumer), isDeleted(job, topic) && " Its dead letter was deleted or is no longer retained, so it can't be retried."),
+    answerError && block("Why the last answer could not be read", answerError),
     "progress" in job && block(isRunning ? "Progress" : "Last progress", job.progress),
     "progress" in job && make("p", { class: "own-progress" }, progressBar(job.progress)),
     "result" in job && block("Result", job.result),
@@ -76,7 +78,7 @@ async function readJob(topic, id, query, previous) {
   let job = await lookUp(id);
   if (query.message && !statesOf(job).some((each) => each.redrives)) job = await lookUp(query.message);
   const hasSteps = statesOf(job).some((each) => each.forwarded || each.finalJob);
-  return { job, flow: hasSteps ? await readFlow(job, query, previous?.flow) : null };
+  return { job: { ...job, answerError: await readAnswerError(job) }, flow: hasSteps ? await readFlow(job, query, previous?.flow) : null };
 }
 
 export const jobPage = {
@@ -101,6 +103,9 @@ export const jobPage = {
     const isUntouched = statesOf(job).every(({ status, tries }) => ["delayed", "waiting", "skipped"].includes(status) && !tries) && !job.ended;
     const isShared = isUntouched && mayRun("cancelMessages", topic) && !(others && job.consumers.length);
     const actions = isShared ? [...(ENDS_WAIT[shownStatus(job)] ?? []), "cancelMessages"] : [];
+    // A blocked final job lists no consumers. The request through any of them starts it for all.
+    const starter = shownStatus(job) === "blocked" && !job.consumers.length && settings.consumers?.[0]?.consumer;
+    const startButton = starter && actionButton("startFinalJob", { topic, consumer: starter, id: job.id });
     const isRedrive = job.jobId !== id && !info.holdsDeadLetters && !info.sqsQueue?.isDeadLetterQueue;
     const notes = [
       !flow ? statusBadge(job) : flow.progress.error ? badge("Later steps unknown", "warn") : flowBadges(flow.progress),
@@ -111,7 +116,7 @@ export const jobPage = {
       others || null,
     ];
     return [
-      pageTitle(`Job ${id}`, { trail, notes, actions: actions.map((action) => actionButton(action, { topic, id: job.id, sole: settings.consumers?.length === 1 })) }),
+      pageTitle(`Job ${id}`, { trail, notes, actions: [startButton, ...actions.map((action) => actionButton(action, { topic, id: job.id, sole: settings.consumers?.length === 1 }))] }),
       flow && [flowCard(flow, job), stepsCard(flow, query)],
       job.consumers.length ? job.consumers.map((each) => stateCard(each, job, consumerOf(each.consumer), isShared ? [] : possibleIn(info, actionsFor(each)))) : stateCard(job, job, null, []),
       !job.consumers.length && settings.consumers?.length === 0 && make("p", { class: "notice" }, "No worker has asked for this topic's jobs yet."),

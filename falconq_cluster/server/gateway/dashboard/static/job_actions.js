@@ -1,6 +1,6 @@
 // The actions on jobs. Most take either one id or the selection, and report what they left undone.
 
-import { NoResponse, Problem, explain, request, search, topicPath } from "./api.js";
+import { NoResponse, Problem, explain, get, request, search, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
 import { field, input, post, remove, textOf } from "./forms.js";
@@ -81,10 +81,10 @@ const redrivePath = (topic) => `${topicPath(topic)}/dead-letters:redrive`;
 const receivers = ({ sole }) =>
   !sole && field("Deliver to", select({ name: "to" }, [["failed", "Only the consumer that failed"], ["all", "Every consumer, also those that succeeded"]], "failed"));
 
-// Ending the delay of a question would time it out, and a final job has no delay.
+// Ending the delay of a question would time it out. A final job and a job behind a flow have no delay.
 function delayedSelection() {
   const chosen = new Map([...selection()].filter(([id]) => !isAwaiting(id)));
-  if (!chosen.size) throw new Error("None of these jobs can run now, because questions wait for their answers, and final jobs for their steps");
+  if (!chosen.size) throw new Error("None of these jobs can run now, because questions wait for their answers, final jobs for their steps, and others for the flow of their unique key");
   return chosen;
 }
 
@@ -93,7 +93,7 @@ const HASTEN = {
   question: (jobs) => `Run ${jobs} now?`,
   done: "Ended the delay of",
   choose: delayedSelection,
-  fields: ({ id, chosen }) => !id && chosen.size < selection().size && make("p", {}, "The selected questions and final jobs keep waiting."),
+  fields: ({ id, chosen }) => !id && chosen.size < selection().size && make("p", {}, "The selected questions and final jobs keep waiting, and so do jobs that wait for a flow."),
 };
 const endDelay = oneByOne(({ topic }, id) => request(topicPath(topic, "messages", id), { method: "PATCH", body: { delayMs: 0 } }));
 const CANCEL = { dismissal: "Keep", tone: "danger", question: (jobs) => `Cancel ${jobs}?` };
@@ -101,8 +101,23 @@ const cancelLabel = ({ id }) => (id ? "Cancel job" : "Cancel jobs");
 
 const PAUSES_HOLD = "A job still waits for any pause to end.";
 const LIMITS_HOLD = `Rates still hold. ${PAUSES_HOLD} A dead job goes behind the later jobs of its key.`;
-const NO_LETTER = "The dead letter of this step was deleted or is no longer retained. To finish the flow, publish its first job again.";
+const NO_LETTER = "The dead letter of this step was deleted or is no longer retained. To finish the flow, run its final job by hand, or publish its first job again.";
+const HOLDS_BACK = "If it is a step of a flow, it holds back a final job that needs it, until you run that job by hand or cancel the flow.";
 const RETRY = { label: "Retry now", tone: "primary", question: (jobs) => `Retry ${jobs} now?`, done: "Retried" };
+
+function cancellationText({ consumer, sole, status }) {
+  if (status === "running") return "The worker is asked to stop, and keeps its lease until it does. The job then ends without a retry or a dead letter, unless its handler succeeds without seeing the cancellation.";
+  if (sole) return "A cancelled job ends without a retry, and does not count as dead.";
+  return `A cancelled job ends for ${consumer}, without a retry or a dead letter.${status === "delayed" ? " One that its publisher has delayed ends for every consumer." : ""}`;
+}
+
+// Returns why the last answer to an open question could not be read. Only the progress of its flow has that.
+export const answerErrorIn = ({ openQuestions = [] }, { topic, id }) => openQuestions.find((each) => each.topic === topic && each.id === id)?.error;
+
+export async function readAnswerError(job) {
+  if (job.awaits !== "answer" || !job.firstJob?.topic) return null;
+  return answerErrorIn(await get(topicPath(job.firstJob.topic, "messages", job.firstJob.id, "steps", "progress")), job);
+}
 
 export const JOB_ACTIONS = {
   retryJobs: onIds({ ...RETRY, text: ({ consumer, sole }) => (sole ? LIMITS_HOLD : `Only ${consumer} tries again. ${LIMITS_HOLD}`), send: retry }),
@@ -118,12 +133,7 @@ export const JOB_ACTIONS = {
   cancelJobs: onIds({
     ...CANCEL,
     label: cancelLabel,
-    text: ({ consumer, sole, status }) =>
-      status === "running"
-        ? "The worker is asked to stop, and keeps its lease until it does. The job then ends without a retry or a dead letter, unless its handler succeeds without seeing the cancellation."
-        : sole
-          ? "A cancelled job ends without a retry, and does not count as dead."
-          : `A cancelled job ends for ${consumer}, without a retry or a dead letter.${status === "delayed" ? " One that its publisher has delayed ends for every consumer." : ""}`,
+    text: (target) => `${cancellationText(target)} ${HOLDS_BACK}`,
     done: ({ status }) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
     send: (target, ids) => post(jobsPath(target, "cancel"), { ids, status: target.status }),
   }),
@@ -159,6 +169,15 @@ export const JOB_ACTIONS = {
       return `${cancellation === "pending" ? "Cancelling" : "Cancelled"} job ${id} with its steps.`;
     },
   },
+  startFinalJob: onIds({
+    label: "Run now",
+    noun: "final job",
+    question: (job) => `Run ${job} without its failed steps?`,
+    text: `Its handler gets no result from a step that has not succeeded, and fails if it needs one. ${PAUSES_HOLD}`,
+    done: "Started",
+    // The status of a blocked job is skipped, by which no request can select.
+    send: (target, ids) => post(jobsPath(target, "retry"), { ids }),
+  }),
   hastenJobs: onIds({ ...HASTEN, text: ({ sole }) => (sole ? PAUSES_HOLD : `A delay that the publisher has set ends for every consumer of the topic. ${PAUSES_HOLD}`), send: retry }),
   hastenMessages: onIds({
     ...HASTEN,
@@ -174,12 +193,13 @@ export const JOB_ACTIONS = {
       const job = await request(topicPath(topic, "messages", id), { raw: { 1: ["message"] } });
       if (job.awaits !== "answer") throw new Error(`Job ${id} no longer waits for an answer`);
       if (!job.firstJob?.topic) throw new Error("An answer needs a role for the topic of the flow's first job too");
-      return { job };
+      return { job, answerError: await readAnswerError(job) };
     },
     title: ({ id }) => `Answer the question of job ${id}`,
-    text: "The first answer counts, and can't be changed. It must have the form that the question's handler expects.",
-    fields: ({ job }) => [
+    text: "The answer must have the form that the question's handler expects. The first answer counts, unless the worker can't read it and reopens the question.",
+    fields: ({ job, answerError }) => [
       Boolean(job.question) && make("h3", {}, userText(job.question)),
+      answerError && make("p", { class: "notice warn" }, "The last answer could not be read: ", userText(answerError)),
       job.hasMessage && make("pre", { tabindex: "0" }, job.message),
       field("Answer, as JSON", make("textarea", { name: "answer", rows: 4, required: true, spellcheck: "false" })),
     ],
@@ -208,7 +228,7 @@ export const JOB_ACTIONS = {
     ...CANCEL,
     label: (target) => (target.consumer && !target.sole ? "Cancel for all consumers" : cancelLabel(target)),
     role: "publish",
-    text: "No worker will receive a cancelled job. One that any worker has received can't be cancelled.",
+    text: `A job that any worker has received can't be cancelled. No worker will receive a cancelled job. ${HOLDS_BACK}`,
     done: "Cancelled",
     ...oneByOne(({ topic }, id) => remove(topicPath(topic, "messages", id))),
   }),
@@ -218,7 +238,7 @@ export const JOB_ACTIONS = {
     tone: "danger",
     noun: "dead job",
     question: (jobs) => `Delete ${jobs}?`,
-    text: "A deleted job can't be retried. It can't be undone.",
+    text: `A deleted job can't be retried. ${HOLDS_BACK} The deletion can't be undone.`,
     done: "Deleted",
     send: ({ topic }, ids) => post(topicPath(topic, "dead-letters", "delete"), { ids }),
   }),
@@ -245,7 +265,7 @@ export const JOB_ACTIONS = {
     tone: "danger",
     needsName: true,
     title: ({ topic }) => `Delete all dead jobs of ${topic}?`,
-    text: "The topic's other jobs stay. It can't be undone.",
+    text: `The topic's other jobs stay. A deleted job can't be retried. ${HOLDS_BACK} The deletion can't be undone.`,
     async run({ topic }) {
       const { count: deletedCount, failed } = await post(topicPath(topic, "dead-letters", "delete"), { all: true });
       afterAction();

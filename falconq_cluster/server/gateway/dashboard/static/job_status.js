@@ -32,7 +32,8 @@ export const isDeleted = ({ status, deadLetter }, topic) => status === "dead" &&
 const STATUSES = {
   question: ["Waits for answer", "info", () => "It is a question, which its answer makes due. If it times out first, it runs without an answer."],
   final: ["Waits for steps", "", () => "It is a final job, which has no due time. It runs once its steps are done."],
-  blocked: ["Blocked", "warn", () => "It is a final job, and one of its steps has failed. It runs once a retry of that step has succeeded."],
+  blocked: ["Blocked", "warn", () => "It is a final job, and one of its steps has not succeeded. Run now starts it without that step. If that step is dead and can still be retried, a retry that succeeds starts it too."],
+  behind: ["Waits for flow", "", () => "A running flow holds its unique key. It has no due time, and runs once that flow has ended."],
   delayed: ["Delayed", "warn", ({ nextTryAt, postponedFor }) => (nextTryAt ? `It is due ${fromNow(nextTryAt)}.${postponedFor ? ` Its worker has postponed it: ${postponedFor}` : ""}` : "It is not due yet.")],
   waiting: ["Waiting", "warn", whyWaiting],
   running: ["Running", "info", ({ leaseExpiresAt }) => `A worker holds it.${leaseExpiresAt ? ` The lease expires ${fromNow(leaseExpiresAt)}.` : ""}`],
@@ -41,7 +42,7 @@ const STATUSES = {
   acked: ["Succeeded", "good", ({ forwarded }) => `A worker has acknowledged it${forwarded ? `, and forwarded ${count(forwarded.ids.length, "step")}` : ""}.`],
   dead: ["Dead", "bad", (job) => `${job.leaseExpired ? "Its worker let the last lease expire, as after a crash. " : ""}It has failed for good, and is not tried again by itself.`],
   expired: ["Expired", "bad", () => "Its time to live ended before a worker finished it."],
-  cancelled: ["Cancelled", "", ({ replacedBy }) => (replacedBy ? `The newer job ${replacedBy} of its unique key has replaced it.` : "It was cancelled before a worker finished it, and is not tried again.")],
+  cancelled: ["Cancelled", "", ({ replacedBy }) => (replacedBy ? `The job ${replacedBy} of its unique key has replaced it.` : "It was cancelled before a worker finished it, and is not tried again.")],
   purged: ["Purged", "", () => "The topic was purged before a worker finished it."],
   dropped: ["Dropped", "bad", () => "The topic's retention removed it before a worker finished it."],
   skipped: ["Skipped", "", () => "It is not for this consumer, or lies before the consumer's position."],
@@ -51,6 +52,7 @@ const STATUSES = {
 
 export function shownStatus({ status, cancelRequested, abandoned, awaits, reason }) {
   if (awaits === "answer") return "question";
+  if (awaits === "flow") return "behind";
   if (awaits === "steps") return reason ? "blocked" : "final";
   return cancelRequested ? "cancelling" : abandoned ? "abandoned" : status;
 }
@@ -64,6 +66,8 @@ const ACTIONS = {
   delayed: ["hastenJobs", "cancelJobs"],
   question: ["answerQuestion", "cancelJobs"],
   final: ["cancelJobs"],
+  blocked: ["startFinalJob"],
+  behind: ["cancelJobs"],
   running: ["cancelJobs", "giveUpJobs"],
   cancelling: ["giveUpJobs"],
   retrying: ["retryJobs", "cancelJobs", "giveUpJobs"],

@@ -60,7 +60,7 @@ const idsOf = (row) => [row.id, shownId(row)];
 export class Listing {
   selected = new Map(); // The id that an action takes -> the id that the user sees.
   selecting = null; // The search for the ids of all that match.
-  awaiting = new Set(); // The ids of the questions and final jobs among the rows that were seen.
+  awaiting = new Set(); // The ids of the rows that were seen to wait for an answer, for steps or for a flow.
 
   // `source` is { path, parameters, field, isWanted }. `field` names the rows in a response, and `isWanted` is an
   // optional filter that the node does not offer.

@@ -119,7 +119,7 @@ function messageList(topic, messages) {
 }
 
 async function readMessages(topic, partitions, query) {
-  if (query.unique) return { job: await get(topicPath(topic, "unique"), { key: query.unique }) };
+  if (query.unique) return { job: await get(topicPath(topic, "unique"), { key: query.unique, partitionKey: query.key }) };
   const chosen = partitions.filter(({ id }) => String(id) === query.partition);
   const shown = chosen.length ? chosen : partitions.length > MERGED_PARTITIONS_MAX ? partitions.slice(0, 1) : partitions;
   return settled(readPage(topic, shown, query, cursorOf(query)));
@@ -133,6 +133,8 @@ function messagesCard(page, { topic, partitions }, query) {
       select({ name: "order", "aria-label": "Order", disabled: Boolean(query.at) }, [["", query.at ? "Oldest first" : "Newest first"], ["oldest", "Oldest first"]]),
       make("label", {}, "From", make("input", { name: "at", type: "datetime-local", step: 1, value: query.at })),
       searchBox("Unique key", "unique"),
+      // Several partition keys can have the same unique key, and the node then asks for one of them.
+      Boolean(query.unique) && searchBox("Partition key", "key"),
     ),
     make(
       "form",

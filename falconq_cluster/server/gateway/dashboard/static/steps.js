@@ -5,6 +5,7 @@ import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { retryFlowButton } from "./flows.js";
 import { ago, duration, exact, fromNow } from "./format.js";
+import { answerErrorIn } from "./job_actions.js";
 import { actionsFor, isDeleted, shownStatus, statusBadge, statusName } from "./job_status.js";
 import { PROGRESS, TRIES, failure, keyText } from "./jobs.js";
 import { stageRow } from "./progress.js";
@@ -49,7 +50,9 @@ function waitText({ question, publishedAt, nextTryAt }) {
   return [question && [userText(question), " "], muted("Asked ", time(publishedAt, ago), ", times out ", time(nextTryAt, fromNow))];
 }
 
-function outcome(step) {
+function outcome(step, progress) {
+  const answerError = step.awaits === "answer" && answerErrorIn(progress, step);
+  if (answerError) return [waitText(step), make("br"), make("span", { class: "error" }, failure({ reason: "Asked again", error: answerError }))];
   if (step.awaits) return waitText(step);
   if (step.error || step.status === "dead") return make("span", { class: "error" }, failure(step));
   return "result" in step ? shortened(step.result) : muted(step.resultError ?? "–");
@@ -61,22 +64,31 @@ function buttons(step) {
   return actions.map((action) => [actionButton(action, { topic, consumer, id, status, sole: true }), " "]);
 }
 
+// The step's buttons are repeated here only if its row may be on another page.
+function causeRow(cause, listed) {
+  const step = [listed.cause, ...(listed.steps ?? [])].find((each) => each?.topic === cause.topic && each?.id === cause.id);
+  const why = cause.leaseExpired ? muted("Its worker let the lease expire") : (cause.error || cause.reason) && make("span", { class: "error" }, failure(cause));
+  const deleted = step && isDeleted(step, step.topic) && badge("Deleted");
+  return make("p", { class: "bar cause" }, make("b", {}, "Cause"), statusBadge(cause), deleted, stepLink(cause), why, step && listed.next && buttons(step));
+}
+
 export function flowCard({ progress, listed }, job) {
   if (progress.error) return null;
-  const isOpen = !progress.ended || progress.flowStatus === "failed"; // A failed flow is kept for a retry.
-  const [cause, mayCancel] = [listed.cause, isOpen && !progress.cancellation && !job.forwardedBy];
-  const hasFailure = cause?.ended && cause.status !== "cancelled" && listed.next;
+  // A failed flow is kept for a retry, and a blocked final job for a start by hand. Only the total counts such a job.
+  const hasBlockedJob = progress.ended && progress.total > progress.succeeded + progress.failed + progress.unknown;
+  const isOpen = !progress.ended || progress.flowStatus === "failed" || hasBlockedJob;
+  const mayCancel = isOpen && !progress.cancellation && !job.forwardedBy;
   // The counts include dead steps that were deleted, which only a complete list of the steps can tell.
   const isComplete = listed.steps && !listed.after && !listed.next;
   const dead = progress.dead - (isComplete ? listed.steps.filter((step) => isDeleted(step, step.topic)).length : 0);
   return card(
     "Flow",
     [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton({ ...progress, dead }, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
+    progress.cause && !progress.cancellation && causeRow(progress.cause, listed),
     make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
     "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), shortened(progress.result)),
     progress.result?.length > RESULT_CHARS && wholeResult(progress.result),
     progress.resultError && make("p", { class: "bar" }, make("b", {}, "No result"), muted(userText(progress.resultError))),
-    hasFailure && make("p", { class: "bar" }, statusBadge(cause), stepLink(cause), buttons(cause)),
   );
 }
 
@@ -99,7 +111,7 @@ export function stepsCard({ progress, listed: { steps, after, next, error, isFor
     PROGRESS,
     { ...TRIES, class: "n minor" },
     { title: "Duration", class: "n minor", cell: (step) => duration(step.runningMs ?? step.durationMs) },
-    { title: "Result or error", class: "text outcome", cell: outcome },
+    { title: "Result or error", class: "text outcome", cell: (step) => outcome(step, progress) },
     { title: "Actions", class: "n", cell: buttons },
   ];
   return card(

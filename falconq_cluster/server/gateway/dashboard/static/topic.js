@@ -7,7 +7,7 @@
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { activityCharts } from "./charts.js";
-import { consumerTab } from "./consumer.js";
+import { consumerTab, limitsCard, readLimits } from "./consumer.js";
 import { deadTab } from "./dead_jobs.js";
 import { make } from "./dom.js";
 import { succeededTab } from "./flows.js";
@@ -28,16 +28,20 @@ import { badge, card, empty, facts, filters, link, muted, offsetPager, pageTitle
 const COUNTED_MAX = 25;
 const NO_WORKERS = "No worker has asked for this topic's jobs yet.";
 
+// The limits of keys are on a consumer's page, which a token without the role consume can't open.
+const limitsOnly = (topic) => store.may("limit", topic) && !store.may("consume", topic);
+
 const overviewTab = {
   title: "Overview",
-  load: ({ info: { topic } }, query) => Promise.all([get("v1/cluster/activity", { topic }), get("v1/cluster/consumers", { ...listQuery(query), topic })]),
-  view([activity, { consumers = [], total, error }], { owner }, query) {
+  load: ({ info: { topic } }, query) => Promise.all([get("v1/cluster/activity", { topic }), get("v1/cluster/consumers", { ...listQuery(query), topic }), limitsOnly(topic) ? readLimits(topic) : {}]),
+  view([activity, { consumers = [], total, error }, ownLimits], { info, owner }, query) {
     const [{ totals }, mayList] = [activity, store.may("consume", owner.topic)];
     const links = mayList ? { delayed: tabHref(owner, "delayed"), deadLetters: tabHref(owner, "dead"), stored: tabHref(owner, "messages") } : {};
     const none = error ?? (!mayList ? "The token lacks the role consume for this topic." : query.filter ? "No consumer matches." : NO_WORKERS);
     return [
       totals && totalTiles(totals, totals.consumers ? [totals.needingAttention, count(totals.consumers, "consumer")] : [totals.unhealthyTopics, "1 topic"], links, owner.topic),
       card("Consumers", filters(searchBox("Filter by name")), linesTable(consumers.map(consumerLine), { none, isSortable: true }), offsetPager(consumers.length, total)),
+      ownLimits.limits && limitsCard(owner, ownLimits, info.stored.keyLimits, actionButton("limitAnyKey", owner)),
       activity.error ? empty(activity.error) : activityCharts(activity, owner.topic),
     ];
   },
