@@ -38,6 +38,7 @@ from falconq_cluster.client.job_info import (
     ListedJob,
     NoResult,
     OpenQuestion,
+    ReportedCause,
     Stage,
     WaitTimeout,
 )
@@ -107,6 +108,7 @@ __all__ = (
     "Queue",
     "Reject",
     "RejectMessage",
+    "ReportedCause",
     "RetryLater",
     "Schedule",
     "Settled",

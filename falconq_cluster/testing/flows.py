@@ -12,6 +12,7 @@ from falconq_cluster.client import (
     FlowProgress,
     Handlers,
     JobStep,
+    OpenQuestion,
     Question,
     Queue,
     Worker,
@@ -120,12 +121,13 @@ class _Drain:
             progress: FlowProgress = yield client.flow_progress(self._topic, **self._flow, wait_ms=_PAUSE_MS)
             if progress.ended:
                 return progress
-            steps = [] if count else (yield from self._steps())
-            for step in steps:
-                count += yield from self._answer(step)
+            for question in () if count else progress.open_questions:
+                count += yield from self._answer(question)
             if count:
                 idle_until = time.monotonic() + self._idle_s
-            elif _waits_only_for_answers(steps, time.time() + self._idle_s):
+            elif progress.open_questions and _waits_only_for_answers(
+                (yield from self._steps()), time.time() + self._idle_s
+            ):
                 return progress
             elif time.monotonic() >= idle_until:
                 log.warning(
@@ -142,16 +144,17 @@ class _Drain:
             if (after := page.following) is None:
                 return steps
 
-    def _answer(self, step: JobStep) -> Generator[Any, Any, bool]:
-        """Answers the step if it is an open question for which the test has an answer, and returns whether it was."""
-        given = self._answers.get((step.topic, step.question)) or self._answers.get((step.topic, None))
-        if step.awaits != "answer" or given is None:
+    def _answer(self, asked: OpenQuestion) -> Generator[Any, Any, bool]:
+        """Answers the question if the test has an answer for it, and returns whether it has."""
+        topic = asked.topic or ""
+        given = self._answers.get((topic, asked.name)) or self._answers.get((topic, None))
+        if given is None:
             return False
         question, answer = given
         if answer is None:
-            yield self._client.change_message(step.topic, step.id, delay_ms=0)
+            yield self._client.change_message(topic, asked.id, delay_ms=0)
         else:
-            yield question.answer(self._client, answer, to=self._topic, **self._flow, name=step.question or "")
+            yield question.answer(self._client, answer, to=self._topic, **self._flow, name=asked.name or "")
         return True
 
 
@@ -163,6 +166,8 @@ def _waits_only_for_answers(steps: Sequence[JobStep], until_s: float) -> bool:
         path[step.depth or 0 :] = [f"{step.topic}/{step.id}"]
         if step.awaits == "answer" and datetime.fromisoformat(step.next_try_at or "").timestamp() > until_s:
             above_questions.update(path)
+        elif step.awaits == "flow":
+            return True
         elif step.awaits == "steps":
             before_finals.update(path[-2:-1])
         elif not step.ended:

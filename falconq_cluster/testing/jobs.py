@@ -12,7 +12,14 @@ from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress, Question, Queue
 from falconq_cluster.client.calls.messages import encode_message, encode_value
-from falconq_cluster.client.job_info import Cause, JobAddress, JobStep, JobSteps, result_decoder, with_result_type
+from falconq_cluster.client.job_info import (
+    JobAddress,
+    JobStep,
+    JobSteps,
+    ReportedCause,
+    result_decoder,
+    with_result_type,
+)
 from falconq_cluster.client.question import ANSWER_HEADER, queue_of
 from falconq_cluster.client.reading import messages_reader
 from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
@@ -47,7 +54,7 @@ def make_job[Body = Any](
     is_cancelled: bool = False,
     cancel_requested: bool = False,
     step_results: Sequence[Any] | Exception = (),
-    cause: Cause | Exception | None = None,
+    cause: ReportedCause | Exception | None = None,
 ) -> Job[Body]:
     """Returns a job as a worker would hand it to a handler, without any node.
 
@@ -105,14 +112,16 @@ def make_job[Body = Any](
     return job
 
 
-def _as_cause(cause: Cause | Exception) -> Cause:
-    if isinstance(cause, Cause):
+def _as_cause(cause: ReportedCause | Exception) -> ReportedCause:
+    if isinstance(cause, ReportedCause):
         return cause
     first = JobAddress("jobs", "1.0")
     if isinstance(cause, RejectMessage):
-        return Cause(topic=first.topic, id=first.id, status="dead", reason=str(cause), first_job=first)
+        return ReportedCause(topic=first.topic, id=first.id, status="dead", reason=str(cause), first_job=first)
     error = describe(cause)
-    return Cause(topic=first.topic, id=first.id, status="dead", reason="maxDeliveries", error=error, first_job=first)
+    return ReportedCause(
+        topic=first.topic, id=first.id, status="dead", reason="maxDeliveries", error=error, first_job=first
+    )
 
 
 def _read(

@@ -774,7 +774,7 @@ export interface components {
             cancellation: ("effective" | "pending") | null;
             /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
             cause: components["schemas"]["CauseAnswer"] | null;
-            /** @description Up to 100 questions for which the flow waits. */
+            /** @description Up to 100 questions for which the flow waits, or the flow behind which it waits. */
             openQuestions: components["schemas"]["OpenQuestionAnswer"][];
             /** @description Why a flow that has `succeeded` shows no result. */
             resultError: string | null;
@@ -829,7 +829,7 @@ export interface components {
             cancellation: ("effective" | "pending") | null;
             /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
             cause: components["schemas"]["CauseAnswer"] | null;
-            /** @description Up to 100 questions for which the flow waits. */
+            /** @description Up to 100 questions for which the flow waits, or the flow behind which it waits. */
             openQuestions: components["schemas"]["OpenQuestionAnswer"][];
         };
         /**
@@ -975,7 +975,7 @@ export interface components {
             cancellation: ("effective" | "pending") | null;
             /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
             cause: components["schemas"]["CauseAnswer"] | null;
-            /** @description Up to 100 questions for which the flow waits. */
+            /** @description Up to 100 questions for which the flow waits, or the flow behind which it waits. */
             openQuestions: components["schemas"]["OpenQuestionAnswer"][];
             /** @description The id of the first job. */
             id: string;

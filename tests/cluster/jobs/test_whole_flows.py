@@ -82,6 +82,7 @@ def test_a_change_waits_behind_its_flow_and_one_drain_runs_both(client, service,
     service.drain()
     later = service.upload("acme", "7", "final")
     assert service.uploads.job(client, later).awaits == "flow"
+    assert [each.topic for each in service.progress("7").open_questions] == [service.reviews.name]
     assert "waits for the flow that holds its unique key" in falconq("job", "show", service.uploads.name, later)
     falconq("topic", "export", service.uploads.name, str(tmp_path / "exported"))
     exported = json.loads((tmp_path / "exported/messages.jsonl").read_text())

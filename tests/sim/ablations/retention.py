@@ -142,7 +142,7 @@ def keeps_cancelled_messages() -> Patches:
 
 
 def keeps_the_old_copy_of_a_change() -> Patches:
-    return [(machine_module, "change_message", partial(_leaving, editing.change_message))]
+    return [(machine_module, "change_job", partial(_leaving, machine_module.change_job))]
 
 
 def _leaving(amend: Callable[[Transaction, Any], Result], tx: Transaction, operation: EditOperation) -> Result:

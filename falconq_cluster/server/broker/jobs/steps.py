@@ -41,7 +41,8 @@ from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.operations.questions import ENDED
 from falconq_cluster.server.machine.versions import WHOLE_FLOWS_VERSION
 from falconq_cluster.server.machine.views.jobs import JobView
-from falconq_cluster.server.machine.views.steps import WORK_MAX, Path, Seen, StepViews, Walk
+from falconq_cluster.server.machine.views.steps import WORK_MAX, OpenQuestion, Path, Seen, StepViews, Walk
+from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
 
 CANCEL_POLL_MS_MIN, CANCEL_POLL_MS_MAX = 2, 20
 """A cancellation looks again after a quarter of the time that it has waited, since a small flow is done at once."""
@@ -235,12 +236,26 @@ class StepLookups:
         views = self._views(request.job.consumer)
         if not shown.has_ended and shown.cancellation is None:
             questions = [each for each in views.open_questions(first) if each.step.topic in tally.stages]
-            shown = replace(shown, open_questions=questions)
+            shown = replace(shown, open_questions=questions or self._questions_ahead(views, first, tally))
         cause = tally.cause if shown.has_ended else tally.failure
         if cause is None or shown.cancellation is not None:
             return shown
         seen = views.follow(cause)
         return replace(shown, cause=_step_of(self._engine, seen)) if seen.has_ended else shown
+
+    def _questions_ahead(self, views: StepViews, first: JobRef, tally: Tally) -> list[OpenQuestion]:
+        """A job behind a flow waits for that flow's questions too, and an answer by its key goes there."""
+        if tally.status != "delayed":
+            return []
+        state = self._engine.views()
+        jobs = state.jobs(self._engine.raft.elapsed_ms())
+        job = jobs.follow(first.topic, first.log_index, first.number, None)
+        if job is None or job.together.awaits != "flow" or job.facts.unique_key is None:
+            return []
+        keys = UniqueKeyViews(jobs, state.state.topics[first.topic])
+        key = keys.find(job.facts.unique_key, job.facts.key or "")
+        holder = None if key is None else keys.holder(key)
+        return [] if holder is None else views.open_questions(holder)
 
     def _check_kept(self, asked: LookupRequest, tally: Tally, first: JobRef) -> None:
         """Raises: message_not_found if the flow's time is over, and its steps were forgotten before its first job."""

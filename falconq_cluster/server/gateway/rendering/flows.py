@@ -87,7 +87,10 @@ class FlowSummaryAnswer(_Counts, frozen=True, kw_only=True):
         CauseAnswer | None,
         describe("The step because of which the flow has not succeeded. While it runs, this is its first failed step."),
     ]
-    open_questions: Annotated[list[OpenQuestionAnswer], describe("Up to 100 questions for which the flow waits.")]
+    open_questions: Annotated[
+        list[OpenQuestionAnswer],
+        describe("Up to 100 questions for which the flow waits, or the flow behind which it waits."),
+    ]
 
 
 class FlowProgressAnswer(FlowSummaryAnswer, frozen=True, kw_only=True):

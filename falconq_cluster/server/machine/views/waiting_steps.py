@@ -12,7 +12,7 @@ from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.storage.store import Reader
 
 Awaits = Literal["steps", "answer", "flow"]
-BLOCKED = "a step before this final job has failed; retry that step, or retry this job to run it without that step"
+BLOCKED = "a step before this final job has failed; retry that step if it is dead, or retry this job to run without it"
 
 
 class Awaiting(NamedTuple):

@@ -27,9 +27,15 @@ async def test_without_a_valid_token_nothing_but_probes_and_the_contract_is_answ
     assert await status(guarded, ("POST", PUBLISH, MESSAGE), {"authorization": f"bearer  {SECRET} "}) == 201
 
 
-LET_IN = {"cancelFlow": ("manage",), "getTopic": ("metrics",), "listKeyLimits": ("manage",)} | dict.fromkeys(
-    ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress", "answerFlow"), ("track",)
-)
+LET_IN = {
+    "cancelFlow": ("manage",),
+    "getTopic": ("metrics",),
+    "listKeyLimits": ("limit", "manage"),
+    "limitKey": ("manage",),
+    **dict.fromkeys(
+        ("getMessage", "getUniqueJob", "getJobSteps", "getFlowProgress", "answerFlow", "listFlows"), ("track",)
+    ),
+}
 """These roles are enough too, at least for some jobs."""
 
 
@@ -37,7 +43,7 @@ async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) 
     """Each operation is asked with a token of every role but the needed one."""
     headers = {
         role: guarded.tokens.give(f"{role}-token", role)
-        for role in ("publish", "consume", "track", "manage", "metrics")
+        for role in ("publish", "consume", "track", "limit", "manage", "metrics")
     }
     for route, method, operation in each_operation(guarded.gateway.router.routes):
         if method == "HEAD":
