@@ -30,6 +30,7 @@ from tests.unit.server.machine.mixed.run import (
     UniqueRun,
     UpgradedFlowRun,
 )
+from tests.unit.server.machine.mixed.whole_flows import MovedWholeFlowRun, UpgradedWholeFlowRun, WholeFlowRun
 
 SHOWN_FAILURES = 3
 RUNS = {
@@ -52,6 +53,10 @@ RARER_RUNS = {
     30: MovedKeyLimitRun,
     6: RetriedRun,
     26: MovedRetriedRun,
+    16: WholeFlowRun,
+    18: WholeFlowRun,
+    28: UpgradedWholeFlowRun,
+    36: MovedWholeFlowRun,
 }
 """These take the place of some of those, by the seed's remainder of 40."""
 

@@ -9,6 +9,8 @@ It requires this:
   No job that it had then is ever delivered again, even when the first job's outcome is gone.
 - A flow is *open* while one of its jobs can run, by itself or by a redrive. Until then, and for its time after that, it
   *holds* its jobs and their results. No deletion of outcomes takes them from an open flow.
+- A flow's start moves only to a step from which all unfinished ones descend. The flow does not hold the earlier steps.
+- `flow_steps_max` bounds the steps of each outermost final job, and only a blocked final job can be started by hand.
 - No limit takes a result from a final job that waits for it.
 - Before cluster version 14, a final job has a deadline instead, and its steps are kept for twice that time.
 
@@ -26,11 +28,11 @@ from falconq_cluster.server.broker.upkeep.flows import FlowRunner
 from falconq_cluster.server.machine.commands.codec import decode_command
 from falconq_cluster.server.machine.commands.flows import AdvanceFlows, ForwardFlow, JobRef
 from falconq_cluster.server.machine.delivery.facts import REPLACED_MAX
-from falconq_cluster.server.machine.delivery.flows import task_key
+from falconq_cluster.server.machine.delivery.flows import SUCCESSORS_MAX, facts_key, task_key
 from falconq_cluster.server.machine.delivery.retries import unsettled
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow, Steps
-from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, DeadRow, JobsRow
+from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, DeadRow, FactsRow, JobsRow
 from falconq_cluster.server.machine.format.rows import decode_row
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.transaction import index_of
@@ -47,6 +49,14 @@ KEEP_FLOW_MS = 86_400_000
 def first_of(job):
     published = job if job.is_kept_late else job.first or job
     return published.flow or published
+
+
+def flow_named(job):
+    """Returns the first job that a request with this job's id means."""
+    first = first_of(job)
+    for _ in range(SUCCESSORS_MAX):
+        first = first.successor or first
+    return first
 
 
 class Flows:
@@ -66,8 +76,11 @@ class Flows:
         """The final jobs that have never been due, each with whether it needs the success of its steps."""
         self._held = {}
         """By first job, the jobs of its flow since which that flow has been open without a break."""
-        self._has_shards = False
+        self.has_shards = False
         self._step_counts = defaultdict(int)
+        """By outermost final job, and by first job for the steps that have none."""
+        self.starts = {}
+        """By first job, the step before which its flow holds nothing."""
         self._unbounded = set()
         """The first jobs of flows that have too many steps to hold them."""
 
@@ -111,7 +124,7 @@ class Flows:
             self._runs[job, operation.consumer] += [end.later] * bool(tx.has_flows and end.later)
             for step in end.later if tx.has_flows and (sources or is_one_flow) else ():
                 step.flow = first
-            self._step_counts[first] += len(own)
+            self._count_steps(tx, operation, job, own, new[-1] if has_final else None)
             if tx.keeps_flows:
                 end.has_opened_flow = all(step.flow is first for step in end.later)
                 self._hold(tx, operation, job, [step for step in end.later if step.flow is first])
@@ -133,7 +146,40 @@ class Flows:
                 assert job.keep_ms >= 2 * first_of(job).flow_keep_ms, f"{job.message} may go before its flow has ended"
         return ordered
 
+    def _count_steps(self, tx, operation, job, steps, final):
+        first = first_of(job)
+        outer = (job if job.is_kept_late else job.first or job).outer_final or final
+        for step in (each for each in [*steps, final] if each is not None and each.flow is first):
+            step.outer_final = outer
+        if outer is None or not tx.has_whole_flows:
+            self._step_counts[first] += len(steps)
+        elif self.is_known(tx, outer) and all(step.flow is first for step in steps):
+            self._step_counts[outer] += len(steps)
+            most = getattr(operation, "steps_max", NEVER_MS)
+            assert not steps or self._step_counts[outer] <= most, f"{outer.message} waits for more than {most} steps"
+
     # What a flow holds.
+
+    def _follow_start(self, tx, start):
+        first, step = self._job_of(start.first), self._job_of(start.job)
+        if first is None or step is None:
+            return
+        facts = tx.job_pages.read(facts_key(first.topic.state, *first.message.id), FactsRow)
+        stored = facts.start_of(start.first.number)
+        if stored is None or stored.set_in != tx.id_index:
+            return
+        lost = set(self._pending(tx, first, first)) - set(self._pending(tx, step, first))
+        assert not lost, f"the flow of {first.message} now starts at {step.message}, and leaves out {lost}"
+        self.starts[first] = step
+        for job in (each for topic in self._topics.values() for each in topic.jobs.values()):
+            if job is not first and first_of(job) is first and job.message.id[0] < step.message.id[0]:
+                self._held.get(first, {}).pop(job, None)
+                job.held_at_ms = job.held_until_ms = -1
+
+    def _job_of(self, ref):
+        topic = self._topics.get(ref.topic)
+        is_same = topic is not None and topic.state.receipt_number == ref.topic_number
+        return topic.jobs[ref.log_index, ref.number] if is_same else None
 
     def opened(self, tx, job):
         """Notes that the job's flow must hold its first job from now on. Returns the jobs that it holds."""
@@ -152,13 +198,13 @@ class Flows:
         for step in steps if held is not None else ():
             held[step], step.held_at_ms = None, NEVER_MS
         for each in list(held or ()) if first in self._unbounded else ():
-            if each is not first:
+            if each is not first and not (each.outer_final and tx.has_whole_flows):
                 del held[each]
                 each.held_at_ms = each.held_until_ms = -1
 
     def follow_entry(self, tx):
         """Lets each open flow hold its jobs further. One that may have ended holds them only for its time."""
-        self._has_shards = tx.state.directory.layout is not None
+        self.has_shards = tx.state.directory.layout is not None
         for first, held in list(self._held.items()):
             is_open = self.is_open(tx, first)
             for job in held:
@@ -185,7 +231,20 @@ class Flows:
             return False
         return any(True for _ in self._pending(tx, first, first)) or self._can_be_retried(tx, first, first)
 
+    def may_never_end(self, tx, first):
+        """Whether a step may stay unfinished after all consumers have drained."""
+        return self._may_hold_up(tx, self.starts.get(first, first), first, is_strict=False)
+
+    def may_have_failed(self, tx, first):
+        return self._may_hold_up(tx, first, first, is_strict=True)
+
+    def has_failed(self, tx, first):
+        """Whether it is certain, after all consumers have drained, that the flow has ended with a dead letter."""
+        return self.is_open(tx, first) and not self.may_never_end(tx, first) and self._can_be_retried(tx, first, first)
+
     def _can_be_retried(self, tx, step, first):
+        if step is first and first in self.starts:
+            return self._can_be_retried(tx, self.starts[first], first)
         for job, end in self._last_ends(tx, step, first):
             if end is None or not self.is_known(tx, job):
                 continue
@@ -232,13 +291,13 @@ class Flows:
     def _has_succeeded(self, tx, final, first):
         """Whether it is certain that only the leader's release is missing."""
         steps = self._awaited[final]
-        return not self._has_shards and not any(self._may_hold_up(tx, each, first, is_strict=True) for each in steps)
+        return not self.has_shards and not any(self._may_hold_up(tx, each, first, is_strict=True) for each in steps)
 
     def _may_hold_up(self, tx, step, first, *, is_strict):
         """Whether the step or a later one may keep a final job waiting, after all consumers have drained."""
         consumers = step.topic.consumers
         if not self._is_here(tx, step) or not self.is_known(tx, step):
-            return is_strict or self._topics.get(step.topic.state.name) is step.topic or self._has_shards
+            return is_strict or self._topics.get(step.topic.state.name) is step.topic or self.has_shards
         if step in self.waiting and not step.removal and not is_strict:
             return not self.waiting[step] or self._may_wait_for_ever(tx, step)
         if not consumers or step.deaths:
@@ -261,7 +320,7 @@ class Flows:
 
     def may_be_blocked(self, final):
         """Whether the job may show as skipped, because a step has failed or has been in another shard."""
-        return self.waiting.get(final) or (final in self.waiting and self._has_shards)
+        return self.waiting.get(final) or (final in self.waiting and self.has_shards)
 
     def is_released_by(self, tx, job, operation):
         """Checks a delayed job that enters its level. Returns whether it is a final job that the leader releases."""
@@ -280,8 +339,17 @@ class Flows:
         failed = [each for step in steps for each in self._failed(tx, step, first_of(final))]
         assert not failed, f"{final.message} starts after the failure of {failed}"
 
+    def started_by_hand(self, tx, final):
+        assert tx.has_whole_flows, f"the final job {final.message} was given a due time"
+        assert self.may_be_blocked(final), f"the final job {final.message} was started, although nothing blocks it"
+        del self.waiting[final]
+        if not self.has_shards:
+            self.released(tx, final)
+
     def finished(self, tx, operation):
-        """Checks the cancellations that this operation has declared effective, and notes removed deadlines."""
+        """Checks new starts and the cancellations that are declared effective, and notes removed deadlines."""
+        for start in getattr(operation, "starts", ()):
+            self._follow_start(tx, start)
         for ref in getattr(operation, "inherited", ()):
             topic = self._topics.get(ref.topic)
             value = topic and tx.key_store.rows.get(task_key(topic.state, ref))
@@ -314,6 +382,9 @@ class Flows:
     def _pending(self, tx, step, first, *, is_cancelled=False, is_replaced=False):
         """Yields those of the step and its later steps that have certainly not ended."""
         if not self.is_known(tx, step) or (is_cancelled and first_of(step) is not first):
+            return
+        if step is first and first in self.starts:
+            yield from self._pending(tx, self.starts[first], first, is_cancelled=is_cancelled)
             return
         counts = not is_replaced or step.topic.consumers
         counts = counts and not (is_replaced and step in self._awaited)

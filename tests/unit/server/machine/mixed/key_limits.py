@@ -87,6 +87,15 @@ def check_batch(consumer, messages):
         assert len({each.key for each in messages}) <= 1, f"a batch has several keys: {messages}"
 
 
+def check_retries(tx, topic, consumer, failed_counts):
+    """A batch halves with each failure of one of its jobs, and a last try is alone."""
+    size, failed_count = consumer.state.batch_size, max(failed_counts, default=0)
+    if size > 1 and failed_count and tx.has_whole_flows:
+        is_last_try = 0 < topic.state.config.deliveries_max <= failed_count + 1
+        most = 1 if is_last_try else max(size >> failed_count, 1)
+        assert len(failed_counts) <= most, f"a batch of {size} has jobs that have failed {failed_counts} times"
+
+
 def _places(consumer, message, now_ms):
     """Returns the running jobs of the message's key, or the nonces of its running batches."""
     held = ((each, consumer.in_flight[each]) for each in consumer.holders(message))

@@ -19,7 +19,7 @@ fails as soon as one of these promises is broken:
 - No delivery rate is exceeded (`rates.py`), and each run of a schedule takes effect once.
 - A cancelled job keeps its lease, and is neither redelivered nor dead-lettered.
 - A lookup tells the outcome of every job for every consumer (`outcomes.py`).
-- Flows and their questions keep their rules (`flows.py`, `questions.py`).
+- Flows and their questions keep their rules (`flows.py`, `questions.py`, `held_keys.py`, `notices.py`).
 - A redrive, or a move task without a destination, takes only dead letters, whatever headers a publisher has set.
 """
 
@@ -88,7 +88,13 @@ from falconq_cluster.server.machine.commands.edit import (
     RedriveMessage,
     RedriveMessageToFailed,
 )
-from falconq_cluster.server.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow
+from falconq_cluster.server.machine.commands.flows import (
+    AdvanceFlows,
+    AnswerFlow,
+    CancelFlow,
+    CancelKeyFlow,
+    ReopenQuestion,
+)
 from falconq_cluster.server.machine.commands.key_limits import LimitKey
 from falconq_cluster.server.machine.commands.schedules import (
     UNFINISHED,
@@ -108,20 +114,24 @@ from falconq_cluster.server.machine.commands.topics import (
     PurgeWithDelayed,
     RemoveSettled,
 )
+from falconq_cluster.server.machine.delivery.flows import facts_key
 from falconq_cluster.server.machine.delivery.key_turns import TURNS_PER_PULL
 from falconq_cluster.server.machine.delivery.rates import PAUSE_GAP_MS
 from falconq_cluster.server.machine.delivery.retries import unsettled
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, JobsRow
+from falconq_cluster.server.machine.format.job_rows import NO_RESULT, PAGE_BITS, FactsRow, JobsRow
 from falconq_cluster.server.machine.format.records import (
     UNIQUE_KEY,
     batch_records,
     iter_records,
     pack_record,
     read_batch_header,
+    read_headers,
 )
+from falconq_cluster.server.machine.format.unique_names import key_name
 from falconq_cluster.server.machine.operations.abandoned import is_unused
 from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.server.machine.operations.delayed.waiting import NEVER_MS as NEVER_DUE_MS
 from falconq_cluster.server.machine.operations.pauses import FORWARD_PAUSE_MS, MOMENT_MS, can_pause_keys
 from falconq_cluster.server.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.server.machine.operations.unique_rows import read_row
@@ -154,9 +164,11 @@ from falconq_cluster.server.machine.versions import (
     WITHDRAWN_SECRETS_VERSION,
 )
 from tests.unit.server.machine.mixed import history
-from tests.unit.server.machine.mixed.flows import KEEP_FLOW_MS, NEVER_MS, Flows, first_of
+from tests.unit.server.machine.mixed.flows import KEEP_FLOW_MS, NEVER_MS, Flows, first_of, flow_named
+from tests.unit.server.machine.mixed.held_keys import HeldKeys
 from tests.unit.server.machine.mixed.keeping import Keeping, Sizes, is_finished, sizes_of
-from tests.unit.server.machine.mixed.key_limits import KeyLimits, check_batch
+from tests.unit.server.machine.mixed.key_limits import KeyLimits, check_batch, check_retries
+from tests.unit.server.machine.mixed.notices import Notices
 from tests.unit.server.machine.mixed.outcomes import Job, Outcomes
 from tests.unit.server.machine.mixed.questions import Questions
 from tests.unit.server.machine.mixed.rates import RateCheck
@@ -313,9 +325,12 @@ class Topic:
     """By schedule, the position of its last message before the present operation, and whether it has noted the id."""
     jobs: dict[tuple[int, int], Job] = field(default_factory=dict)
     """All ids that it ever had."""
-    unique: dict[str, tuple[Job, int]] = field(default_factory=dict)
-    """By unique key, its latest job and the elapsed time at which that job was first due."""
-    left_to_run: dict[str, Job | None] = field(default_factory=dict)
+    unique: dict[str | tuple, tuple[Job, int]] = field(default_factory=dict)
+    """By unique key, its latest job and the elapsed time at which that job was first due.
+
+    From cluster version 15 on, a key is the pair of the unique key and the partition key.
+    """
+    left_to_run: dict[str | tuple, Job | None] = field(default_factory=dict)
     """By unique key, the job before the latest one, if it may still wait."""
     redrives_to_failed: bool = False
     was_purged: bool = False
@@ -341,7 +356,14 @@ class Model:
     def __init__(self):
         self.topics = {}
         self.flows, self.superseding = Flows(self.topics), Superseding(self)
-        self.outcomes, self.questions = Outcomes(self.topics, self.flows), Questions(self.topics, self.flows)
+        self.notices, self.questions = Notices(self.topics, self.flows), Questions(self.topics, self.flows)
+        self.outcomes = Outcomes(self.topics, self.flows, self.notices)
+        self.held_keys = HeldKeys(self.topics, self.flows)
+        self.inner_steps = []
+        """The calls with which the model follows what `inner_steps.py` has seen in the present operation."""
+        self.settled_as = {}
+        """By the `id` of the present settlement, what the machine has made of it."""
+        self._successors = []
         self.keeping = Keeping()
         self.deliveries = []
         """(topic, ranges) of every pull since the caller last cleared the list."""
@@ -363,6 +385,8 @@ class Model:
         """Checks an operation that was just applied in the transaction `tx`, and updates the model."""
         self._follow_names(tx, operation)
         self.keeping.follow(tx, operation, result, self.topics)
+        if isinstance(result, Refused) or not isinstance(operation, AckAndAppend):
+            self._follow_inner_steps()
         if isinstance(result, Refused):
             self._follow_refusal(operation, result)
         else:
@@ -393,9 +417,12 @@ class Model:
     def follow_entry(self):
         if self._tx is not None:
             self.flows.follow_entry(self._tx)
+            self.held_keys.follow_entry(self._tx)
 
     def check_no_flow_hangs(self):
         self.flows.check_none_hangs(self._tx)
+        self.held_keys.check_none_hangs(self._tx)
+        self.notices.check_none_is_missing(self._tx)
 
     def _follow_tokens(self, operation):
         before, self._tokens = self._tokens, self._tx.state.tokens
@@ -503,6 +530,7 @@ class Model:
         for name in topic.state.consumers.sorted_names:
             if name not in topic.consumers:
                 self.keeping.check_new_consumer(topic, operation, before)
+                self.notices.may_run_again()
                 state = topic.state.consumers[name]
                 start = operation.to if isinstance(operation, Seek) else state.config.start
                 start = Start(StartKind.LATEST) if isinstance(operation, PurgeQueue) else start
@@ -549,6 +577,75 @@ class Model:
         is_in_flight = message in consumer.in_flight and self._unsettled(topic, consumer, message) is not None
         return is_in_flight or message in consumer.waiting
 
+    # Inner steps.
+
+    def _follow_inner_steps(self):
+        steps, self.inner_steps = self.inner_steps, []
+        for follow in steps:
+            follow()
+
+    def follow_result(self, operation, result):
+        if not isinstance(result, Refused):
+            self._follow_result(operation, result)
+
+    def follow_notice(self, append, result):
+        if not isinstance(result, Refused):
+            self.notices.published(self._tx, append)
+            self._accept(append, result)
+
+    def follow_take(self, taker):
+        first, key = self._first_and_key(taker)
+        self.held_keys.take(self._tx, key, first)
+
+    def follow_yield(self, taker, refusal):
+        first, key = self._first_and_key(taker)
+        if refusal is None:
+            self.held_keys.check_yielded(key, first, has_successor=first in self._successors)
+        self._successors.clear()
+
+    def follow_publish_again(self, operation, _too_many, result):
+        self.follow_result(operation, result)
+
+    def follow_successor(self, ref, successor, _result):
+        job = self._job_of(ref)
+        self._successors.append(job)
+        job.successor = self._job_of(successor) if job.keep_ms else None
+
+    def follow_absorption(self, _key, repeat_ref, holder_ref, _result):
+        repeat, holder = self._job_of(repeat_ref), self._job_of(holder_ref)
+        assert repeat.message.body == holder.message.body, f"{holder.message} has absorbed {repeat.message}"
+        assert self.questions.has_asked(holder), f"{holder.message} has absorbed a job, although it has not asked"
+        self.held_keys.counts["absorbed repeats"] += 1
+        for name, (job, first_ms) in holder.topic.unique.items():
+            if job is repeat and isinstance(name, tuple):
+                holder.topic.unique[name], holder.topic.left_to_run[name] = (holder, first_ms), None
+
+    def follow_held_move(self, state, part, job_id, position):
+        """Follows a job that goes behind a flow, or leaves that place."""
+        topic = self.topics[state.name]
+        job, old = topic.jobs[job_id], self._take_out(topic, CancelMessage(0, state.name, *job_id, 0, 0))
+        record = next(iter_records(part.records))
+        assert (record.message, part.partition, part.level) == (old.body, old.partition, old.level)
+        message = Message(job_id, old.body, old.key, old.partition, old.level, bool(part.ttl_ms or part.expires_ms))
+        message.offset, message.due_ms, message.is_moved = position.base_offset, position.due_ms, old.is_moved
+        topic.delayed[job_id] = message
+        self.outcomes.stored(self._tx, topic, message)
+        name = read_headers(record.headers)[UNIQUE_KEY], old.key
+        if position.due_ms >= NEVER_DUE_MS:
+            due_ms = old.due_ms if old.due_ms > self._tx.log_time_ms else 0
+            self.held_keys.put_behind(self.held_keys.key(topic, *name), job, due_ms, old.expires_ms)
+        else:
+            self.held_keys.release(self._tx, job, part)
+            topic.unique[name] = job, self._tx.elapsed_ms + max(position.due_ms - self._tx.log_time_ms, 0)
+
+    def _job_of(self, ref):
+        return self.topics[ref.topic].jobs[ref.log_index, ref.number]
+
+    def _first_and_key(self, taker):
+        first = self._job_of(taker.first)
+        self._adopt(first.topic, taker.unique_key, first.message.key)
+        return first, self.held_keys.key(first.topic, taker.unique_key, first.message.key)
+
     # What results say.
 
     def _follow_result(self, operation, result):
@@ -573,14 +670,16 @@ class Model:
             case CancelFlow():
                 job = self.topics[operation.topic].jobs[operation.log_index, operation.number]
                 assert first_of(job) in (job, job.first), f"{job.message} is a step, and was cancelled as a flow"
-                first_of(job).is_flow_cancelled = True
+                flow_named(job).is_flow_cancelled = True
+                if isinstance(operation, CancelKeyFlow):
+                    self._cancel_key(job.topic, operation)
             case AnswerFlow():
                 self.questions.answered(self._tx, operation)
             case AdvanceFlows():
                 self.flows.finished(self._tx, operation)
             case RunSchedule():
                 state = self.topics[operation.topic].state
-                keep_ms = state.schedules[operation.name].keep_ms or state.later.keep_outcome_ms or 0
+                keep_ms = self._scheduled_keep_ms(state, state.schedules[operation.name])
                 self._accept(AppendMany(0, operation.topic, [operation.part], may_create=False), result, keep_ms)
             case DeleteOutcomes():
                 topic = self.topics[operation.topic]
@@ -598,7 +697,7 @@ class Model:
             case Settle() | AckRanges():
                 failed = {number: code for number, code, _ in result.failed}
                 self._settle(
-                    operation if isinstance(operation, Settle) else operation.one_by_one(),
+                    self._as_settled(operation, failed) if isinstance(operation, Settle) else operation.one_by_one(),
                     failed,
                     getattr(operation, "workers", {}),
                 )
@@ -622,6 +721,34 @@ class Model:
                 self._change(self.topics[operation.topic], operation, result)
             case PurgeWithDelayed() | PurgeQueue():
                 self._purge_delayed(self.topics[operation.topic])
+
+    def _cancel_key(self, topic, operation):
+        """The key's last flow and its latest job are cancelled, unless they have ended or are forgotten."""
+        name = self._adopt(topic, operation.unique_key, operation.partition_key or None)
+        key, latest = self.held_keys.key(topic, *name), topic.unique[name][0]
+        for job in filter(None, (key.holder, latest)):
+            facts = self._tx.job_pages.read(facts_key(topic.state, *job.message.id), FactsRow)
+            state = facts.state_of(job.message.id[1])
+            job.is_flow_cancelled |= state is not None and state.is_cancelled
+        is_left = self._is_waiting(topic, latest) and not _may_be_passed(topic, latest)
+        assert latest.is_flow_cancelled or not is_left, f"{latest.message} has outlived the cancellation of its key"
+        self.held_keys.cancel(self._tx, key, latest)
+
+    def _as_settled(self, operation, failed):
+        """A step whose result can't be stored is rejected. Any other job succeeds without a result."""
+        applied, topic = self.settled_as.pop(id(operation), operation), self.topics[operation.topic]
+        lost = [number for number, each in enumerate(getattr(operation, "details", ())) if each.startswith(NO_RESULT)]
+        for number in (each for each in lost if each not in failed):
+            item = applied.items[number]
+            job = topic.jobs[topic.messages[item.partition, item.offset].id]
+            is_step = first_of(job) not in (job, job.first) and self._tx.has_whole_flows
+            if item.kind is SettleKind.REJECT:
+                assert is_step, f"{job.message} is no step, and has died for its result"
+                self.held_keys.counts["steps without a result"] += 1
+            elif job.first is None and not job.removal:
+                assert not (is_step and self.flows.is_known(self._tx, job)), f"{job.message} has lost its result"
+        details = [b"" if each.startswith(NO_RESULT) else each for each in applied.details] if lost else None
+        return replace_struct(applied, details=details) if lost else applied
 
     def _forward(self, operation, result):
         topic, tx = self.topics[operation.topic], self._tx
@@ -650,8 +777,14 @@ class Model:
         for job in kept.values():
             job.ends[operation.consumer].steps = result.topic, tx.id_index, result.first_id, result.count
         steps = self.flows.forwarded(tx, operation, kept, new)
-        if names:
+        if isinstance(operation, ReopenQuestion):
+            self.questions.reopened(kept[0], names[0], steps[0])
+        elif names:
             self.questions.asked(first_of(kept[0]), names, steps)
+        self._follow_inner_steps()
+        self._successors.clear()
+        if names or has_final:
+            self.held_keys.check_taken(jobs[0])
 
     def _purge_delayed(self, topic):
         for message in topic.delayed.values():
@@ -741,12 +874,14 @@ class Model:
 
     def _follow_unique(self, topic, operation, result):
         """A key has at most two waiting jobs, and new content never overtakes the one that was left to run."""
-        key, left = operation.unique_key, topic.left_to_run.get(operation.unique_key)
+        record = next(iter_records(operation.parts[0].records))
+        key = self._adopt(topic, operation.unique_key, record.key) if self._tx.has_whole_flows else operation.unique_key
+        held, left = self.held_keys.key(topic, operation.unique_key, record.key), topic.left_to_run.get(key)
         is_predicted = self._version < SUPERSEDING_VERSION
         if result.uniqueness is Uniqueness.KEPT:
-            self._follow_latest(topic, operation, result, has_left=False)
+            self._follow_latest(topic, key, held, operation, result, has_left=False)
             return
-        earlier_id = read_row(self._tx, topic.state, key).earlier[:2]
+        earlier_id = self._row_of(topic, key).earlier[:2]
         has_left = self._is_waiting(topic, left)
         if has_left and earlier_id != left.message.id and not is_predicted:
             has_left = False  # The key's latest job was gone, and this one has taken its place.
@@ -754,7 +889,8 @@ class Model:
             assert _may_be_passed(topic, left), f"{operation} has forgotten {left.message}"
             has_left = False
         is_overtaken = is_predicted and has_left and self._overtakes(topic, operation, left)
-        self._follow_latest(topic, operation, result, has_left=has_left)
+        self._follow_latest(topic, key, held, operation, result, has_left=has_left)
+        self.held_keys.published(self._tx, held, topic.unique[key][0], replaces=operation.replaces)
         if is_overtaken:
             self._cancel(topic, CancelMessage(0, operation.topic, *left.message.id, 0, 0))
         topic.left_to_run[key] = topic.jobs.get(earlier_id)
@@ -762,30 +898,63 @@ class Model:
         if not is_predicted and UNIQUE_KEY.encode() in operation.parts[0].records:
             self.superseding.published(topic, key, topic.unique[key][0], replaces=operation.replaces)
 
-    def _follow_latest(self, topic, operation, result, *, has_left):
+    def _adopt(self, topic, unique_key, partition_key):
+        """Returns a key's name. One from before cluster version 15 belongs to the partition key of its job."""
+        name, (old, first_ms) = (unique_key, partition_key), topic.unique.get(unique_key, (None, 0))
+        if name not in topic.unique and old is not None and old.message.key == partition_key:
+            topic.unique[name], topic.left_to_run[name] = (old, first_ms), topic.left_to_run.get(unique_key)
+        return name
+
+    def _row_of(self, topic, key):
+        return read_row(self._tx, topic.state, key_name(*key) if isinstance(key, tuple) else key)
+
+    def _accept_unique(self, held, operation, result):
+        """Notes the message of a publish that has created or replaced a job, which waits while a flow holds its key."""
+        if result.due_ms < NEVER_DUE_MS:
+            assert not self.held_keys.is_held(self._tx, held), f"{operation} does not wait for {held.holder.message}"
+            self._accept(operation, result)
+            return
+        (part,), now_ms = operation.parts, self._tx.log_time_ms
+        behind = replace_struct(part, delay_ms=NEVER_DUE_MS, due_ms=0, expires_ms=0)
+        self._accept(replace_struct(operation, parts=[behind]), result)
+        job, due_ms = self.topics[operation.topic].jobs[result.id_index, result.first_id], now_ms + part.delay_ms
+        due_ms = max(due_ms, part.due_ms)
+        self.held_keys.put_behind(held, job, due_ms if due_ms > now_ms else 0, part.expires_ms)
+
+    def _follow_latest(self, topic, key, held, operation, result, *, has_left):
         """The latest job takes a publish in while it waits, until it is too old to be replaced.
 
-        While its flow has an open question, it holds the key, and a publish returns it unchanged.
+        If none waits, only a flow with an open question does, and only a publish with its own body. A flow from before
+        cluster version 15 takes any body.
         """
-        now_ms, (job, first_ms) = self._tx.log_time_ms, topic.unique.get(operation.unique_key, (None, 0))
-        if job is not None and self.questions.has_open(job):
+        now_ms, (job, first_ms) = self._tx.log_time_ms, topic.unique.get(key, (None, 0))
+        is_waiting = self._is_waiting(topic, job) and not (self._tx.has_whole_flows and job.is_flow_cancelled)
+        holder, body = held.holder, next(iter_records(operation.parts[0].records)).message
+        if holder is not None and self.questions.has_open(holder):
+            if result.uniqueness is Uniqueness.KEPT and (result.id_index, result.first_id) == holder.message.id:
+                assert body == holder.message.body, f"{operation} was dropped for the question of {holder.message}"
+                self.held_keys.counts["absorbed repeats"] += 1
+                return
+            is_ignored = body == holder.message.body and not is_waiting and self.held_keys.is_held(self._tx, held)
+            assert not is_ignored, f"{operation} repeats {holder.message}, and will get a second verdict"
+        if job is not None and job is not holder and self.questions.has_open(job):
             if result.uniqueness is Uniqueness.KEPT:
                 assert not operation.replaces, f"{operation} was dropped for the open question of {job.message}"
                 assert (result.id_index, result.first_id) == job.message.id
                 return
             assert not self.flows.is_running(self._tx, job), f"{operation} has ignored a question of {job.message}"
-        old, is_waiting = job and topic.with_id(job.message.id), self._is_waiting(topic, job)
+        old = job and topic.with_id(job.message.id)
         is_over = operation.replaces and self._tx.elapsed_ms >= first_ms + operation.replace_within_ms
-        is_over = is_over and is_waiting and not has_left
+        is_over = is_over and is_waiting and not has_left and result.due_ms < NEVER_DUE_MS
         is_over = is_over and (self._version >= SUPERSEDING_VERSION or not self._overtakes(topic, operation, job))
         if result.uniqueness is Uniqueness.CREATED:
             may_be_second = not is_waiting or is_over or _may_be_passed(topic, job)
             assert may_be_second, f"{operation} has made a second job beside {old}"
             if is_over and not _may_be_passed(topic, job):
-                assert read_row(self._tx, topic.state, operation.unique_key).earlier[:2] == old.id
-            self._accept(operation, result)
-            first_ms = self._tx.elapsed_ms + max(result.due_ms - now_ms, 0)
-            topic.unique[operation.unique_key] = topic.jobs[result.id_index, result.first_id], first_ms
+                assert self._row_of(topic, key).earlier[:2] == old.id
+            self._accept_unique(held, operation, result)
+            first_ms = self._tx.elapsed_ms + max(result.due_ms - now_ms, 0) * (result.due_ms < NEVER_DUE_MS)
+            topic.unique[key] = topic.jobs[result.id_index, result.first_id], first_ms
             return
         assert is_waiting, f"{operation} was merged into {old}, which does not wait"
         assert (is_over, (result.id_index, result.first_id)) == (False, old.id)
@@ -799,9 +968,9 @@ class Model:
         self.outcomes.changed[job] = None
         if operation.replaces:
             due_ms = self._tx.elapsed_ms + max(result.due_ms - now_ms, 0)
-            topic.unique[operation.unique_key] = job, min(first_ms, due_ms)
+            topic.unique[key] = job, min(first_ms, due_ms)
             self._take_out(topic, CancelMessage(0, operation.topic, *old.id, 0, 0))
-            self._accept(operation, result)
+            self._accept_unique(held, operation, result)
         else:
             assert (result.level, result.base_offset) == (old.level, -1 if old.id in topic.delayed else old.offset)
 
@@ -833,6 +1002,7 @@ class Model:
                 message.offset = -1 if place.due_ms else place.base_offset + index
                 topic.delayed[message.id] = message
                 self.outcomes.stored(self._tx, topic, message, keep_ms or default_keep_ms)
+                self.notices.accepted(self._tx, topic.jobs[message.id], record, keep_ms or default_keep_ms)
                 topic.fifo_sends += [message] * is_fifo_send
                 number += 1
 
@@ -840,6 +1010,11 @@ class Model:
         if self._version < EXACT_DELAYS_VERSION:
             return None
         return self._tx.elapsed_ms + delay_ms if delay_ms > 0 else NEVER_MS
+
+    def _scheduled_keep_ms(self, state, row):
+        """A schedule that waits for the flow of its last run keeps that run's outcome."""
+        is_needed = row.options.skips_while_unsettled and self._tx.has_whole_flows
+        return row.keep_ms or state.later.keep_outcome_ms or KEEP_FLOW_MS * is_needed
 
     def _run_schedules(self, operation):
         """Notes the messages of the runs that have published one. No run may take effect twice, or early."""
@@ -856,7 +1031,7 @@ class Model:
             if outcome is RunOutcome.PUBLISHED:
                 partition, level, offset, _ = row.last_message
                 first_id = int(row.last.detail.partition(".")[2])
-                keep_ms = row.keep_ms or topic.state.later.keep_outcome_ms or 0
+                keep_ms = self._scheduled_keep_ms(topic.state, row)
                 appended = Appended(name, partition, level, offset, 1, first_id, self._tx.log_time_ms)
                 self._accept(AppendMany(0, name, [run.part], may_create=False), appended, keep_ms)
             if run.refusal == UNFINISHED:
@@ -1024,11 +1199,17 @@ class Model:
         assert result.level == (message.level if operation.level < 0 else operation.level)
         is_timed = max(operation.delay_ms, operation.due_ms) >= 0
         is_final = self._tx.keeps_flows and topic.jobs[message.id] in self.flows.waiting
-        assert not (is_timed and is_final), f"{operation} has given a due time to a final job"
+        if is_timed and is_final:
+            final = topic.jobs[message.id]
+            assert operation.delay_ms == 0, f"{operation} has given a due time to a final job"
+            self.flows.started_by_hand(self._tx, final)
+            self.held_keys.check_started_by_hand(self._tx, first_of(final))
+            self.held_keys.counts["final jobs started by hand"] += 1
+            self.notices.may_run_again(final)
         if result.offset < 0 or result.offset != message.offset:
             self._take_out(topic, operation)
             changed = {"level": result.level, "offset": result.offset, "due_ms": result.due_ms, "is_cancelled": False}
-            if message.due_ms == NEVER_MS:
+            if message.due_ms == NEVER_MS and not is_timed:
                 changed["due_ms"] = NEVER_MS
             elif result.due_ms != message.due_ms or message.offset >= 0:
                 is_now = result.due_ms <= self._tx.log_time_ms
@@ -1296,6 +1477,9 @@ class Model:
         assert not consumer.state.is_paused or not messages
         assert len(messages) <= pull.count_max
         check_batch(consumer, messages)
+        if is_leased:
+            rows = [self._unsettled(topic, consumer, each).row for each in messages]
+            check_retries(self._tx, topic, consumer, [row.failed_count for row in rows])
         limits, now_ms = topic.key_limits, self._tx.elapsed_ms
         is_fair = consumer.turns.begin_pull(self._tx, topic.state, consumer.state)
         is_fair = is_fair and not self.superseding.has_used_a_turn

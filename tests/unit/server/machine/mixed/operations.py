@@ -30,9 +30,16 @@ from falconq_cluster.server.machine.commands.capacity import Capacity, UseReserv
 from falconq_cluster.server.machine.commands.consumers import Ordering, Start, StartKind
 from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.server.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
-from falconq_cluster.server.machine.format.records import UNIQUE_KEY, iter_records, pack_record, write_headers
+from falconq_cluster.server.machine.format.records import (
+    ON_FAILURE,
+    UNIQUE_KEY,
+    iter_records,
+    pack_record,
+    write_headers,
+)
 from falconq_cluster.server.machine.format.rows import OutcomeTotals, encode_row
 from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import own_headers
 from falconq_cluster.server.machine.operations.dedupe import digest_of
 from falconq_cluster.server.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.server.machine.operations.stream import LINEAGE_BYTES
@@ -53,7 +60,12 @@ from falconq_cluster.server.machine.stored_settings import (
     TopicSettings,
     dead_letter_topic,
 )
-from falconq_cluster.server.machine.versions import KEY_LIMITS_VERSION, LATEST_VERSION, SUPERSEDING_VERSION
+from falconq_cluster.server.machine.versions import (
+    KEY_LIMITS_VERSION,
+    LATEST_VERSION,
+    SUPERSEDING_VERSION,
+    WHOLE_FLOWS_VERSION,
+)
 from falconq_cluster.server.machine.views.settled_scan import WAIT_MS
 from tests.unit.server.machine.mixed.flows import Leader
 from tests.unit.server.machine.mixed.workload import TOPICS
@@ -134,7 +146,18 @@ def publish_unique(w, kind):
         headers = write_headers({UNIQUE_KEY: unique["unique_key"]})
         part = replace(part, records=pack_record(record.message, record.key, headers))
     fields = *head, [part], may_create, (), dedupe_id, w.config.partitions
-    return kind(*fields, keeps_ms=[w.pick(0, 0, *KEEPS_MS)], replace_within_ms=w.pick(300, 10**6, 10**6), **unique)
+    operation = kind(*fields, keeps_ms=[w.pick(0, 0, *KEEPS_MS)], replace_within_ms=w.pick(300, 10**6, 10**6), **unique)
+    return _as_first_job(w, operation) if w.has_whole_flows else operation
+
+
+def _as_first_job(w, operation):
+    """Half of these repeat one body, as double clicks do, and half of the kept ones have `onFailure`."""
+    (part,), headers = operation.parts, {UNIQUE_KEY: operation.unique_key}
+    record = next(iter_records(part.records))
+    if operation.keeps_ms[0] and w.node.machine.cluster.version >= WHOLE_FLOWS_VERSION and w.pick(True, False):
+        headers[ON_FAILURE] = w.pick(*w.topic_names)
+    records = pack_record(w.pick(b"0", record.message), record.key, write_headers(headers))
+    return replace(operation, parts=[replace(part, records=records)], replaces=w.pick(operation.replaces, False))
 
 
 def _with_outcomes(w, plain):
@@ -148,7 +171,7 @@ def publish_atomically(w, kind):
 
 def _atomic_batch(w, *, has_key):
     parts = []
-    for _ in range(w.pick(1, 1, 3)):
+    for _ in range(w.pick(1, 1, 1 if w.has_whole_flows else 3)):
         partition, records = w.records()
         parts.append(append.Part(partition, w.level(), len(records), b"".join(records), *w.timing()))
     expected = ()
@@ -182,6 +205,10 @@ def cancel(w, kind):
 
 @generates(edit.ChangeMessage, weight=4)
 def change(w, kind):
+    finals = list(w.replicas.model.flows.waiting) if w.has_whole_flows else []
+    if finals and w.pick(True, True, False):
+        final = w.pick(*finals)
+        return kind(0, final.topic.state.name, *final.message.id, -1, -1, delay_ms=0)
     timing = w.pick({}, {}, {"delay_ms": w.pick(0, 100)}, {"due_ms": w.node.now_ms + w.pick(-100, 300)})
     return kind(*w.head(), *w.message(w.topic), level=w.pick(-1, 0, len(w.config.levels) - 1), **timing)
 
@@ -399,6 +426,24 @@ def _with_questions(w, forward):
     return replace(forward, append=steps, order=tuple(order), sources=(), questions=tuple(names))
 
 
+@generates(flows.ReopenQuestion, weight=0)
+def reopen_question(w, _kind):
+    """Any job may try this, but only the answered step of a question succeeds."""
+    consumer, known = w.consumer(), w.replicas.model.topics.get(w.topic)
+    lease = next(iter(w.take_leases(consumer)), None)
+    message = known and lease and known.messages.get(lease[:2])
+    return message and reopening(w, consumer, message, lease)
+
+
+def reopening(w, consumer, message, lease):
+    record = pack_record(message.body, message.key, own_headers(message.headers))
+    part = append.Part(message.partition, message.level, 1, record, w.pick(w.duration_ms(), 20_000))
+    dedupe_id = append.DedupeId(f"key{w.serial()}", 0, digest_of((0, record)))
+    step = append.AppendManyKept(*w.head(), [part], False, (), dedupe_id, keeps_ms=[0])
+    name = w.replicas.model.questions.name_of(w.replicas.model.topics[w.topic].jobs[message.id])
+    return flows.ReopenQuestion(*w.head(), consumer, [lease], step, {}, questions=(name,), error="it is no verdict")
+
+
 @generates(flows.AnswerFlow, weight=1)
 def answer_flow(w, kind):
     """Most answers are for a question that is known. The others may come first, or name any job."""
@@ -426,6 +471,19 @@ def cancel_flow(w, kind):
     return kind(*w.head(), known.state.receipt_number, *job.message.id)
 
 
+@generates(flows.CancelKeyFlow, weight=0)
+def cancel_key(w, kind):
+    model = w.replicas.model
+    known = model.topics.get(w.topic)
+    names = [name for name in known.unique if isinstance(name, tuple)] if known else []
+    if not names:
+        return None
+    unique_key, partition_key = name = w.pick(*names)
+    job = model.held_keys.key(known, *name).holder or known.unique[name][0]
+    return kind(*w.head(), known.state.receipt_number, *job.message.id, unique_key, partition_key or "")
+
+
+@generates(flows.AdvanceWholeFlows, weight=0, is_alone=True)
 @generates(flows.AdvanceFlows, flows.AdvanceFlowLives, weight=2, is_alone=True)
 def advance_flows(w, _kind):
     w.leader = w.leader or Leader(w.node)

@@ -105,6 +105,10 @@ class Job:
     flow_keep_ms: int = 0
     """For a first job, its `keep_ms` at the first final job of its flow."""
     is_flow_cancelled: bool = False
+    successor: Job | None = field(default=None, repr=False)
+    """The job that stands for it since it has yielded its unique key."""
+    outer_final: Job | None = field(default=None, repr=False)
+    """The outermost final job that waits for it, which may be itself."""
     is_wrongly_acked: bool = False
     """Whether a pull with `auto_commit` has found it received too often in an SQS queue, and has left its move to the
     leader. The machine notes a success first, which only that move corrects."""
@@ -138,8 +142,8 @@ class Move:
 
 
 class Outcomes:
-    def __init__(self, topics, flows):
-        self._topics, self.flows = topics, flows
+    def __init__(self, topics, flows, notices):
+        self._topics, self.flows, self._notices = topics, flows, notices
         self.is_clock_set_back = False
         self.moves = []
         self.changed = {}
@@ -231,6 +235,7 @@ class Outcomes:
                 old.first_ended_ms = min(old.first_ended_ms, tx.log_time_ms)
                 old.ends[name] = old.deaths[name] = End("dead", topic.consumers.get(name), tx.elapsed_ms, letter=new)
                 old.ends[name].keep_ms = old.keep_ms
+                self._notices.died(old)
                 self._ended(old, is_announced=True)
             elif new.topic is topic and topic.state.is_dead_letters:
                 self._put_back(old, new, headers[CONSUMER])
@@ -264,6 +269,7 @@ class Outcomes:
         job, name = letter.death or (None, "")
         if job is None or job.topic is not copy.topic:
             return
+        self._notices.may_run_again(job)
         # After a seek the job may have died again, with another letter. After a seek of the dead letters, the same one
         # may be redriven again, and the job's history stays with the first copy.
         if job.deaths[name].letter is letter and job.deaths[name].copy is None:

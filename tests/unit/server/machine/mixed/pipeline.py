@@ -344,9 +344,6 @@ class Pipeline:
             is_growing = (
                 held.count > 1 if stage is target and not stage.publishes else has_multiplied and target.reaches(stage)
             )
-            # Where jobs have multiplied, even one step is more than its job frees, because of the step's outcome.
-            counts_outcomes = target.keep_ms and target.limit != "messages"
-            is_growing = is_growing or (stage is target and has_multiplied and counts_outcomes)
             if target.letter_count and is_blocked:
                 self._delete_letters(target)
             elif is_growing and is_in_reserve:

@@ -7,28 +7,32 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine import machine
-from falconq_cluster.server.machine.commands.append import AppendedKeyed, Duplicate
+from falconq_cluster.server.machine.commands.append import AppendedKeyed, AppendManyKept, Duplicate
 from falconq_cluster.server.machine.commands.base import Refused, Unsupported
 from falconq_cluster.server.machine.commands.capacity import UseReserve, WithinCapacity
 from falconq_cluster.server.machine.commands.cluster import Tick
 from falconq_cluster.server.machine.commands.codec import ClientOperation
 from falconq_cluster.server.machine.commands.deliver import Leased, LeasedEach, Pulled, Settle, SettleKind
 from falconq_cluster.server.machine.commands.edit import ChangeMessage
-from falconq_cluster.server.machine.commands.flows import AdvanceFlows, CancelFlow
+from falconq_cluster.server.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow, ForwardFlow
 from falconq_cluster.server.machine.commands.topics import NeedRoom
 from falconq_cluster.server.machine.events import DelayedAdded, InFlightChanged, JobsChanged
 from falconq_cluster.server.machine.format.pairs import name_of
-from falconq_cluster.server.machine.operations import flows
+from falconq_cluster.server.machine.operations import flows, forgetting
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import Mover
 from falconq_cluster.server.machine.operations.leases import ack_and_append, kept_forward
 from falconq_cluster.server.machine.operations.sqs import moves
 from tests.costs import bounded, entry_cost_max
 from tests.unit.server.machine.helpers import Node
+from tests.unit.server.machine.mixed.inner_steps import inner_steps_noted
 from tests.unit.server.machine.mixed.model import Model
 from tests.unit.server.machine.mixed.outcomes import Move
 
 WAKE_UPS = InFlightChanged, DelayedAdded
 """These events only make a node look for work. A restarted replica may repeat one, but must not miss one."""
+OF_FLOWS = AppendManyKept, ForwardFlow, AnswerFlow, CancelFlow
+ENTRY_KEYS = 2
+"""Each entry also writes its index and its origin."""
 
 
 class DivergenceError(AssertionError):
@@ -46,6 +50,7 @@ class Replicas:
 
     def apply(self, *operations, **header):
         """Applies one entry to both replicas, and lets the model follow the running one. Returns the results."""
+        upkeep = []
         with (
             patch.object(machine, "_apply_operation", self._followed(machine._apply_operation)),
             patch.object(moves, "lease_pull", self._followed_move(moves.lease_pull)),
@@ -53,10 +58,15 @@ class Replicas:
             patch.object(flows, "wake", self._followed_release(flows.wake)),
             patch.multiple(ack_and_append, **self._followed_parts(ack_and_append, "act_on_jobs", "settle")),
             patch.object(kept_forward, "store_many", self._followed_final(kept_forward.store_many)),
+            inner_steps_noted(self.model),
+            patch.object(forgetting, "forget_outcomes", partial(_noted, upkeep, forgetting.forget_outcomes)),
+            patch.object(machine, "index_appended", partial(_noted, upkeep, machine.index_appended)),
             patch.multiple(Mover, **self._followed_mover(Mover.read, Mover.add)),
         ):
             applied = self.node.command(*operations, **header)
         self.model.follow_entry()
+        if not upkeep:  # Forgetting and indexing have budgets of their own.
+            self._check_keys_written(operations, applied)
         with bounded(self.twin.store, entry_cost_max(operations), operations):  # The model reads the other store too.
             restarted = self.twin.apply(self.node.entries[-1])
         _compare(applied, restarted)
@@ -65,6 +75,16 @@ class Replicas:
         self.model.outcomes.due_events.clear()
         self._read_deliveries()
         return applied.results
+
+    def _check_keys_written(self, operations, applied):
+        """The origin bounds an entry by the keys that its operations declare (P12)."""
+        own = [each for each in operations if not isinstance(each, UseReserve | WithinCapacity)]
+        if not own or not all(isinstance(each, OF_FLOWS) for each in own):
+            return
+        partitions = max((topic.config.partitions for topic in self.node.machine.state.topics.values()), default=1)
+        declared = sum(sum(each.keys_written(partitions)[:2]) for each in own)
+        written = [name_of(key) for key in dict(applied.changes)]
+        assert len(written) <= declared + ENTRY_KEYS, f"entry {applied.index} declares {declared} keys for {written}"
 
     def apply_no_op(self):
         """Applies the entry with which a new leader begins."""
@@ -88,6 +108,8 @@ class Replicas:
 
         def followed(apply, tx, operation):
             if isinstance(operation, ChangeMessage):
+                if operation is self.history[-1][2]:
+                    return apply(tx, operation)  # It is a client's operation, and no part of the leader's.
                 final = self.model.topics[operation.topic].jobs[operation.log_index, operation.number]
                 self.model.flows.released(tx, final)
                 self.effects["released final jobs"] += 1
@@ -148,11 +170,16 @@ class Replicas:
         self.model.deliveries.clear()
 
 
+def _noted(calls, function, *arguments):
+    calls.append(function)
+    return function(*arguments)
+
+
 def _took_effect(operation, result, has_rows, has_events):
     if isinstance(operation, Tick | WithinCapacity | UseReserve | NeedRoom | Unsupported):
         return True  # These never write anything.
     if isinstance(operation, AdvanceFlows | CancelFlow) and not isinstance(result, Refused):
-        return not isinstance(operation, AdvanceFlows) or bool(operation.finished)
+        return not isinstance(operation, AdvanceFlows) or bool(operation.finished or getattr(operation, "starts", ()))
     if isinstance(result, LeasedEach):
         result = result.results[0]
     if isinstance(result, Pulled | Leased):

@@ -9,6 +9,7 @@ Then `pipeline.py` fills work queues to their limits, and judges that all accept
 """
 
 import random
+from collections import Counter
 from contextlib import ExitStack
 from functools import partial
 from typing import get_args
@@ -398,6 +399,7 @@ class Run:
         if self.node.machine.cluster.version < FLOW_LIVES_VERSION:
             return False  # The deadlines release the final jobs.
         leader, has_proposed, idle_count = Leader(self.node), False, 0
+        tried = Counter()
         for _ in range(2000):
             task_count = sum(1 for _ in self.node.views.flow_tasks(keys.FLOW_TASK))
             if not task_count or idle_count > WALK_ROUNDS + task_count // 4:
@@ -406,7 +408,10 @@ class Run:
                 idle_count += 1
             else:
                 self._apply(operation)
-                has_proposed, idle_count = True, 0
+                # The leader goes on proposing a notice that its topic can't take.
+                tried.update(waiting := {each.first for each in getattr(operation, "failures", ())})
+                is_repeat = {job for job, _ in operation.finished} == waiting and all(tried[e] > 2 for e in waiting)
+                has_proposed, idle_count = (has_proposed, idle_count + 1) if waiting and is_repeat else (True, 0)
         raise AssertionError("the leader's work on flows never ends")
 
     def _pause(self):
@@ -730,6 +735,8 @@ class OutcomeRun(Run):
 class FlowRun(OutcomeRun):
     """A run whose jobs forward steps with final jobs and ask questions, and whose flows are cancelled."""
 
+    WORK_SHARE = 0.4
+
     def _set_up(self):
         super()._set_up()
         self.workload.set_rate("dead letters", 0.9)
@@ -743,19 +750,22 @@ class FlowRun(OutcomeRun):
     def _step(self):
         """Workers keep up beside the random operations, because a flow ends only when each of its steps has."""
         super()._step()
-        w = self.workload
-        if w.random.random() < 0.4:
-            results = self._apply(*(LeasePull(0, *owed, 50, 1 << 20, 1000, 0, w.nonce(), 0) for owed in self._owed()))
-            for leased in (each for each in results if isinstance(each, Leased) and each.ranges):
-                w.topic, acks = leased.topic, _acknowledgement(leased)
-                if w.pick(True, False, False):
-                    item = acks.items.pop()
-                    kind = ForwardFlow if self._is_supported(ForwardFlow) else ForwardSteps
-                    forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)], kind)
-                    self._apply(UseReserve(RESERVE_PERCENT, leased.topic, is_awaited=w.pick(True, False)), forward)
-                self._apply(SettleJobs(0, acks.topic, acks.consumer, acks.items, [b"1"] * len(acks.items), {}))
+        if self.workload.random.random() < self.WORK_SHARE:
+            self._work()
         if advance := self._generate(AdvanceFlows):
             self._apply(advance)
+
+    def _work(self):
+        w = self.workload
+        results = self._apply(*(LeasePull(0, *owed, 50, 1 << 20, 1000, 0, w.nonce(), 0) for owed in self._owed()))
+        for leased in (each for each in results if isinstance(each, Leased) and each.ranges):
+            w.topic, acks = leased.topic, _acknowledgement(leased)
+            if w.pick(True, False, False):
+                item = acks.items.pop()
+                kind = ForwardFlow if self._is_supported(ForwardFlow) else ForwardSteps
+                forward = forward_of(w, leased.consumer, [(item.partition, item.offset, item.nonce)], kind)
+                self._apply(UseReserve(RESERVE_PERCENT, leased.topic, is_awaited=w.pick(True, False)), forward)
+            self._apply(SettleJobs(0, acks.topic, acks.consumer, acks.items, [b"1"] * len(acks.items), {}))
 
 
 class UpgradedFlowRun(FlowRun):

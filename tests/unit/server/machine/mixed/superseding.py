@@ -81,7 +81,9 @@ class Superseding:
                 continue
             if row.successor:
                 # A job that a move task has brought from another topic counts among this topic's jobs of its key.
-                own = self._jobs[topic.state.name, self._key_of[job][1]]
+                key = self._key_of[job][1]
+                # A job from before cluster version 15 is also among the later jobs of its partition key.
+                own = self._jobs[topic.state.name, key] + self._jobs.get((topic.state.name, (key, message.key)), [])
                 later = [each for each in own if each.message.id > job.message.id]
                 is_overtaken = {*later} & received or (job, consumer.state.name) in self._ended
                 assert is_overtaken, f"{message} was cancelled, although nothing has overtaken it"

@@ -31,6 +31,7 @@ from tests.unit.server.machine.mixed.run import (
     UniqueRun,
     UpgradedFlowRun,
 )
+from tests.unit.server.machine.mixed.whole_flows import MovedWholeFlowRun, UpgradedWholeFlowRun, WholeFlowRun
 
 SEARCHED_SEEDS = range(1, 201)
 KEEPING_SEEDS = range(2, 600, 10)
@@ -354,6 +355,32 @@ def test_flows_with_questions_end_and_are_forgotten_also_after_an_upgrade_or_a_m
 def test_the_model_notices_a_missing_part_of_the_rules_of_flows(guard, finding):
     with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
         list(map(FlowRun.run, map(FlowRun, range(4, 400, 10))))
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P28")
+@pytest.mark.parametrize(("kind", "seed"), [(WholeFlowRun, 2), (UpgradedWholeFlowRun, 1), (MovedWholeFlowRun, 3)])
+def test_a_key_has_one_flow_also_after_an_upgrade_or_a_move(kind, seed):
+    run = kind(seed)
+    run.run()
+    assert run.replicas.effects["jobs behind a flow"]
+
+
+@pytest.mark.slow
+@pytest.mark.rule("P28")
+@pytest.mark.rule("P33")
+@pytest.mark.parametrize(
+    ("guard", "finding"),
+    [
+        ("P28-held", "hold one key|does not wait for"),
+        ("P28-repeat", "was dropped for the question|has absorbed"),
+        ("P33-notice", "comes twice for one failure"),
+        ("P33-start", "jobs in a circle take"),
+    ],
+)
+def test_the_model_notices_a_missing_part_of_the_rules_of_whole_flows(guard, finding):
+    with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
+        list(map(WholeFlowRun.run, map(WholeFlowRun, range(1, 60))))
 
 
 @pytest.mark.slow

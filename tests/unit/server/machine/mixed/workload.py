@@ -31,6 +31,8 @@ class Workload:
         self.topic = self.topic_names[0]
         """The topic on which the next operation works."""
         self.replicas = self.leader = None
+        self.has_whole_flows = False
+        """Whether jobs are few, repeat their bodies and have `onFailure`. Only special runs do that."""
         self.leases = []
         """(topic, consumer, partition, offset, nonce) of the latest deliveries, which may be over by now."""
         self._turns = itertools.cycle(self.consumer_names)
@@ -136,7 +138,7 @@ class Workload:
         count, keys = self.config.partitions, []
         partition = partition_of_key(self.pick(*self.keys) or str(self.serial()), count)
         own = [key for key in self.keys if key is None or partition_of_key(key, count) == partition] or [None]
-        for _ in range(self.pick(1, 3, 6)):
+        for _ in range(1 if self.has_whole_flows else self.pick(1, 3, 6)):
             keys += [self.pick(*own)] * self.pick(1, 1, 3)
         headers = write_headers({TOPIC: self.pick(*self.topic_names)}) if self.seldom("forged headers") else None
         return partition, [pack_record(self._body(), key, headers) for key in keys]
