@@ -45,6 +45,7 @@ from tests.sim.profiles import Profile, plain_profile
 from tests.sim.room.flows import FullFlows
 from tests.sim.room.workload import FullPipeline
 from tests.sim.shards.cancellations import Cancellations
+from tests.sim.shards.whole_flows import WholeFlows
 from tests.sim.shards.workload import ShardClients
 from tests.sim.world.disk_speed import DiskSpeed
 
@@ -120,6 +121,13 @@ KINDS: dict[str, Kind] = {
         0.5,
         "HTTP clients disconnect and the nodes cancel their own calls, at any moment",
         Cancellations,
+        needs=("shards",),
+        among="shards",
+    ),
+    "whole_flows": Kind(
+        0.7,
+        "flows hold unique keys, ask, fail and go round in a circle, while their family moves",
+        WholeFlows,
         needs=("shards",),
         among="shards",
     ),
@@ -218,6 +226,7 @@ KINDS: dict[str, Kind] = {
             "streams",
             "shards",
             "cancellations",
+            "whole_flows",
             "schedules",
             "producers",
         ),

@@ -93,6 +93,7 @@ def test_drawn_seeds_pass_a_short_run() -> None:
         (["next_release"], {"forwarding": 5, "next_release": 3}),
         (["shards", "shared_topics"], {"shards": 5, "shared_topics": 100}),
         (["cancellations"], {"cancellations": 50, "shards": 5}),
+        (["whole_flows"], {"whole_flows": 5, "notices": 1, "yielded keys": 1, "reopened questions": 1}),
         (["narrow_link", "absent_member", "impaired_member"], {"absent_member": 1, "impaired_member": 1}),
     ],
     ids=lambda value: "+".join(value) if isinstance(value, list) else "",

@@ -4,8 +4,9 @@ import dataclasses
 
 from msgspec.structs import replace
 
-from falconq_cluster.server.broker.upkeep.flow_tasks import Release
-from falconq_cluster.server.machine.operations import forgetting, forgetting_jobs, questions
+from falconq_cluster.server.broker.upkeep.flow_tasks import Closing, Release
+from falconq_cluster.server.machine.operations import flows, forgetting, forgetting_jobs, questions, unique
+from falconq_cluster.server.machine.operations.leases import key_taking
 from tests.sim.ablations.patches import Patches
 
 
@@ -50,3 +51,20 @@ def accepts_late_answers() -> Patches:
         return None if refusal and refusal.details.get("reason") == "timed_out" else refusal
 
     return [(questions, "_wake", wake_or_accept)]
+
+
+def holds_no_key() -> Patches:
+    return [(module, "holder_of", lambda *_: None) for module in (unique, key_taking)]
+
+
+def takes_any_body_for_a_repeat() -> Patches:
+    return [(module, "digest_of_body", lambda _record: b"any") for module in (unique, key_taking)]
+
+
+def reports_twice() -> Patches:
+    report = flows._report
+    return [(flows, "_report", lambda *arguments: report(*arguments) and report(*arguments))]
+
+
+def never_moves_a_start() -> Patches:
+    return [(Closing, "_move_start", lambda _self, verdict: verdict)]
