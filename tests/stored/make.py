@@ -179,6 +179,7 @@ from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import NO_OP, Machine
 from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.server.machine.operations.dedupe import digest_of
+from falconq_cluster.server.machine.operations.delayed.waiting import NEVER_MS
 from falconq_cluster.server.machine.operations.sqs.fifo_delays import FIFO_KEY_PREFIX
 from falconq_cluster.server.machine.stored_settings import (
     AGED,
@@ -639,7 +640,7 @@ def _flow_lives(machine: Machine) -> Iterator[list[AnyOperation]]:
     inner = replace(first, log_index=machine.id_index, number=1)
     yield [lease("approvals", "c", 1), Settle(0, "approvals", "c", [SettleItem(SettleKind.REJECT, 0, 2, NONCE)])]
     yield [AdvanceFlowLives([], [(inner, 0)], [], [inner], [], [])]
-    assert awaiting(machine.state, machine.reader, machine.state.topics["approvals"], inner.log_index, 1).is_blocked
+    assert awaiting(machine.state, machine.reader, machine.state.topics["approvals"], inner.id, NEVER_MS).is_blocked
 
 
 def _erasure(machine: Machine) -> Iterator[bytes]:

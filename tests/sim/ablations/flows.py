@@ -5,6 +5,8 @@ import dataclasses
 from msgspec.structs import replace
 
 from falconq_cluster.server.broker.upkeep.flow_tasks import Closing, Release
+from falconq_cluster.server.machine.commands.base import Refused
+from falconq_cluster.server.machine.format.flow_rows import QuestionRow
 from falconq_cluster.server.machine.operations import flows, forgetting, forgetting_jobs, questions, unique
 from falconq_cluster.server.machine.operations.leases import key_taking
 from tests.sim.ablations.patches import Patches
@@ -46,9 +48,10 @@ def loses_early_answers() -> Patches:
 def accepts_late_answers() -> Patches:
     wake = questions._wake
 
-    def wake_or_accept(*arguments):
-        refusal = wake(*arguments)
-        return None if refusal and refusal.details.get("reason") == "timed_out" else refusal
+    def wake_or_accept(tx, first, step, answer):
+        result = wake(tx, first, step, answer)
+        is_late = isinstance(result, Refused) and result.details.get("reason") == "timed_out"
+        return QuestionRow(step, answer) if is_late else result
 
     return [(questions, "_wake", wake_or_accept)]
 

@@ -124,7 +124,7 @@ async def test_a_scheduled_job_keeps_its_result_like_a_published_one(client, url
 
 @pytest.mark.parametrize(
     ("options", "kept_ms"),
-    [({}, 0), ({"skip_if_unsettled": True}, 86_400_000), ({"skip_if_unsettled": True, "keep_outcome_ms": 0}, 0)],
+    [({}, 0), ({"skip_if_unsettled": True}, 86_400_000), ({"skip_if_unsettled": True, "keep_outcome_ms": 5}, 5)],
 )
 def test_a_run_keeps_its_outcome_so_that_the_next_one_can_wait_for_its_steps(client, options, kept_ms):
     PLAIN.put_schedule(client, "nightly", Export(7), cron="@daily", **options)

@@ -348,7 +348,7 @@ def test_a_forward_beyond_the_limit_or_with_a_delayed_final_job_is_refused_whole
     first = album.begin(range(400))
     jobs = album.take(album.photos, 2)
     album.forward(album.photos, jobs[0], range(400))
-    with pytest.raises(PreconditionFailed, match="would have 1001 steps, and flow_steps_max is 1000"):
+    with pytest.raises(PreconditionFailed, match="would wait for 1001 steps, and flow_steps_max is 1000"):
         album.forward(album.photos, jobs[1], range(201))
     album.forward(album.photos, jobs[1], range(200))
     assert album.counts(first)[1] == (1000, 2, 0)

@@ -205,6 +205,7 @@ def reopen(album):
     code = album.post(f"{album.photos}/consumers/c/reopen", body).json().get("code")
     if code is not None:
         step.reject("its answer can't be read")
+    assert album.post(f"{album.photos}/consumers/c/reopen", body).json()["code"] == "lease_lost"
     return code
 
 

@@ -110,7 +110,7 @@ def test_a_job_that_was_left_to_run_is_cancelled_once_it_is_overtaken(client):
     client.put_consumer("t", "singly")
     old_id = edit(client, "old", partition_key="a")
     wait_for("it is left to run", lambda: edit(client, "old", partition_key="a", replace_within_ms=1) != old_id)
-    edit(client, "new", partition_key="b", priority="high", replace_within_ms=1)
+    edit(client, "new", partition_key="a", priority="high", replace_within_ms=1)
     assert [job.message for job in pull(client)] == ["new"]
     assert [[job.message for job in pull(client, 1, "singly")] for _ in range(2)] == [["new"], []]
     assert client.job("t", old_id).status == "cancelled"

@@ -16,6 +16,8 @@ from falconq_cluster.server.machine.versions import FIRST_VERSION
 
 NO_DEADLINE = 0
 """`not_after_ms` of an operation that never expires."""
+ON_FAILURE_BYTES = b"falconq-on-failure"
+"""This is the name of a header for which a message writes further keys (machine/delivery/notices.py)."""
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_field="kind"):

@@ -18,6 +18,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from falconq_cluster.server.machine.commands.base import ON_FAILURE_BYTES
+
 BATCH_VERSION = 1
 RECORD_BYTES_MIN = 10
 
@@ -33,9 +35,8 @@ ANSWER = "falconq-answer"
 """This header has the JSON with which somebody has answered a question. No publisher can set it."""
 JOB_ID = "falconq-job-id"
 """In this header, a dead letter or a redriven message has the id of its publish. No publisher can set it."""
-ON_FAILURE = "falconq-on-failure"
+ON_FAILURE = ON_FAILURE_BYTES.decode()
 """This header has the `onFailure` of the message's publish. Only the gateway sets it."""
-ON_FAILURE_BYTES = ON_FAILURE.encode()
 CAUSE = "falconq-cause"
 """In this header, the notice of a failure has its cause as JSON. No publisher can set it."""
 

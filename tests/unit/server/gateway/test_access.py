@@ -164,7 +164,7 @@ async def test_tokens_are_created_listed_and_revoked(guarded: Rig) -> None:
     ("roles", "said"),
     [
         ([], "has 0 entries"),
-        (["write"], "'write' is no role; there are publish, consume, track, manage, metrics, admin"),
+        (["write"], "'write' is no role; there are publish, consume, track, limit, manage, metrics, admin"),
         (["any"], "'any' is no role"),
         (["everybody"], "'everybody' is no role"),
         (["admin:orders"], "is not limited to topics"),

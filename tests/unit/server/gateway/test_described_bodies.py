@@ -9,6 +9,7 @@ from jsonschema_rs import Draft202012Validator
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.publish import PublishBatch
 from falconq_cluster.server.gateway.parsing.cloudevents import EXAMPLE, STRUCTURED_SCHEMA, read_structured
+from falconq_cluster.server.gateway.parsing.fields import read_name
 from falconq_cluster.server.gateway.parsing.publish import PublishBody, read_own_key, read_producer, read_publish
 from falconq_cluster.server.gateway.parsing.topic_settings import SETTINGS, SETTINGS_SCHEMA, read_settings
 
@@ -54,6 +55,8 @@ def test_a_field_of_a_publish_is_described_as_it_is_judged(told: dict[str, Any],
         read_producer(bytes(body.producer))
         if body.idempotency_key is not None:
             read_own_key(body.idempotency_key)
+        if body.on_failure is not None:
+            read_name(body.on_failure, "onFailure")
 
     validator = Draft202012Validator({"$ref": "#/components/schemas/PublishBody", "components": told["components"]})
     bodies = [{"message": 1, name: value} for value in VALUES]

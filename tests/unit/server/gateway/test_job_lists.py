@@ -230,7 +230,7 @@ async def test_a_retry_says_where_the_dead_letter_is_after_the_dead_letter_topic
     await shop.open()
     ids = await shop.publish({"message": 1})
     await shop.settle("reject", (await shop.pull(1)).values())
-    with patch("falconq_cluster.server.broker.broker.check_none_hidden"):  # Stored data can have such a topic.
+    with patch("falconq_cluster.server.broker.topic_admin.check_none_hidden"):  # Stored data can have such a topic.
         await shop.send("PUT", T, {"deadLetterTopic": "failures"})
     [failed] = (await shop.send("POST", f"{C}/jobs/retry", {"ids": ids}))["failed"]
     assert (failed["code"], "'t.dead'" in failed["detail"]) == ("precondition_failed", True)

@@ -75,6 +75,8 @@ OF_SHARDS = ("/v1/shards", "/v1/families")
 """These routes need several shards; tests/cluster/shards/test_adding.py repeats them."""
 WITH_TIMERS = {("POST", f"/v1/topics/{{topic}}/messages/{{id}}/steps/{each}") for each in ("cancel", "retry", "answer")}
 """These wait for the leader's upkeep, so tests/cluster/jobs/test_flows.py and tests/unit/jobs repeat them."""
+OF_QUESTIONS = {("POST", "/v1/topics/{topic}/consumers/{consumer}/reopen")}
+"""This needs the step of a question, so tests/unit/jobs/test_questions.py repeats it."""
 OTHER_EACH_TIME = {("POST", "/v1/pull")}
 """What is leased is delivered again when its lease ends, not to a repeat."""
 
@@ -151,6 +153,7 @@ async def test_every_route_that_writes_is_repeated_by_a_test() -> None:
     http = Http()
     repeated = {(sent.method, http.pattern(sent)) for sent, _ in REPEATS} | {("POST", path) for path in KEYED}
     writing = {(method, route.pattern) for route in http.routes() for method in route.methods if method not in READING}
-    assert {each for each in writing if not each[1].startswith(OF_SHARDS)} == repeated | WITH_TIMERS | OTHER_EACH_TIME
+    elsewhere = WITH_TIMERS | OF_QUESTIONS | OTHER_EACH_TIME
+    assert {each for each in writing if not each[1].startswith(OF_SHARDS)} == repeated | elsewhere
     posts = {route.pattern: route.operation("POST") for route in http.routes() if route.pattern in KEYED}
     assert not [path for path, key in KEYED.items() if f"`{key}`" not in posts[path].on_retry]

@@ -37,8 +37,8 @@ async def messages(rig):
 
 @pytest.mark.parametrize("delay_ms", [0, HOUR])
 async def test_a_waiting_job_is_kept_or_replaced_under_its_id(rig, delay_ms):
-    _, name = await publish(rig, 1, delayMs=delay_ms)
-    assert await publish(rig, 2) == ("kept", name)
+    _, name = await publish(rig, 1, delayMs=delay_ms, partitionKey="p")
+    assert await publish(rig, 2, partitionKey="p") == ("kept", name)
     assert (await ask(rig, "GET", BY_KEY))[1]["message"] == 1
     assert await publish(rig, 3, ifWaiting="replace", priority="high", partitionKey="p") == ("replaced", name)
     shown = (await ask(rig, "GET", f"{TOPIC}/messages/{name}"))[1]
@@ -68,11 +68,11 @@ async def test_a_retried_request_does_not_overwrite_newer_content(rig):
 async def test_all_callers_get_one_result_for_as_long_as_any_has_asked(rig):
     _, name = await publish(rig, 1, partitionKey="p")
     for keep_ms in (HOUR, 2 * HOUR, 1):
-        await publish(rig, 2, keepOutcomeMs=keep_ms)
+        await publish(rig, 2, keepOutcomeMs=keep_ms, partitionKey="p")
     (running,) = await pull(rig)
     await ask(rig, "POST", f"{TOPIC}/consumers/c/ack", {"complete": [{"id": running["lease"]["id"], "result": 7}]})
     await ask(rig, "POST", f"{TOPIC}/consumers/c/seek", {"to": "earliest"})
-    assert (await publish(rig, 3, ifWaiting="replace"))[0] == "created"
+    assert (await publish(rig, 3, ifWaiting="replace", partitionKey="p"))[0] == "created"
     await ask(rig, "POST", f"{TOPIC}/purge")
     shown = (await ask(rig, "GET", f"{TOPIC}/messages/{name}"))[1]
     assert [shown[each] for each in ("result", "keepOutcomeMs", "partitionKey")] == [7, 2 * HOUR, "p"]

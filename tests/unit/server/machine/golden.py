@@ -179,6 +179,7 @@ ROWS = [
         "0196a0a0c40095a17409070201c39392010094a174090702c3",
     ),
     (flow_rows.FlowTaskRow(_JOB, _JOB, flow_rows.Steps.of(_JOB)), "019394a17409070294a17409070295a17409070201"),
+    (flow_rows.NoticeRow("t", b"r"), "0192a174c40172"),
     (flow_rows.QuestionRow(_JOB, "7"), "019294a174090702a137"),
     (flow_rows.FlowTaskRow(_JOB, _JOB, None, True, False, 3), "019694a17409070294a174090702c0c3c203"),
     (

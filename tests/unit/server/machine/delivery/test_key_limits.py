@@ -154,7 +154,7 @@ def test_a_batch_that_returns_never_runs_as_more_batches_than_the_limit_allows(e
     assert (worker.pull(1), worker.pull(1)) == (["a1"], [])
     worker.ack("a1")
     node.now_ms += 1
-    assert sorted(worker.pull()) == ["a2", "a3", "a4"]
+    assert sorted(worker.pull()) == (["a2", "a3", "a4"] if end == "released" else ["a2", "a3"])  # A failure halves it.
 
 
 def test_a_full_key_has_free_places_as_soon_as_its_running_jobs_count_as_a_batch():

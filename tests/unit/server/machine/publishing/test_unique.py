@@ -26,6 +26,7 @@ from falconq_cluster.server.machine.stored_settings import (
 )
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
 from tests.unit.server.machine.helpers import node_of_version, problems_of
 from tests.unit.server.machine.leasing import lease_pull, places
 from tests.unit.server.machine.scans import remove_settled_now, trim_now
@@ -163,7 +164,8 @@ def test_the_key_of_a_dead_job_is_known_while_its_dead_letter_is():
     upkeep(node)
     upkeep(node, 3_600_000)
     assert node.machine.state.topics["t"].retained_count == 0
-    assert len(node.views.messages.latest_of("t", "k")) == 1
+    keys = UniqueKeyViews(node.views.jobs(0), node.machine.state.topics["t"])
+    assert keys.find("k", None) is not None
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
