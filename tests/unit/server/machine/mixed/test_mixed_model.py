@@ -330,7 +330,7 @@ def test_gaps_are_joined_after_a_cursor_has_caught_up_with_its_taken_messages():
 
 @pytest.mark.slow
 @pytest.mark.rule("P33")
-@pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 44), (UpgradedFlowRun, 171), (MovedFlowRun, 34)])
+@pytest.mark.parametrize(("kind", "seed"), [(FlowRun, 44), (UpgradedFlowRun, 172), (MovedFlowRun, 34)])
 def test_flows_with_questions_end_and_are_forgotten_also_after_an_upgrade_or_a_move(kind, seed):
     run = kind(seed)
     run.run()
