@@ -17,6 +17,7 @@ from falconq_cluster.server.machine.commands.edit import ChangeMessage
 from falconq_cluster.server.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow, ForwardFlow
 from falconq_cluster.server.machine.commands.topics import NeedRoom
 from falconq_cluster.server.machine.events import DelayedAdded, InFlightChanged, JobsChanged
+from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.pairs import name_of
 from falconq_cluster.server.machine.operations import flows, forgetting
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import Mover
@@ -81,6 +82,8 @@ class Replicas:
         own = [each for each in operations if not isinstance(each, UseReserve | WithinCapacity)]
         if not own or not all(isinstance(each, OF_FLOWS) for each in own):
             return
+        if any(key.startswith(keys.RETRY) and value is not None for key, value in applied.changes):
+            return  # Any settlement may also store the consumer's due retries, within `retry_moves_max`.
         partitions = max((topic.config.partitions for topic in self.node.machine.state.topics.values()), default=1)
         declared = sum(sum(each.keys_written(partitions)[:2]) for each in own)
         written = [name_of(key) for key in dict(applied.changes)]
