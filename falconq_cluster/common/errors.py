@@ -164,9 +164,9 @@ ERROR_CODES: dict[str, ErrorCode] = _codes(
     ErrorCode(
         "ambiguous_key",
         409,
-        "Several partition keys have this unique key",
-        cause="A unique key belongs to its job's partition key, and the request names none.",
-        remedy="Send `partitionKey` too.",
+        "The unique key could mean several jobs",
+        cause="Several partition keys have it, or an answer repeats one that the key's previous flow has just had.",
+        remedy="Send `partitionKey` too, or name the job by its id.",
     ),
     ErrorCode(
         "already_exists",

@@ -154,7 +154,8 @@ class _Drain:
         if answer is None:
             yield self._client.change_message(topic, asked.id, delay_ms=0)
         else:
-            yield question.answer(self._client, answer, to=self._topic, **self._flow, name=asked.name or "")
+            first = (yield self._client.job(topic, asked.id)).first_job
+            yield question.answer(self._client, answer, to=self._topic, job_id=first.id, name=asked.name or "")
         return True
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from falconq_cluster.cli.output import EXIT_REFUSED
 from falconq_cluster.client import Client, Handlers, Queue, RejectMessage
-from falconq_cluster.client.errors import Forbidden, PreconditionFailed, QuotaExceeded
+from falconq_cluster.client.errors import AmbiguousKey, Forbidden, PreconditionFailed, QuotaExceeded
 from falconq_cluster.testing import drain_flow, make_job
 from tests.cluster.jobs.documents import YES, Document, Service
 from tests.cluster.support.harness import Cluster
@@ -80,18 +80,22 @@ def test_a_double_click_while_the_first_job_runs_gets_one_verdict(client, servic
 def test_a_change_waits_behind_its_flow_and_one_drain_runs_both(client, service, falconq, tmp_path):
     service.upload("acme", "7", "draft")
     service.drain()
-    later = service.upload("acme", "7", "final")
+    later = service.upload("acme", "7", "second draft")
+    assert service.upload("acme", "7", "final") == later
     assert service.uploads.job(client, later).awaits == "flow"
     assert [each.topic for each in service.progress("7").open_questions] == [service.reviews.name]
-    assert "waits for the flow that holds its unique key" in falconq("job", "show", service.uploads.name, later)
+    shown = falconq("job", "show", service.uploads.name, "--unique-key", "7")
+    assert re.search("waits for an answer\n.*waits for the flow that holds its unique key", shown, re.DOTALL)
     falconq("topic", "export", service.uploads.name, str(tmp_path / "exported"))
     exported = json.loads((tmp_path / "exported/messages.jsonl").read_text())
     assert (exported["uniqueKey"], exported["onFailure"]) == ("7", service.failures.name)
 
     service.approve("7")
     assert service.drain() == [("acme", "draft", "approved")]
+    with pytest.raises(AmbiguousKey, match=f"passed to job {later}"):
+        service.approve("7")  # This could be the second click of the first approval.
     assert len(service.progress("7").open_questions) == 1
-    service.approve("7")
+    service.reviews.answer(client, YES, to=service.uploads, job_id=later)
     assert service.drain() == [("acme", "final", "approved")]
 
 

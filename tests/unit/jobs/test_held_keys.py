@@ -154,6 +154,23 @@ def test_a_change_waits_behind_an_open_question_and_the_answer_goes_to_that_ques
     assert [each.message for each in album.take(album.albums)] == ["edited"]
 
 
+@pytest.mark.parametrize(("has_asked", "earlier"), [(False, "album"), (True, "first edit")])
+def test_the_latest_edit_behind_a_flow_that_asks_gets_a_verdict(album, has_asked, earlier):
+    publish(album)
+    (ask if has_asked else split)(album, *album.take(album.albums))
+    behind = publish(album, earlier).id
+    edit = publish(album, "last edit")
+    assert (edit.id, edit.unique) == (behind, "replaced")
+    assert [publish(album, each).unique for each in ("album", "last edit")] == ["kept"] * 2
+    assert album.client.job(album.albums, behind).message == "last edit"
+
+
+def test_a_changed_job_behind_a_flow_that_has_not_asked_is_kept(album):
+    publish(album)
+    split(album, *album.take(album.albums))
+    assert [publish(album, each).unique for each in ("since 9:00", "since 9:05")] == ["created", "kept"]
+
+
 def test_a_flow_that_takes_a_key_cancels_its_failed_flow(album):
     failed = publish(album).id
     split(album, *album.take(album.albums))

@@ -10,6 +10,8 @@ from falconq_cluster.server.machine.views.jobs import Status
 from falconq_cluster.server.machine.views.steps import OpenQuestion, Path
 
 FIRST_PAGE: Path = ((0, 1),)
+REPEAT_MS = 60_000
+"""For this long after a flow has ended, an answer by its key may be a double click or the retry of a request."""
 Cancellation = Literal["pending", "effective"]
 FlowStatus = Literal["running", "succeeded", "failed", "cancelled", "unknown"]
 
@@ -25,6 +27,8 @@ class KeyJobs(msgspec.Struct, frozen=True, kw_only=True):
     """The job before the latest one, which may still wait."""
     holder: MessageId | None
     """The first job of the running flow that holds the key, unless that was cancelled."""
+    predecessor: MessageId | None
+    """The first job of a flow that has let the job behind it go within the last `REPEAT_MS`."""
 
 
 class StepsRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,6 +52,8 @@ class AnswerRequest(msgspec.Struct, frozen=True):
     name: str
     answer: str
     """This is JSON without white space."""
+    key: KeyJobs | None = None
+    """The key by which the request has named the flow."""
 
 
 class Answered(msgspec.Struct, frozen=True):

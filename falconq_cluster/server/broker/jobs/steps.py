@@ -190,6 +190,7 @@ class StepLookups:
         start, first = await self._wait_for_end(StepsRequest(job=asked, check_topic=lambda _: None))
         if (step_of := self._first(asked).facts.first) is not None:
             raise bad_field("id", f"job {asked.id} is a step; name the first job of its flow, which is {step_of.id}")
+        self._check_is_no_repeat(first, request)
         is_early = self._question(first, request) is None
         if usage is not None:
             usage.check_rates()
@@ -208,6 +209,19 @@ class StepLookups:
             usage.take(1, size)
         row = self._question(first, request)
         return Answered(index, is_asked=row is not None and row.step is not None)
+
+    def _check_is_no_repeat(self, first: JobRef, request: AnswerRequest) -> None:
+        """Raises: ambiguous_key if the key's previous flow has just had this answer. Nobody may have seen this one."""
+        earlier = None if request.key is None else request.key.predecessor
+        if earlier is None or earlier == request.job.id:
+            return
+        row = self._question(replace(first, log_index=earlier.log_index, number=earlier.number), request)
+        if row is not None and row.answer == request.answer:
+            text = (
+                f"the flow of job {earlier} has just ended with this answer, and its key has passed to job {first.id}; "
+                "to answer that one, name it by its id, or send the answer again in a minute"
+            )
+            raise FalconQError("ambiguous_key", text, details={"id": first.id})
 
     def _question(self, first: JobRef, request: AnswerRequest) -> QuestionRow | None:
         views = self._views(None)

@@ -1,4 +1,4 @@
-"""Collects what the leader's checks of flows find within one iteration of the event loop, for one log entry."""
+"""Collects what the leader's checks of flows find, for one log entry."""
 
 from collections.abc import Sequence
 
@@ -36,6 +36,10 @@ class Findings:
     @property
     def has_failures(self) -> bool:
         return bool(self._failures)
+
+    @property
+    def has_only_starts(self) -> bool:
+        return sum(self._lengths()) == len(self._starts) and not (self._needs_time or self._failures)
 
     def operations(self) -> list[AdvanceFlowLives]:
         if self._starts or self._failures:

@@ -115,7 +115,8 @@ def release_key(tx: Transaction, first: JobRef) -> Refused | None:
         return refusal
     part = replace(_take_delayed(tx, key, waiting), due_ms=key.row.own_due_ms, expires_ms=key.row.own_expires_ms)
     first_ms = tx.elapsed_ms + max(key.row.own_due_ms - tx.log_time_ms, 0)
-    _move(tx, key, replace(key.row, first_ms=first_ms), part)
+    row = replace(key.row, first_ms=first_ms, predecessor=key.row.holder, released_ms=tx.log_time_ms)
+    _move(tx, key, row, part)
     return None
 
 

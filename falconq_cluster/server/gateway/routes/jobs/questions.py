@@ -125,8 +125,9 @@ class QuestionRoutes(Routes):
             raise bad_field("answer", f"the answer has {len(answer)} bytes, and may have {ANSWER_BYTES_MAX}")
         await self._wait_min_index(request)
         await self._confirm_token(request)
-        job, _ = await live_flow(self._service, request)
-        done = await self._service.steps.answer(AnswerRequest(job, topic, body.name, answer.decode()), request.caller)
+        job, key = await live_flow(self._service, request)
+        asked = AnswerRequest(job, topic, body.name, answer.decode(), key)
+        done = await self._service.steps.answer(asked, request.caller)
         return Response(encode(QuestionAnsweredAnswer(job.topic, str(job.id), done.is_asked)), index=done.index)
 
     async def reopen(self, request: Request) -> Response:

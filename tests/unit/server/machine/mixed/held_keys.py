@@ -69,6 +69,13 @@ class HeldKeys:
             assert (part.due_ms, part.expires_ms) == times, f"{job.message} has lost its own times {times}"
         self.counts["jobs that a flow has let go"] += 1
 
+    def check_edit(self, job, body):
+        """A publish with `keep` replaces only a job behind a flow, and only with a body that is new to both."""
+        assert job in self._behind, f"{job.message} was replaced although it was to be kept"
+        key, _ = self._behind[job]
+        assert body not in (job.message.body, key.holder.message.body), f"a repeat has replaced {job.message}"
+        self.counts["edits behind a flow"] += 1
+
     def follow_entry(self, tx):
         for job, (key, _) in list(self._behind.items()):
             if not self._waits(job):

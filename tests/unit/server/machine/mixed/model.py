@@ -878,6 +878,9 @@ class Model:
         key = self._adopt(topic, operation.unique_key, record.key) if self._tx.has_whole_flows else operation.unique_key
         held, left = self.held_keys.key(topic, operation.unique_key, record.key), topic.left_to_run.get(key)
         is_predicted = self._version < SUPERSEDING_VERSION
+        if result.uniqueness is Uniqueness.REPLACED and not operation.replaces:
+            self.held_keys.check_edit(topic.unique[key][0], record.message)
+            operation = replace_struct(operation, replaces=True)
         if result.uniqueness is Uniqueness.KEPT:
             self._follow_latest(topic, key, held, operation, result, has_left=False)
             return
