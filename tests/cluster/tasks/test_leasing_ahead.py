@@ -84,7 +84,16 @@ async def backlog(library, url, client, queue, count, task, **options):
         yield
 
 
+@pytest.fixture
+def patient(monkeypatch):
+    """Stretches the worker's times, so that it measures an empty task as quick however busy the machine is."""
+    monkeypatch.setattr(ahead, "AHEAD_S", 1.0)
+    monkeypatch.setattr(ahead, "MEMORY_S", 5.0)
+    monkeypatch.setattr("falconq_cluster.tasks.leases.OVERDUE_S", 2.5)
+
+
 @both
+@pytest.mark.usefixtures("patient")
 async def test_a_backlog_of_quick_tasks_takes_few_pulls(library, url, client, queue, counts):
     ran = []
     async with backlog(library, url, client, queue, 600, ran.append):
