@@ -241,11 +241,17 @@ def test_a_forward_can_keep_the_key_and_the_priority_of_its_job(client):
     @worker.handler
     def bill(job):
         job.forward("invoices", ["plain"])
+        job.forward("invoices", ["free"], keep_key=False)
         job.forward("invoices", ["kept", NewMessage("own", "low", "other")], keep_key=True, keep_priority=True)
 
     assert worker.drain() == 1
     stored = {each.message: (each.partition_key, each.priority) for each in client.replay("invoices").messages}
-    assert stored == {"plain": (None, "low"), "kept": ("acme", "high"), "own": ("other", "low")}
+    assert stored == {
+        "plain": ("acme", "low"),
+        "free": (None, "low"),
+        "kept": ("acme", "high"),
+        "own": ("other", "low"),
+    }
 
 
 def test_forwarding_a_model_outside_a_list_fails_the_delivery_and_forwards_nothing(client):
