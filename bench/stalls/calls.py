@@ -240,6 +240,8 @@ LONG_AGO = "2020-01-01T00:00:00Z"
 OF_TOPICS = (
     Call("getTopic"),
     Call("listPartitions"),
+    Call("listFlows", query="status=failed&max=500"),
+    Call("getDueFlows"),
     Call("peek", query="batch=1000"),
     Call("peek", "in the order of delivery", f"batch=1000&order=delivery&{LINEARIZABLE}"),
     Call("peek", "at a time", f"batch=1&at={LONG_AGO}"),
@@ -391,6 +393,7 @@ OF_THE_NODE = (
         variables=lambda c: {"topic": "answered", "id": c.item},
         prepare=lambda topic, count: _published(keepOutcomeMs=HOUR_MS)(Topic(topic.node, "answered"), count),
     ),
+    Call("reopenQuestion", body={"lease": f"0.0.{'0' * 32}", "error": "x" * 1000}, refusals=(409,)),
     Call("deleteTopic", "new", variables=_own("topic")),
     Call(f"{SQS}CreateQueue", body=lambda c: {"QueueName": f"queue-{c.number}"}),
     Call(f"{SQS}ListQueues", body={}),

@@ -168,7 +168,7 @@ def test_the_last_row_of_a_unique_key_is_the_one_that_stays(database, start_rela
     insert(database, [outbox.row("jobs", n, partition_key=n // 90 or None, **options) for n in range(100)])
     start_relay(falconq_url)
     wait_until_relayed(database)
-    assert falconq_client.unique_job("jobs", "page").message == 99
+    assert [falconq_client.unique_job("jobs", "page", partition_key=key).message for key in (None, 1)] == [89, 99]
 
 
 def test_a_relay_waits_for_its_table_and_its_privileges_and_reconnects(

@@ -115,6 +115,7 @@ _BODIES = {
     "createToken": {"name": "<new token>", "roles": ["metrics"]},
     "giveUpJobs": {"ids": ["<running>"], "reason": "none"},
     "cancelJobs": {"ids": ["<running>"]},
+    "reopenQuestion": {"lease": "<question>", "error": "it is mistyped"},
     "placeFamily": {"shard": HOME},
     "moveFamilies": {"families": ["orders"], "force": True},
 }
@@ -203,6 +204,18 @@ class EveryRequest:
         await must("POST", f"{BILLING}/ack", {"reject": [{"id": dead["lease"]["id"]}]})
         words["<dead>"] = (await must("GET", f"{ORDERS}/dead-letters"))["deadLetters"][-1]["id"]
         words["<running>"], words["<lease>"] = running["id"], running["lease"]["id"]
+        await self._prepare_question()
+
+    async def _prepare_question(self) -> None:
+        """Leases the step of a question that has its answer. Its priority takes it past the waiting job."""
+        must, urgent = self._must, {"message": 1, "priority": "high"}
+        first = (await must("POST", f"{ORDERS}/messages", urgent | {"keepOutcomeMs": 60_000}))["id"]
+        await must("POST", f"{ORDERS}/messages/{first}/steps/answer", {"topic": "orders", "answer": 1})
+        [job] = (await must("POST", f"{BILLING}/pull", {"max": 1, "leaseMs": 3_600_000}))["deliveries"]
+        asking = {"topic": "orders", "messages": [urgent | {"delayMs": 3_600_000}], "questions": [""]}
+        await must("POST", f"{BILLING}/forward", asking | {"ack": [job["lease"]["id"]]})
+        [step] = (await must("POST", f"{BILLING}/pull", {"max": 1, "leaseMs": 3_600_000}))["deliveries"]
+        self._words["<question>"] = step["lease"]["id"]
 
     async def _prepare_queues(self) -> None:
         policy = json.dumps({"deadLetterTargetArn": _DEAD_ARN, "maxReceiveCount": 1000})

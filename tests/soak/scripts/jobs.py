@@ -120,6 +120,37 @@ async def asking(client: Client) -> None:
     client.equal("a second answer is refused", refused.status, PRECONDITION_FAILED)
 
 
+async def reopening(client: Client) -> None:
+    """A question's step can't read its first answer, and asks again. The list of flows then shows the success."""
+    await client.make(leaseMs=2000, maxDeliveries=0, retry={"minMs": 0, "maxMs": 0})
+    first = (await client.one({"message": "draft", "keepOutcomeMs": HOUR_MS})).body["id"]
+    route, seen = f"/messages/{first}/steps/answer", set()
+    await client.request("POST", route, json={"topic": client.topic, "answer": "mistyped"})
+    end = time.monotonic() + WORK_SECONDS
+    while not (flow := (await client.request("GET", f"/messages/{first}/steps/progress")).body)["ended"]:
+        if time.monotonic() > end:
+            break
+        if flow["openQuestions"]:
+            await client.request("POST", route, json={"topic": client.topic, "answer": True})
+        pulled = await client.request("POST", f"{CONSUMER}/pull", json={"waitMs": 500})
+        for each in pulled.body["deliveries"] if pulled.body else ():
+            lease, answer = each["lease"]["id"], (each.get("headers") or {}).get("falconq-answer")
+            seen.add(answer)
+            body: dict[str, Any] = {"ack": [lease]}
+            if answer is None:
+                action = "forward"
+                body |= {"topic": client.topic, "messages": [{"message": 0, "delayMs": HOUR_MS}], "questions": [""]}
+            elif answer == "true":
+                action = "ack"
+            else:
+                action, body = "reopen", {"lease": lease, "error": "it is mistyped"}
+            await client.request("POST", f"{CONSUMER}/{action}", json=body, allowed={LEASE_LOST})
+    client.equal("a reopened question gets its second answer", seen, {None, '"mistyped"', "true"})
+    listed = (await client.request("GET", "/flows?status=succeeded")).body["flows"]
+    client.equal("the flow is listed by its status", [each["id"] for each in listed], [first])
+    client.equal("a flow that has ended starts no job", (await client.request("GET", "/flows/due")).body["due"], False)
+
+
 async def _work(client: Client, ids: list[str], failing: set[int]) -> None:
     """Handles jobs until each of these has succeeded or failed. A job whose lease is lost comes again."""
     wanted = ["retrying" if number in failing else "acked" for number in range(len(ids))]
@@ -144,4 +175,5 @@ SCRIPTS: dict[str, Script] = {
     "unique jobs": replacing,
     "steps of a job": stepping,
     "questions": asking,
+    "reopened questions": reopening,
 }
