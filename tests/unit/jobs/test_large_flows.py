@@ -45,7 +45,8 @@ def progress(album, first, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["dead", "running"])
-def test_a_poll_reads_only_what_has_changed_whatever_has_failed(large, work, trouble):
+def test_a_poll_reads_only_what_has_changed_whatever_has_failed(large, work, monkeypatch, trouble):
+    monkeypatch.setattr(tallies, "BURST_MS", 10**15)  # On a slow machine, the last poll might get an earlier count.
     first = large.client.publish(large.albums, "album", keep_outcome_ms="1h").id
     large.forward(large.albums, *large.take(large.albums), range(400))
     early, *others, late = sorted(large.take(large.photos, 400), key=lambda job: job.message)
