@@ -205,7 +205,7 @@ def test_a_stored_schedule_keeps_a_step_beyond_its_field(tmp_path):
     node = Node("n1", tmp_path, *free_ports(2))
     node.start(**earlier_release(RELEASE_0_8_0, tmp_path).environment)
     try:
-        with Client(node.url) as client:
+        with Client(node.url, timeout_s=DEADLINE_SECONDS) as client:
             client.put_topic("t")
             client.put_schedule("t", "s", "old", cron="*/90 * * * *")
             node.kill()
