@@ -4,10 +4,13 @@ import pytest
 
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.consumers import Redrive, Redriven
+from falconq_cluster.server.machine.commands.deliver import SettleKind
 from falconq_cluster.server.machine.commands.edit import RedriveMessage
 from falconq_cluster.server.machine.commands.topics import Purge, SetLimitedTopic, SetTopic
+from falconq_cluster.server.machine.operations.dead_letters.dead_letters import MOVED_BATCH_BYTES_MAX
 from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, Quotas, Retention, TopicSettings
-from tests.unit.server.machine.dead_topics import dead_lettered, lease, marks, stored
+from falconq_cluster.server.machine.versions import SMALL_MOVES_VERSION
+from tests.unit.server.machine.dead_topics import dead_lettered, lease, marks, node_with, put, settle, stored
 from tests.unit.server.machine.edits import cancel, split_id
 from tests.unit.server.machine.helpers import Node
 from tests.unit.server.machine.scans import remove_settled_now
@@ -87,3 +90,23 @@ def test_a_dead_letter_that_a_consumer_has_received_can_be_redriven(node: Node) 
     lease(node, 1, topic="t.dead")
     assert node.result(redriving(node, b"2")) == Redriven("t", "t.dead", 1)
     assert (count(node), len(stored(node, "t"))) == (8, 10)
+
+
+def bytes_written_by_a_redrive(version: int) -> int:
+    """Rejects 50 messages of 20 kB together, and redrives one of them."""
+    node, bodies = node_with(version=version), [b"%02d" % number * 10_000 for number in range(50)]
+    for body in bodies:
+        put(node, body)
+    settle(node, SettleKind.REJECT, *(offset for _, offset in lease(node, len(bodies))))
+    assert [each.message for each in stored(node)] == bodies
+    applied = node.command(redriving(node, bodies[25]))
+    assert applied.results == [Redriven("t", "t.dead", 1)]
+    return sum(len(value) for _, value in applied.changes if value)
+
+
+def test_redriving_a_dead_letter_rewrites_few_of_those_that_died_with_it() -> None:
+    assert bytes_written_by_a_redrive(SMALL_MOVES_VERSION) < MOVED_BATCH_BYTES_MAX
+
+
+def test_messages_that_die_together_share_one_record_batch_in_earlier_versions() -> None:
+    assert bytes_written_by_a_redrive(SMALL_MOVES_VERSION - 1) > 50 * 20_000
