@@ -3,7 +3,7 @@ import pytest
 from falconq_cluster.server.machine.commands.append import Append, Appended
 from falconq_cluster.server.machine.commands.base import Done
 from falconq_cluster.server.machine.commands.cluster import Form, OpenOrigin, SetDisk, Tick
-from falconq_cluster.server.machine.commands.codec import CommandError, Header, encode_entry
+from falconq_cluster.server.machine.commands.codec import Command, CommandError, Header, encode_command, encode_entry
 from falconq_cluster.server.machine.events import MembersChanged, OriginOpened
 from falconq_cluster.server.machine.machine import NO_OP, Machine, read_meta
 from tests.memory_store import MemoryStore
@@ -46,6 +46,18 @@ def test_entry_that_is_not_readable_raises_and_changes_nothing(entry: bytes):
         node.machine.apply(3, 1, entry)
     assert (node.machine.applied_index, node.machine.digest) == (2, digest)
     assert node.publish("b").base_offset == 1
+
+
+def test_between_deciding_and_finishing_the_results_are_known_and_the_store_is_not_offered():
+    machine = Node().machine
+    entry = encode_entry(encode_command(Command("", 0, 0, [append("a")])), START_MS, START_MS)
+    decided = machine.decide(2, 1, entry)
+    assert [type(result) for result in decided.results or ()] == [Appended]
+    with pytest.raises(AssertionError, match="the store lacks an entry"):
+        _ = machine.reader
+    with pytest.raises(AssertionError, match="not finished"):
+        machine.decide(2, 1, entry)
+    assert machine.finish(decided) == Node().apply(entry)
 
 
 def test_log_time_never_goes_back():
