@@ -1,7 +1,7 @@
 """The one verdict on whether this node is fit to serve clients (P30).
 
 The probe, the gateway, the broker's waits and the relay all read this verdict, and none has conditions of its own.
-It is renewed after each step and at each heartbeat, and the broker hears of every change.
+It is renewed after each step with a review and at each heartbeat, and the broker hears of every change.
 """
 
 from falconq_cluster.server.raft.contact import Contact

@@ -142,6 +142,8 @@ class Replication:
         else:
             self._reply_next_index = guards.conflict_next_index(frame, core.journal, library.commit_index)
         library.deliver(peer, message)
+        # The frame may have replaced synced entries by others that are not synced yet (P2).
+        library.commit_index = min(library.commit_index, core.journal.synced_index)
         if library.leader == peer:
             core.election.leader_heard()
 

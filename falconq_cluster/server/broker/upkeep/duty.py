@@ -16,7 +16,7 @@ class Duty(ABC):
     """Proposes commands on the leader, and is idle elsewhere."""
 
     is_due = True
-    """Whether the leader's next step asks this duty. A duty that has nothing to do until `_wake` may clear it."""
+    """Whether the leader's next review asks this duty. A duty that has nothing to do until `_wake` may clear it."""
     _outstanding_max = 1
     """At most this many of the duty's commands are proposed but not yet applied (P12)."""
 
