@@ -18,7 +18,7 @@ import pytest
 from falconq_cluster.server.broker.api.wait import Wait
 from falconq_cluster.server.broker.jobs.waits import JobWait
 from falconq_cluster.server.broker.proposals.waiters import Pending, Waiter
-from falconq_cluster.server.broker.publish.coalescer import PendingPublish
+from falconq_cluster.server.broker.publish.submission import Submission
 from falconq_cluster.server.gateway.http.routing import Request
 from falconq_cluster.server.raft.contact import Contact
 from falconq_cluster.server.shards.transport.pool import PendingRequest
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.slow
 ITERATION_US = 100
 OF_MSGSPEC = {"_get_class_mro_and_typevar_mappings.<locals>.inner", "_collect_component_types.<locals>.collect"}
 """It makes these cycles when it first inspects a type. They are garbage within that call, so they are never frozen."""
-OF_REQUESTS = (Request, Wait, Pending, PendingPublish, PendingRequest, JobWait, Waiter, BaseException)
+OF_REQUESTS = (Request, Wait, Pending, Submission, PendingRequest, JobWait, Waiter, BaseException)
 """These are counted too, because the collector does not see a cycle through a struct with `gc=False`."""
 NEVER_SUCCEED = {"removeShard", "adoptShards", "sqsCancelMessageMoveTask"}
 """These need another shard, a restore or a running task, so only their refusals are tested."""

@@ -13,7 +13,8 @@ Rules:
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from falconq_cluster.common.errors import FalconQError, detached
 from falconq_cluster.server.broker.limits import BrokerLimits, BrokerMetrics
@@ -33,8 +34,7 @@ from falconq_cluster.server.raft.ports import RaftView
 SKIPPED = "a snapshot replaced the part of the log that tells"
 
 
-@dataclass(slots=True)
-class _Outstanding:
+class _Outstanding(msgspec.Struct):
     """A command that has been made and numbered, but is not yet applied on this node."""
 
     sequence: int
@@ -350,6 +350,7 @@ class Proposer:
         taken: list[Waiter] = []
         keys = KeyCount()
         size = read_bytes = 0
+        has_several = len(self._waiting) > 1
         while self._waiting and len(taken) < limits.command_operations_max:
             waiter = next(iter(self._waiting))
             is_alone = waiter.operation.travels_alone
@@ -357,7 +358,8 @@ class Proposer:
             if taken and (is_alone or read_bytes > limits.pull_bytes_max):
                 break
             size += waiter.size_bytes
-            keys.add(waiter.operation, waiter.partitions)
+            if has_several:
+                keys.add(waiter.operation, waiter.partitions)
             if taken and (size > limits.command_bytes_max or keys.count > limits.command_keys_max):
                 break
             self._waiting.popitem(last=False)
@@ -413,13 +415,13 @@ class Proposer:
         return True
 
     def _report(self, batched: BatchedOperation, result: Result, index: int) -> None:
-        self._metrics.count_appended(result, self._config_of)
         for position, waiter in enumerate(batched.waiters):
             if waiter.is_over:
                 continue
             self._deadlines.remove(waiter, waiter.deadline_ms)
             own = part_of(result, position) if isinstance(result, Appended) and len(batched.waiters) > 1 else result
             waiter.finish(ProposalResult(own, index))
+        self._metrics.count_appended(result, self._config_of)
 
     # Epochs.
 

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from falconq_cluster.common.errors import FalconQError, copied, detached
 from falconq_cluster.server.broker.api.publish import PublishBatch, PublishResult
 from falconq_cluster.server.broker.engine import BrokerEngine
-from falconq_cluster.server.broker.publish.coalescer import Coalescer, PendingPublish
-from falconq_cluster.server.broker.publish.planner import Plan
-from falconq_cluster.server.broker.publish.submission import Done, Wrap
+from falconq_cluster.server.broker.publish.coalescer import Coalescer
+from falconq_cluster.server.broker.publish.planner import Plan, Planner
+from falconq_cluster.server.broker.publish.submission import Done, Submission, Wrap
 from falconq_cluster.server.broker.publish.trace_context import stored_records
 from falconq_cluster.server.broker.quotas.token_quotas import Account
 from falconq_cluster.server.broker.room.claims import claim_of_batch
@@ -31,7 +31,8 @@ class Publisher:
 
     def __init__(self, engine: BrokerEngine) -> None:
         self._engine, self._proposer = engine, engine.proposer
-        self._coalescer, self._awaited = Coalescer(engine), AwaitedWrites(engine)
+        self._planner = Planner(engine.limits, engine.views)
+        self._coalescer, self._awaited = Coalescer(engine, self._planner), AwaitedWrites(engine)
 
     def check_room(self, size: int, account: Account | None = None) -> None:
         """Refuses a request of `size` bytes before it is parsed, if possible. Raises: overloaded, quota_exceeded."""
@@ -48,7 +49,7 @@ class Publisher:
         deadline_ms: int,
         done: Done,
         wrap: Wrap | None = None,
-    ) -> PendingPublish:
+    ) -> Submission:
         """Starts to publish the batch. `done` is called once, never within this call.
 
         Raises: overloaded, quota_exceeded. Nothing is stored or charged then, and `done` is not called.
@@ -59,7 +60,7 @@ class Publisher:
         if batch.uses_reserve:
             batch.claim, passes = self._claim_of(batch, account)
             done = partial(self._note_result, batch, passes, done)
-        pending = PendingPublish(batch, deadline_ms, done, wrap)
+        pending = Submission(self._engine, self._planner, batch, deadline_ms, done, wrap)
         if account is None or (account.usage is None and account.token_quota is None):
             self._coalescer.add(pending)  # Fast path: without a token there is nothing to charge.
             return pending
@@ -84,7 +85,7 @@ class Publisher:
         Nothing is charged here, because a worker repeats a refused forward, and would so use up its token's quotas.
         """
         topic = self._engine.topic_row(batch.topic)
-        plan = Plan(self._coalescer.planner, batch, stored_records(batch), range(len(batch.records)), topic)
+        plan = Plan(self._planner, batch, stored_records(batch), range(len(batch.records)), topic)
         if plan.errors:
             raise copied(plan.errors[0])
         self._engine.limiters.check(batch.topic)
@@ -120,7 +121,7 @@ class Publisher:
             waits.note(batch.topic, errors[0], source if source and views.consumer_exists(*source) else None)
 
     def _reserved(
-        self, pending: PendingPublish, account: Account | None, release: Callable[[], None] | FalconQError
+        self, pending: Submission, account: Account | None, release: Callable[[], None] | FalconQError
     ) -> None:
         if isinstance(release, FalconQError):
             pending.finish(release)
@@ -133,7 +134,7 @@ class Publisher:
             except FalconQError as error:
                 pending.finish(detached(error))
 
-    def _admit(self, pending: PendingPublish, account: Account | None) -> None:
+    def _admit(self, pending: Submission, account: Account | None) -> None:
         self._charge(pending.batch, account)
         self._coalescer.add(pending)
 

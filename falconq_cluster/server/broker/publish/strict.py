@@ -61,7 +61,8 @@ class StrictSubmission:
         self._batch = batch
         self._records = records
         self._done: Done | None = done
-        self._submission = partial(Submission, engine, planner, deadline_ms=deadline_ms, is_admitted=True)
+        self._planner = planner
+        self._deadline_ms = deadline_ms
         self._current: Submission | None = None
         self._waiting = [_Part(WHOLE_BATCH, 0, len(records))]
         """The parts that are not submitted yet. The next one is at the end."""
@@ -76,8 +77,8 @@ class StrictSubmission:
             self._finish(detached(error))
             return
         if self._is_too_large(self._waiting[0]):
-            self._current = self._submission(self._batch, self._records, done=self._validated)
-            self._current.validate()
+            self._current = self._submission(self._batch, self._validated)
+            self._current.validate(self._records)
         else:
             self._submit_next()
 
@@ -104,8 +105,13 @@ class StrictSubmission:
             self._waiting += reversed(self._waiting.pop().halves())
         part = self._waiting.pop()
         records = self._records[part.start : part.stop]
-        self._current = self._submission(self._batch_of(part), records, done=partial(self._part_ended, part))
-        self._current.start()
+        self._current = self._submission(self._batch_of(part), partial(self._part_ended, part))
+        self._current.start(records)
+
+    def _submission(self, batch: PublishBatch, done: Done) -> Submission:
+        submission = Submission(self._engine, self._planner, batch, self._deadline_ms, done)
+        submission.is_admitted = True
+        return submission
 
     def _batch_of(self, part: _Part) -> PublishBatch:
         """Returns the part as an atomic batch."""

@@ -1,4 +1,4 @@
-"""Proposes the operations of one batch, in order, and collects their results.
+"""Carries one publish from its admission to its result: it proposes the batch's operations, and collects their results.
 
 A batch that the node has no room for is refused as a whole, before anything is proposed. The work of a large batch is
 spread over several loop iterations. If the topic gains partitions meanwhile, the state machine refuses the operations
@@ -8,10 +8,12 @@ that were routed by the old number, and their messages are planned again in thei
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+import structlog
+
 from falconq_cluster.common.errors import FalconQError, detached
 from falconq_cluster.server.broker.api.publish import PublishBatch, Published, PublishedRange, PublishResult
 from falconq_cluster.server.broker.engine import BrokerEngine
-from falconq_cluster.server.broker.proposals.waiters import ProposalResult, Waiter, error_of
+from falconq_cluster.server.broker.proposals.waiters import Cancellable, ProposalResult, Waiter, error_of
 from falconq_cluster.server.broker.publish.planner import Plan, Planned, Planner
 from falconq_cluster.server.machine.commands.append import (
     Appended,
@@ -46,62 +48,101 @@ Its second argument lists the messages' indexes in the batch, in the order in wh
 
 
 class Submission:
-    """One batch between planning and its result."""
+    """One batch between its admission and its result.
 
+    It is either started, or given a `carrier` that publishes its messages and then calls `finish`.
+    """
+
+    release: Callable[[], None] | None = None
+    """This function frees the share of the token's quota that the publish has reserved."""
+    carrier: Cancellable | None = None
+    is_admitted = False
+    """If this is true, the topic's rate is not checked."""
+
+    # The rest is set only once the batch starts, because most single publishes of a busy node have a carrier.
+    _records: list[bytes]
+    _result: PublishResult
     _plan: Plan
     _operations: Iterator[Planned]
+    _waiters: list[Waiter]
+    _misrouted: list[int]
+    _unsubmitted_count = 0
+    """The number of planned operations that are not submitted yet. The proposer has reserved places for them."""
+    _outstanding_count = 0
+    _only_validates = False
+    _is_step_due = False
+    _keeps_route = False
 
     def __init__(
         self,
         engine: BrokerEngine,
         planner: Planner,
         batch: PublishBatch,
-        records: list[bytes],
-        *,
         deadline_ms: int,
         done: Done,
         wrap: Wrap | None = None,
-        is_admitted: bool = False,
     ) -> None:
-        """`records` are those of the batch as they are stored. With `is_admitted`, the topic's rate is not checked."""
         self._engine = engine
         self._planner = planner
-        self._batch = batch
-        self._records = records
-        self._deadline_ms = deadline_ms
-        self._done: Done | None = done
+        self.batch = batch
+        self.deadline_ms = deadline_ms
+        self.done: Done | None = done
+        """The callback is None once the publish is finished or cancelled."""
         self._wrap = wrap
-        self._is_admitted = is_admitted
-        self._only_validates = False
-        self._result = PublishResult([], {})
-        self._waiters: list[Waiter] = []
-        self._misrouted: list[int] = []
-        self._unsubmitted_count = 0
-        """The number of planned operations that are not submitted yet. The proposer has reserved places for them."""
-        self._outstanding_count = 0
-        self._is_step_due = False
-        self._keeps_route = False
 
-    def start(self) -> None:
-        """Submits the first operations. `done` may be called within this call."""
-        batch = self._batch
+    def start(self, records: list[bytes]) -> None:
+        """Submits the first operations, and may call `done`. `records` are those of the batch as they are stored."""
+        batch = self.batch
         if batch.is_divisible:
             self._engine.limiters.refuse_excess(batch)
-        self._result.errors.update(batch.errors)
         indexes = range(len(batch.records))
         valid = [index for index in indexes if index not in batch.errors] if batch.errors else indexes
-        self._start_in_turn(valid)
+        self._start_in_turn(records, valid, batch.errors.copy())
 
-    def validate(self) -> None:
+    def validate(self, records: list[bytes]) -> None:
         """Stores nothing, but gives `done` an error if a message of the strict batch does not fit the topic."""
-        batch = self._batch
+        batch = self.batch
         self._only_validates = True
         # Messages without options differ only in their priority, so the first of each stands for the others.
         firsts = dict(zip(reversed(batch.priorities), reversed(range(len(batch.records))), strict=True))
-        self._start_in_turn(sorted({*firsts.values(), *batch.options}))
+        self._start_in_turn(records, sorted({*firsts.values(), *batch.options}), {})
 
-    def _start_in_turn(self, indexes: Sequence[int]) -> None:
-        topic = self._batch.topic
+    def finish(self, result: PublishResult | FalconQError) -> None:
+        """Reports the result, unless the publish was cancelled."""
+        done, self.done, self.carrier = self.done, None, None
+        if self._unsubmitted_count:
+            self._withdraw()
+        if done is None:
+            return
+        try:
+            if self.release is not None:
+                self.release()
+            done(result)
+        except Exception:  # noqa: BLE001  # One caller's bug must not cost the others their results.
+            structlog.get_logger().exception("waiter_failed", index=0)
+
+    def cancel(self) -> None:
+        """Drops the result. The messages are withdrawn too if they are not in a command yet and share no operation."""
+        if self.done is None:
+            return
+        carrier, self.done, self.carrier = self.carrier, None, None
+        if self.release is not None:
+            self.release()
+        if carrier is not None:
+            carrier.cancel()
+        elif self._unsubmitted_count or self._outstanding_count:
+            self._withdraw()
+
+    def _withdraw(self) -> None:
+        self._engine.proposer.withdraw(self._unsubmitted_count)
+        self._unsubmitted_count = 0
+        for waiter in self._waiters:
+            waiter.cancel()
+
+    def _start_in_turn(self, records: list[bytes], indexes: Sequence[int], errors: dict[int, FalconQError]) -> None:
+        self._records, self._result = records, PublishResult([], errors)
+        self._waiters, self._misrouted = [], []
+        topic = self.batch.topic
         if topic not in self._planner.gate.queues:
             self._start(indexes)
         elif self._engine.topic_row(topic) is None:
@@ -109,21 +150,13 @@ class Submission:
         else:
             self._planner.gate.join(topic, lambda _: self._start(indexes))(False)
 
-    def cancel(self) -> None:
-        """Withdraws the operations that are not in a command yet. `done` is never called."""
-        self._done = None
-        self._engine.proposer.withdraw(self._unsubmitted_count)
-        self._unsubmitted_count = 0
-        for waiter in self._waiters:
-            waiter.cancel()
-
     def _start_when_fresh(self, indexes: Sequence[int]) -> None:
         """Starts after briefly trying to catch up with the leader.
 
         The topic is missing here, but another node may just have created it, perhaps with other priorities than the
         default.
         """
-        start = self._planner.gate.join(self._batch.topic, partial(self._start, indexes))
+        start = self._planner.gate.join(self.batch.topic, partial(self._start, indexes))
         self._engine.freshness.try_briefly(lambda refusal: start(refusal is None))
 
     def _start(self, indexes: Sequence[int], is_fresh: bool | None = None) -> None:  # noqa: FBT001
@@ -131,9 +164,9 @@ class Submission:
 
         `is_fresh` says whether this node has caught up with the leader, and is None if it has not tried to.
         """
-        if self._done is None:
+        if self.done is None:
             return
-        engine, batch = self._engine, self._batch
+        engine, batch = self._engine, self.batch
         topic = engine.topic_row(batch.topic)
         plan = Plan(self._planner, batch, self._records, indexes, topic)
         if topic is None and is_fresh is None and (plan.errors or not engine.raft.is_leader):
@@ -146,11 +179,11 @@ class Submission:
                 )
                 raise FalconQError("not_ready", text)
             if self._only_validates:
-                self._finish(next(iter(plan.errors.values()), self._result))
+                self.finish(next(iter(plan.errors.values()), self._result))
                 return
             count = plan.operation_count
             if count:
-                if not (self._waiters or self._is_admitted):
+                if not (self._waiters or self.is_admitted):
                     engine.limiters.check(batch.topic)
                 if topic is None and (creation := self._creation()) is not None:
                     self._create_topic(creation, indexes)
@@ -158,7 +191,7 @@ class Submission:
                 engine.proposer.promise(count, sum(map(len, self._records)))
         except FalconQError as error:
             if not self._waiters:
-                self._finish(detached(error))
+                self.finish(detached(error))
                 return
             # Other messages of the batch may be stored by now, so only these ones fail.
             plan.errors, count = dict.fromkeys(indexes, detached(error)), 0
@@ -170,12 +203,12 @@ class Submission:
         self._step()
 
     def _creation(self) -> SetTopic | None:
-        batch = self._batch
+        batch = self.batch
         return self._engine.creation(batch.topic, wants_work_queue=batch.wants_work_queue) if batch.may_create else None
 
     def _create_topic(self, creation: SetTopic, indexes: Sequence[int]) -> None:
         """Creates the topic, and then plans the messages again. Raises: FalconQError."""
-        engine, topic = self._engine, self._batch.topic
+        engine, topic = self._engine, self.batch.topic
         refusal: FalconQError | None = None
 
         def applied(proposal: ProposalResult) -> None:
@@ -190,9 +223,9 @@ class Submission:
                 self._record(refusal, 0, indexes)
                 self._advance()
             else:
-                self._finish(refusal)
+                self.finish(refusal)
 
-        engine.submit(creation, deadline_ms=self._deadline_ms, done=applied)
+        engine.submit(creation, deadline_ms=self.deadline_ms, done=applied)
         resume = self._planner.gate.join(topic, start)
 
     def _step(self) -> None:
@@ -210,15 +243,15 @@ class Submission:
             try:
                 waiter = self._engine.submit(
                     operation,
-                    deadline_ms=self._deadline_ms,
+                    deadline_ms=self.deadline_ms,
                     done=done,
                     is_promised=True,
-                    claim=self._batch.claim,
+                    claim=self.batch.claim,
                 )
             except FalconQError as error:
                 self._engine.proposer.withdraw(1)
                 if error.code.code == "not_ready" and not self._waiters:
-                    self._finish(detached(error))
+                    self.finish(detached(error))
                 self._record(detached(error), 0, indexes)
             else:
                 waiter.keeps_route = self._keeps_route
@@ -237,9 +270,9 @@ class Submission:
 
     def _has_lost_topic(self, refusal: Refused) -> bool:
         """Whether the topic was deleted after the batch was planned, and has to be or has been created again."""
-        if refusal.code != "topic_not_found" or not self._batch.may_create:
+        if refusal.code != "topic_not_found" or not self.batch.may_create:
             return False
-        topic = self._engine.topic_row(self._batch.topic)
+        topic = self._engine.topic_row(self.batch.topic)
         return self._creation() is not None if topic is None else topic is not self._plan.topic
 
     def _advance(self) -> None:
@@ -252,17 +285,10 @@ class Submission:
         elif self._misrouted:
             misrouted, self._misrouted = sorted(self._misrouted), []
             self._start(misrouted)
-        elif self._batch.is_atomic and self._result.errors:
-            self._finish(self._result.errors[0])
+        elif self.batch.is_atomic and self._result.errors:
+            self.finish(self._result.errors[0])
         else:
-            self._finish(self._result)
-
-    def _finish(self, result: PublishResult | FalconQError) -> None:
-        done, self._done = self._done, None
-        if self._unsubmitted_count:
-            self.cancel()
-        if done is not None:
-            done(result)
+            self.finish(self._result)
 
     def _record(self, result: Result | FalconQError, log_index: int, indexes: Sequence[int]) -> None:
         """Adds the result of one operation's messages to the batch's result."""
@@ -293,7 +319,7 @@ class Submission:
         For a duplicate, `first_index` is the number before the dot in the ids that the earlier publish gave. Otherwise
         it is 0.
         """
-        id_index = first_index or log_index + self._engine.views().state.imports.id_shift
+        id_index = first_index or log_index + self._engine.machine.state.imports.id_shift
         index, uniqueness, start = min(log_index, id_index), None, 0
         if type(appended) is AppendedUnique:
             id_index, index, uniqueness = appended.id_index, log_index, appended.uniqueness
