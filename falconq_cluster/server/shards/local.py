@@ -84,7 +84,7 @@ class LocalShard(AsyncEngine):
     @property
     def state(self) -> State:
         """The state is read-only, and is valid until the caller's next await."""
-        return self._engine.views().state
+        return self._engine.machine.state
 
     @property
     def directory(self) -> Directory:

@@ -119,7 +119,7 @@ class Producers(Workload):
             trace = f"00-{random.getrandbits(128):032x}-{1:016x}-00" if random.random() < 0.3 else None
             batch, done = replace(request.batch, traceparent=trace), partial(_record, request, engine)
             try:
-                pending = self._publishers[node].publish(batch, deadline_ms=deadline_ms, done=done)
+                pending = self._publishers[node].publish(batch, deadline_ms=deadline_ms, done=done, reads_nothing=True)
             except FalconQError as error:
                 done(error)
                 continue

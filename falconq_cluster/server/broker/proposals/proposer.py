@@ -41,6 +41,8 @@ class _Outstanding(msgspec.Struct):
     command: bytes
     operations: list[BatchedOperation]
     made_ns: int
+    may_precede_write: bool
+    """Whether all its waiters have `Waiter.may_precede_write`."""
 
 
 class Proposer:
@@ -324,8 +326,9 @@ class Proposer:
     def _batch_one(self) -> None:
         now_ms, made_ns = self._clock.monotonic_ms(), self._clock.monotonic_ns()
         self._last_wait_ms = now_ms - next(iter(self._waiting)).submitted_ms
+        waiters = self._take()
         operations = batch_operations(
-            self._take(),
+            waiters,
             self._limits,
             log_time_ms=self._raft.log_time_ms(),
             now_ms=now_ms,
@@ -333,7 +336,8 @@ class Proposer:
         )
         command = Command(self._raft.node_id, self._epoch, self._next_sequence, [o.operation for o in operations])
         encoded = encode_command(command)
-        self._outstanding.append(_Outstanding(self._next_sequence, encoded, operations, made_ns))
+        may_precede_write = all(waiter.may_precede_write for waiter in waiters)
+        self._outstanding.append(_Outstanding(self._next_sequence, encoded, operations, made_ns, may_precede_write))
         self._outstanding_bytes += len(encoded)
         self._next_sequence += 1
         self._metrics.command_count += 1
@@ -382,6 +386,13 @@ class Proposer:
     def rewind(self, sequence: int) -> None:
         """Resends from this sequence on, or from the lowest outstanding one if that is higher."""
         self._next_to_send = min(max(sequence, self.lowest_outstanding), self._next_sequence)
+
+    def may_precede_write(self, sequence: int) -> bool:
+        """Whether all callbacks that `applied` would run for this command may precede the store's write."""
+        if not self._outstanding or self._misrouted:
+            return False
+        oldest = self._outstanding[0]
+        return oldest.sequence == sequence and oldest.may_precede_write
 
     def applied(self, sequence: int, index: int, results: Sequence[Result]) -> None:
         """Gives each waiter of the applied command with this sequence its result, in order."""

@@ -49,8 +49,12 @@ class Publisher:
         deadline_ms: int,
         done: Done,
         wrap: Wrap | None = None,
+        reads_nothing: bool = False,
     ) -> Submission:
         """Starts to publish the batch. `done` is called once, never within this call.
+
+        With `reads_nothing`, the caller promises that `done` does not read the state after a success. A single message
+        then gets its result as soon as it is committed, before the store has it.
 
         Raises: overloaded, quota_exceeded. Nothing is stored or charged then, and `done` is not called.
         """
@@ -61,6 +65,7 @@ class Publisher:
             batch.claim, passes = self._claim_of(batch, account)
             done = partial(self._note_result, batch, passes, done)
         pending = Submission(self._engine, self._planner, batch, deadline_ms, done, wrap)
+        pending.may_precede_write = reads_nothing and len(batch.records) == 1 and not batch.uses_reserve
         if account is None or (account.usage is None and account.token_quota is None):
             self._coalescer.add(pending)  # Fast path: without a token there is nothing to charge.
             return pending

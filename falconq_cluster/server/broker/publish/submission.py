@@ -56,6 +56,8 @@ class Submission:
     release: Callable[[], None] | None = None
     """This function frees the share of the token's quota that the publish has reserved."""
     carrier: Cancellable | None = None
+    may_precede_write = False
+    """Whether the batch has one message, and `done` reads nothing after its success (`Waiter.may_precede_write`)."""
     is_admitted = False
     """If this is true, the topic's rate is not checked."""
 
@@ -255,6 +257,7 @@ class Submission:
                 self._record(detached(error), 0, indexes)
             else:
                 waiter.keeps_route = self._keeps_route
+                waiter.may_precede_write = self.may_precede_write and self.release is None
                 self._waiters.append(waiter)
                 self._outstanding_count += 1
         self._advance()

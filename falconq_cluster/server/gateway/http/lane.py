@@ -234,6 +234,11 @@ class LaneConnection(BudgetedConnection):
             self.take_turn()
         super().refuse(data)
 
+    @property
+    def has_later_bytes(self) -> bool:
+        """Whether the client has pipelined another request, which `responded` would begin."""
+        return bool(self._later)
+
     def continue_with(self, work: Work) -> None:
         """Replaces the work that serves the current request, so that a disconnect cancels the new work."""
         self._work = work

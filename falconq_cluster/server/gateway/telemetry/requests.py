@@ -100,7 +100,7 @@ class Recorder:
         latency.add(self._clock.monotonic_ns() - started_ns)
 
     def record(self, request: Request, response: Response, lane: str) -> None:
-        """Records a request whose response is about to be sent."""
+        """Records a request whose response is ready, or has just been sent."""
         ended_ns = self._clock.monotonic_ns()
         took_ns = ended_ns - request.started_ns
         key = request.method, request.route.pattern, response.status, lane if request.hop is None else RELAYED
