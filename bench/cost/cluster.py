@@ -6,15 +6,16 @@ import ctypes
 import heapq
 import os
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import uvloop
 
 from bench.cost.loads import Connection, Ports, RefusedError
-from bench.cost.paths import PATHS
+from bench.cost.paths import PATHS, MainPath
 from bench.cost.world import HOST, clock, give_turns
 from bench.layout import product_module
 from bench.servers import MEMBERS
@@ -36,6 +37,9 @@ UPKEEP_S, UPKEEP_STEP_NS = 4, 5_000_000
 PACED_STEP_NS = 250_000
 """The step is longer for a load that pauses between its messages, but each of them still ends before the next."""
 START_S_MAX, PATH_S_MAX, COUNTED_S_MAX = 30, 6 + 3 * UPKEEP_S, 0.2
+
+type Meter = Callable[[], int]
+"""Returns the work that the process has done so far, in instructions or in bytecodes."""
 
 
 class Loop(uvloop.Loop):
@@ -108,11 +112,11 @@ def instruction_count(reports: Path) -> int:
         return int(report.read().rpartition(b"summary:")[2])
 
 
-async def start_cluster(directory: Path) -> Ports:
-    """Starts three nodes with the default settings, and returns the leader's ports once all are ready."""
-    peers = ",".join(f"n{member}={HOST}:{RAFT_PORT + member}" for member in MEMBERS)
+async def start_cluster(directory: Path, members: Sequence[int] = MEMBERS) -> Ports:
+    """Starts the nodes with the default settings, and returns the leader's ports once all are ready."""
+    peers = ",".join(f"n{member}={HOST}:{RAFT_PORT + member}" for member in members)
     nodes = []
-    for member in MEMBERS:
+    for member in members:
         (data_dir := directory / f"n{member}").mkdir()
         addresses = {"http_address": f"{HOST}:{HTTP_PORT + member}", "sqs_address": f"{HOST}:{SQS_PORT + member}"}
         settings = load_settings({"node_id": f"n{member}", "data_dir": data_dir, "peers": peers, **addresses})
@@ -122,7 +126,7 @@ async def start_cluster(directory: Path) -> Ports:
         for node in filter(asyncio.Task.done, nodes):
             node.result()  # This raises the error of a node that could not start.
         try:
-            for member in MEMBERS:
+            for member in members:
                 connection = await Connection.open(HTTP_PORT + member)
                 await connection.call("GET", "/readyz")
         except ConnectionRefusedError, RefusedError:
@@ -131,38 +135,37 @@ async def start_cluster(directory: Path) -> Ports:
         return Ports(HTTP_PORT + leader, SQS_PORT + leader)
 
 
-async def count_period(loop: Loop, reports: Path, step_ns: int, period: Awaitable[None]) -> int:
-    """Lets time pass quickly, and returns the instructions that the nodes have executed meanwhile."""
-    before, loop.step_ns = instruction_count(reports), step_ns
+async def count_period(loop: Loop, meter: Meter, step_ns: int, period: Awaitable[None]) -> int:
+    """Lets time pass quickly, and returns the work that the nodes have done meanwhile."""
+    before, loop.step_ns = meter(), step_ns
     await period
     loop.step_ns = STEP_NS
-    return instruction_count(reports) - before
+    return meter() - before
 
 
-async def count_upkeep(loop: Loop, reports: Path) -> int:
-    return await count_period(loop, reports, UPKEEP_STEP_NS, asyncio.sleep(UPKEEP_S))
+async def count_upkeep(loop: Loop, meter: Meter) -> int:
+    return await count_period(loop, meter, UPKEEP_STEP_NS, asyncio.sleep(UPKEEP_S))
 
 
-async def measure_path(loop: Loop, reports: Path, ports: Ports, name: str) -> float:
-    """Returns the instructions for one message on this path."""
-    path = PATHS[name]
+async def measure_path(loop: Loop, meter: Meter, ports: Ports, name: str, path: MainPath) -> float:
+    """Returns the work for one message on this path, which uses a topic of this name."""
     load = path.load(ports, name, path.client_count)
     await load.open()
     await load.prepare(path.warm_up_count)
     await load.run(path.warm_up_count)
     if load.leaves_upkeep:
-        await count_upkeep(loop, reports)
+        await count_upkeep(loop, meter)
     await load.prepare(path.count)
     await asyncio.sleep(SETTLE_S)
     if load.interval_s:  # The periodic work goes on, so that of an idle cluster is subtracted.
-        idle_count = await count_period(loop, reports, PACED_STEP_NS, asyncio.sleep(path.count * load.interval_s))
-        count = await count_period(loop, reports, PACED_STEP_NS, load.run(path.count)) - idle_count
+        idle_count = await count_period(loop, meter, PACED_STEP_NS, asyncio.sleep(path.count * load.interval_s))
+        count = await count_period(loop, meter, PACED_STEP_NS, load.run(path.count)) - idle_count
     else:
         with loop.without_periodic_work():
             async with asyncio.timeout(COUNTED_S_MAX):
-                count = await count_period(loop, reports, STEP_NS, load.run(path.count))
+                count = await count_period(loop, meter, STEP_NS, load.run(path.count))
     if load.leaves_upkeep:  # The second period has only the work of an idle cluster.
-        count += await count_upkeep(loop, reports) - await count_upkeep(loop, reports)
+        count += await count_upkeep(loop, meter) - await count_upkeep(loop, meter)
     await load.close(path.warm_up_count + path.count)
     return count / path.count
 
@@ -179,7 +182,7 @@ def measure(reports: Path, directory: Path, names: list[str]) -> dict[str, float
         counts = {}
         for name in names:
             async with asyncio.timeout(PATH_S_MAX):
-                counts[name] = await measure_path(loop, reports, ports, name)
+                counts[name] = await measure_path(loop, partial(instruction_count, reports), ports, name, PATHS[name])
         return counts
 
     return loop.run_until_complete(measure_all())

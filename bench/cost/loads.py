@@ -4,7 +4,8 @@ import asyncio
 import json
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import cycle, islice
 from typing import Any, NamedTuple
 
@@ -67,6 +68,15 @@ class Connection(asyncio.Protocol):
 
     async def call(self, method: str, target: str, body: object = None) -> Any:
         return json.loads(await self.send(head(method, target), b"" if body is None else json.dumps(body).encode()))
+
+    @contextmanager
+    def unread(self) -> Iterator[int]:
+        """Leaves arriving bytes in the socket, and yields its descriptor."""
+        self._transport.pause_reading()
+        try:
+            yield self._transport.get_extra_info("socket").fileno()
+        finally:
+            self._transport.resume_reading()
 
     def close(self) -> None:
         self._transport.close()

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from bench.cost.jobs import FairPulls, Flows, IdleJobs, KeptBatches, KeptPulls, RealJobs, UniqueBatches
+from bench.cost.jobs import FairPulls, Flows, KeptBatches, KeptPulls, RealJobs, UniqueBatches
 from bench.cost.loads import Batches, Load, Ports, Producer, Pulls, Singles, SqsReceives, SqsSends, Worker
 from bench.servers import BATCH_CONNECTIONS, CONNECTIONS, TAKEN, WORKERS
 
@@ -20,9 +20,6 @@ class MainPath:
 
 
 PATHS = {
-    # This path includes periodic work, so it comes before the others have left their topics.
-    "idle-job": MainPath("a job on an idle queue, until it is removed", IdleJobs, 1, 2, 40),
-    "publish-alone": MainPath("one publish after the other", Singles, 1, 16, 32),
     "publish-single": MainPath("single publishes, 64 connections", Singles, CONNECTIONS, 128, 384),
     "publish-batch": MainPath("batches of 500", Batches, BATCH_CONNECTIONS, 2_000, 4_000),
     "pull-one": MainPath("pull one and acknowledge, 32 workers", partial(Pulls, size=1), WORKERS, 64, 192),
