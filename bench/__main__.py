@@ -22,6 +22,7 @@ from bench import (
     outbox,
     outcomes,
     queues,
+    restarts,
     shards,
     small_flows,
     timed,
@@ -98,6 +99,7 @@ BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "typed": lambda options: typed.measure(options.rounds),
     "flows": lambda options: asyncio.run(flows.measure(options.scale)),
     "small-flows": lambda options: asyncio.run(small_flows.measure(options.trees, options.rounds, options.scale)),
+    "restarts": lambda options: asyncio.run(restarts.measure(options.trees, options.rounds, options.scale)),
     "outbox": lambda options: "\n".join(outbox.measure(options.rounds, options.seconds, options.scale)),
     "moves": lambda options: "\n".join(moves.measure(options.trees, options.only)),
     "shards": lambda options: "\n".join(shards.measure(options.trees, options.rounds, 2 * options.seconds)),
@@ -144,7 +146,7 @@ def main() -> None:
     options = parser.parse_args()
     rounds, seconds = TURNS.get(options.benchmark, (3, 2))
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
-    has_turns = options.benchmark not in ("stalls", "cost", "flows", "small-flows", "typed")
+    has_turns = options.benchmark not in ("stalls", "cost", "flows", "small-flows", "typed", "restarts")
     if options.reason and not options.record:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:

@@ -31,7 +31,7 @@ COMPACTION_S = 60
 """After a heavy load, the store goes on compacting in bursts. The idle node is measured only after this long."""
 
 
-class _NodeOfTree(Node):
+class NodeOfTree(Node):
     def command(self) -> list[str]:
         return [sys.executable, "-P", *super().command()[1:]]  # With `-P`, only `PYTHONPATH` chooses the tree.
 
@@ -123,7 +123,7 @@ async def _pipeline(tree: Path) -> AsyncIterator[Pipeline]:
     async with aiohttp.ClientSession() as session:
         with tempfile.TemporaryDirectory() as directory:
             node = MeasuredNode(Path(directory), session)
-            node.process = _NodeOfTree("n1", Path(directory), node.process.http_port, 0)  # type: ignore[assignment]
+            node.process = NodeOfTree("n1", Path(directory), node.process.http_port, 0)  # type: ignore[assignment]
             try:
                 node.process.start(PYTHONPATH=str(tree))
                 await until("the node is ready", lambda: node.is_ready(node.process), timeout=120)

@@ -27,7 +27,7 @@ class Tuning(FromAllSources):
     journal_keep_entries: int = Field(
         10_000, ge=1, description="Entries that stay in the journal after a flush, for followers that lag."
     )
-    flush_entries: int = Field(50_000, ge=1, description="Applied entries after which the store is flushed.")
+    flush_entries: int = Field(50_000, ge=1, description="Applied entries after which the journal is cut.")
     snapshot_chunk_bytes: int = Field(256 * KIB, ge=4 * KIB, le=4 * MIB, description="Snapshot bytes per frame.")
 
     # Connections between nodes.

@@ -15,8 +15,13 @@ from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.frames import AppendEntries, AppendReply, SnapshotInstalled, SnapshotOffer, StaleTerm
 from falconq_cluster.server.raft.library import Message
 from falconq_cluster.server.raft.send_window import SendWindow
+from falconq_cluster.server.raft.snapshots.transfer import KEY_SPACE_END
 
 OFFER_AGAIN_MS = 1000
+COPIED_BYTES_PER_ENTRY = 2048
+"""Applying an entry takes at least as long as copying this much of a store with small rows."""
+FIRST_SENT_INDEX = 2
+"""Every log begins with the same entry, so an empty member asks for this one."""
 
 
 class Replication:
@@ -226,6 +231,16 @@ class Replication:
             self.has_new_room = True
             # This reply counts as a sign of life, because keepalives to the peer are queued behind a full window.
             self.peer_heard(peer)
+        if frame.reset and frame.next_index <= FIRST_SENT_INDEX and self._is_copy_cheaper():
+            self._offer_snapshot(peer)
+
+    def _is_copy_cheaper(self) -> bool:
+        """Whether an empty member gets the state sooner from a snapshot than from the whole log."""
+        replica = self._core.replica
+        count = replica.machine.applied_index
+        if count < self._core.times.copy_entries_min:
+            return False
+        return replica.store.approximate_bytes(b"", KEY_SPACE_END) < count * COPIED_BYTES_PER_ENTRY
 
     def _begin_epoch(self, peer: str) -> None:
         """Ignore the replies to everything that was sent to the peer so far."""

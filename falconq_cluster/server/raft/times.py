@@ -15,7 +15,11 @@ class RaftTimes:
     sync_stall_ms: int = 800
     lag_ms_max: int = 2000
     flush_entries: int = 50_000
-    """The store is flushed when this many entries were applied since the last flush."""
+    """The store is flushed, and the journal cut, each time that this many entries were applied."""
+    flush_ms: int = 500
+    """The store is also flushed when applying has taken this long since the last flush, which a crash would repeat."""
+    copy_entries_min: int = 2000
+    """An empty member applies a log of fewer entries, however small the store is. That takes about a second."""
     journal_bytes_max: int = 256 * 1024 * 1024
     """The store is flushed, and the journal cut to the entries still needed, when the journal grows beyond this."""
     journal_keep_entries: int = 10_000

@@ -145,6 +145,7 @@ def build_node(cluster: SimCluster, host: Host, process: Process) -> RunningNode
             data_dir=DATA_DIR,
             times=RaftTimes(
                 flush_entries=profile.flush_entries,
+                copy_entries_min=100,
                 # A snapshot transfer pins up to four times this, which must cover all writes during a slow transfer.
                 journal_bytes_max=max(16 * profile.segment_bytes, 1 << 20),
                 journal_keep_entries=profile.journal_keep_entries,

@@ -296,8 +296,8 @@ class SnapshotInstall:
 
     # Flushes.
 
-    def flush(self, *, is_urgent: bool = False) -> None:
-        """Flush the store, then cut the journal.
+    def flush(self, *, is_urgent: bool = False, cuts_journal: bool = True) -> bool:
+        """Flush the store, then cut the journal. Returns whether a flush has begun.
 
         If a flush is running, an urgent request is run after it, and any other request is ignored.
         """
@@ -305,7 +305,7 @@ class SnapshotInstall:
         replica = core.replica
         if self._is_flushing or replica.unflushed_count <= 0:
             self._must_flush_again |= is_urgent and self._is_flushing
-            return
+            return False
         index, work = replica.flush_job()
         self._is_flushing = True
 
@@ -315,12 +315,14 @@ class SnapshotInstall:
                 self._fatal(stop_for("the store could not be flushed", error))
             elif core.replica is replica and replica.machine.applied_index >= index:
                 replica.flushed(index)
-                self.cut_journal()
+                if cuts_journal:
+                    self.cut_journal()
             must_flush, self._must_flush_again = self._must_flush_again, False
             if must_flush:
                 self.flush(is_urgent=True)
 
         self._submit(work, flushed)
+        return True
 
     def cut_journal(self) -> None:
         """Drop journal entries before the flushed index, except those that followers or transfers still need."""

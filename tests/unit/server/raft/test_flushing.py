@@ -229,3 +229,43 @@ def test_a_segment_that_can_not_be_removed_stops_the_node(make_bench: MakeBench)
     bench.background.error, bench.background.is_held = OSError(5, "Input/output error"), False
     bench.settle()
     assert "old segments of the journal could not be removed" in bench.stop.reason
+
+
+def applying_takes(bench: Bench, ms: int) -> None:
+    def take_time(_applied) -> None:
+        bench.clock.now_ms += ms
+
+    bench.broker.when_applied = take_time
+
+
+@pytest.mark.rule("P1")
+def test_the_store_is_flushed_once_applying_has_taken_long_and_the_journal_stays(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(flush_ms=20, journal_keep_entries=0))
+    bench.connect()
+    applying_takes(bench, 5)
+    bench.append(entries(3, 5, 2), term=2, commit=5)
+    assert bench.node.replica.flushed_index == BASE[0]
+    bench.append(entries(6, 6, 2), term=2, previous=(5, 2), commit=6)
+    assert (bench.node.replica.flushed_index, bench.node.journal.first_index) == (6, BASE[0])
+
+
+@pytest.mark.rule("P1")
+def test_work_that_found_a_flush_running_is_flushed_although_no_entry_follows(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(flush_ms=20))
+    bench.connect()
+    applying_takes(bench, 5)
+    apply_many(bench, 12)
+    bench.background.is_held = False
+    bench.settle()
+    assert bench.node.replica.flushed_index < 12
+    bench.advance(300)
+    assert bench.node.replica.flushed_index == 12
+
+
+def test_flushes_for_time_do_not_keep_the_journal_from_being_cut(make_bench: MakeBench):
+    bench = make_bench(times=RaftTimes(flush_ms=5, flush_entries=10, journal_keep_entries=0))
+    bench.connect()
+    applying_takes(bench, 5)
+    for index in range(3, 16):
+        bench.append(entries(index, index, 2), term=2, previous=BASE if index == 3 else (index - 1, 2), commit=index)
+    assert bench.node.journal.first_index == BASE[0] + 10

@@ -4,6 +4,7 @@ import pytest
 
 from falconq_cluster.server.node.history import History
 from falconq_cluster.server.raft import frames as f
+from falconq_cluster.server.raft import replication
 from falconq_cluster.server.raft.disk_worker import HUNG_STALLS
 from falconq_cluster.server.raft.frames import SnapshotOffer
 from falconq_cluster.server.raft.journal.journal import Journal
@@ -272,6 +273,25 @@ def test_a_follower_that_is_behind_the_log_comes_back_by_snapshot_while_writes_g
         assert cluster.node(host.name).node.driver.core.counters.snapshots_installed == 1
         machines = [cluster.node(name).node.machine for name in cluster.hosts]
         assert len({machine.digest for machine in machines}) == 1
+
+
+@pytest.mark.parametrize(
+    ("count", "bytes_per_entry", "snapshot_count"), [(120, 2048, 1), (20, 2048, 0), (120, 1, 0)], ids=str
+)
+def test_an_empty_member_copies_the_store_only_if_that_is_cheaper_than_the_log(
+    count: int, bytes_per_entry: int, snapshot_count: int, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(replication, "COPIED_BYTES_PER_ENTRY", bytes_per_entry)
+    with QuietCluster.formed() as cluster:
+        cluster.publish_many(count)
+        host = cluster.followers[0]
+        cluster.run_.cluster.crash(host, restart=False)
+        host.disk.wipe(keeps=False)
+        host.is_lossy = True
+        cluster.run_.cluster.start(host)
+        cluster.until_equal()
+        assert cluster.node(cluster.leader.name).journal.first_index == 1
+        assert cluster.node(host.name).node.driver.core.counters.snapshots_installed == snapshot_count
 
 
 def test_what_is_logged_of_a_snapshot_that_fails_and_of_one_that_is_installed_becomes_events(bench: Bench):
