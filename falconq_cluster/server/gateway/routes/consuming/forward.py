@@ -97,6 +97,7 @@ _HINT = '{"ack": [id], "topic": "invoices", "messages": [{"message": …}]}'
 
 FORWARD = HttpOperation(
     id="forward",
+    is_hot=True,
     settles=True,
     summary="Acknowledge messages and publish their results atomically",
     on_retry="the first results, which it finds by `ack`",
