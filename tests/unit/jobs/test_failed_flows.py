@@ -190,3 +190,25 @@ def test_a_batch_whose_leases_have_run_out_is_halved(album):
         album.client.publish(album.albums, message, partition_key="acme")
     assert len(album.client.pull(album.albums, "c", count=4, lease_ms=100)) == 4
     assert len(album.client.pull(album.albums, "c", count=4, wait_ms=20_000)) == 2
+
+
+def test_a_list_by_status_has_the_flows_that_the_whole_list_shows_with_it(album):
+    def listed(query=""):
+        return [(each["id"], each["flowStatus"]) for each in album.get(f"{album.albums}/flows{query}")["flows"]]
+
+    def end_next(how):
+        publish(album)
+        how(album.take(album.albums)[0])
+
+    end_next(lambda job: job.ack())
+    end_next(lambda job: job.reject("it is broken"))
+    first = publish(album)
+    for step in split(album):  # Its first job has succeeded, but the flow fails.
+        step.reject("it is broken")
+    wait_for("the flow has failed", lambda: progress(album, first)["flowStatus"] == "failed")
+    end_next(lambda _job: None)
+    publish(album)
+    whole = listed()
+    assert [status for _, status in whole] == ["running", "running", "failed", "failed", "succeeded"]
+    for status in ("running", "succeeded", "failed", "cancelled"):
+        assert listed(f"?status={status}") == [each for each in whole if each[1] == status]

@@ -61,7 +61,7 @@ class StepLookups:
         self, engine: BrokerEngine, waits: AsyncEngine, lookups: Lookups, confirm_read: Callable[[int], Awaitable[None]]
     ) -> None:
         self._engine, self._waits, self._lookups, self._confirm_read = engine, waits, lookups, confirm_read
-        self._tallies = Tallies(engine, waits, self._views)
+        self._tallies = Tallies(engine, waits, self.views)
 
     def kept_id(self, topic: str, job_id: MessageId) -> MessageId:
         """Returns the id under which the job's flow is kept.
@@ -72,7 +72,7 @@ class StepLookups:
         found = self._engine.views().state.topics.get(topic)
         if found is not None and found.unique_count and is_job_id(job_id.log_index, job_id.number):
             job_id = _id_of(
-                self._views(None).flow_named(JobRef(topic, found.receipt_number, job_id.log_index, job_id.number))
+                self.views(None).flow_named(JobRef(topic, found.receipt_number, job_id.log_index, job_id.number))
             )
         if found is None or not found.history_count:
             return job_id
@@ -84,13 +84,13 @@ class StepLookups:
         start, first = await self._wait_for_end(request)
         page = _Page(self._engine, request)
         walk = await self._walk_to(start, request)
-        while not page.add_some(self._views(request.job.consumer), walk):
+        while not page.add_some(self.views(request.job.consumer), walk):
             await self._waits.rest(0)
         tally, cause = page.tally, page.cause
         if walk.branch is not None or request.start not in (None, FIRST_PAGE) or tally.has_replaced_steps:
             whole = await self._tallies.count(start, request.job.consumer)
             if whole.cause is not None and (cause is None or whole.rank < tally.rank):
-                views = self._views(request.job.consumer)
+                views = self.views(request.job.consumer)
                 cause = _step_of(self._engine, views.follow(whole.cause))
                 cause = replace(cause, job=JobReport(replace(cause.job.state, status=whole.status)))
                 tally.status = whole.status
@@ -133,7 +133,7 @@ class StepLookups:
         await self._expect_polls(start, is_first_page=request.start in (None, FIRST_PAGE))
         walk, ids, count = await self._walk_to(start, request), dict[tuple[str, str], list[str]](), 0
         while walk.branch is not None:
-            views, has_consumer = self._views(None), self._engine.views().consumer_exists
+            views, has_consumer = self.views(None), self._engine.views().consumer_exists
             views.may_guess = True
             for seen in views.read(walk):
                 for later in range(seen.step_count) if seen.state.status == "dead" else ():
@@ -224,11 +224,11 @@ class StepLookups:
             raise FalconQError("ambiguous_key", text, details={"id": first.id})
 
     def _question(self, first: JobRef, request: AnswerRequest) -> QuestionRow | None:
-        views = self._views(None)
+        views = self.views(None)
         return views.question(views.flow_named(first), request.topic, request.name)
 
     def _has_yielded(self, first: JobRef) -> bool:
-        return self._views(None).flow_named(first) != first
+        return self.views(None).flow_named(first) != first
 
     async def _count(self, asked: LookupRequest, start: Awaited, *, is_poll: bool) -> Tally:
         if not is_poll:
@@ -247,7 +247,7 @@ class StepLookups:
 
     def _explained(self, request: StepsRequest, tally: Tally, first: JobRef, shown: FlowProgress) -> FlowProgress:
         """Adds the step that has failed the flow, and the questions for which it waits."""
-        views = self._views(request.job.consumer)
+        views = self.views(request.job.consumer)
         if not shown.has_ended and shown.cancellation is None:
             questions = [each for each in views.open_questions(first) if each.step.topic in tally.stages]
             shown = replace(shown, open_questions=questions or self._questions_ahead(views, first, tally))
@@ -273,7 +273,7 @@ class StepLookups:
 
     def _check_kept(self, asked: LookupRequest, tally: Tally, first: JobRef) -> None:
         """Raises: message_not_found if the flow's time is over, and its steps were forgotten before its first job."""
-        life = self._views(None).facts(first).life_of(first.number) if tally.status == "unknown" else None
+        life = self.views(None).facts(first).life_of(first.number) if tally.status == "unknown" else None
         if life is not None and 0 < life.until_ms <= self._engine.raft.elapsed_ms():
             raise not_found(asked.topic, asked.id)
 
@@ -281,7 +281,7 @@ class StepLookups:
         """Adds the job that has the flow's result, if the flow has succeeded and ends in one job."""
         if shown.flow_status != "succeeded" or tally.last is None or tally.last_count > 1:
             return shown
-        return replace(shown, last=_step_of(self._engine, self._views(request.job.consumer).follow(tally.last)))
+        return replace(shown, last=_step_of(self._engine, self.views(request.job.consumer).follow(tally.last)))
 
     def _shown(self, request: StepsRequest, tally: Tally, cancellation: Cancellation | None) -> FlowProgress:
         self._check(request, tally)
@@ -296,7 +296,7 @@ class StepLookups:
 
     def _cancellation(self, first: JobRef) -> Cancellation | None:
         self._check_home(first.topic)
-        views = self._views(None)
+        views = self.views(None)
         if not views.flow_state(first).is_cancelled:
             return None
         return "pending" if views.is_cancelling(first) else "effective"
@@ -335,7 +335,7 @@ class StepLookups:
 
         Steps in another shard can't be awaited, and are skipped.
         """
-        for seen in self._views(request.job.consumer).read(walk):
+        for seen in self.views(request.job.consumer).read(walk):
             request.check_topic(seen.branch.steps.topic)
             if not seen.has_ended and not seen.is_elsewhere:
                 return seen.branch.job
@@ -361,7 +361,7 @@ class StepLookups:
                 raise
 
     async def _walk_to(self, start: Awaited, request: StepsRequest) -> Walk:
-        walk, views = Walk(start.steps, start.order), self._views(request.job.consumer)
+        walk, views = Walk(start.steps, start.order), self.views(request.job.consumer)
         path = () if request.start in (None, FIRST_PAGE) else request.start or ()
         for depth, position in enumerate(position for position, count in path for _ in range(count)):
             if depth and walk.branch is not None:
@@ -370,10 +370,11 @@ class StepLookups:
                 raise bad_field("after", "parameter 'after' names no step that is known; read the steps from the start")
             if views.work >= WORK_MAX:
                 await self._waits.rest(0)
-                views = self._views(request.job.consumer)
+                views = self.views(request.job.consumer)
         return walk
 
-    def _views(self, consumer: str | None) -> StepViews:
+    def views(self, consumer: str | None) -> StepViews:
+        """Returns the views of steps, which are valid in this loop iteration only."""
         return StepViews(self._lookups.views(), consumer)
 
     def _check(self, request: StepsRequest, tally: Tally) -> None:
