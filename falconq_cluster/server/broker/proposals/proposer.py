@@ -13,7 +13,8 @@ Rules:
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from falconq_cluster.common.errors import FalconQError, detached
 from falconq_cluster.server.broker.limits import BrokerLimits, BrokerMetrics
@@ -33,14 +34,15 @@ from falconq_cluster.server.raft.ports import RaftView
 SKIPPED = "a snapshot replaced the part of the log that tells"
 
 
-@dataclass(slots=True)
-class _Outstanding:
+class _Outstanding(msgspec.Struct):
     """A command that has been made and numbered, but is not yet applied on this node."""
 
     sequence: int
     command: bytes
     operations: list[BatchedOperation]
     made_ns: int
+    may_precede_write: bool
+    """Whether all its waiters have `Waiter.may_precede_write`."""
 
 
 class Proposer:
@@ -324,8 +326,9 @@ class Proposer:
     def _batch_one(self) -> None:
         now_ms, made_ns = self._clock.monotonic_ms(), self._clock.monotonic_ns()
         self._last_wait_ms = now_ms - next(iter(self._waiting)).submitted_ms
+        waiters = self._take()
         operations = batch_operations(
-            self._take(),
+            waiters,
             self._limits,
             log_time_ms=self._raft.log_time_ms(),
             now_ms=now_ms,
@@ -333,7 +336,8 @@ class Proposer:
         )
         command = Command(self._raft.node_id, self._epoch, self._next_sequence, [o.operation for o in operations])
         encoded = encode_command(command)
-        self._outstanding.append(_Outstanding(self._next_sequence, encoded, operations, made_ns))
+        may_precede_write = all(waiter.may_precede_write for waiter in waiters)
+        self._outstanding.append(_Outstanding(self._next_sequence, encoded, operations, made_ns, may_precede_write))
         self._outstanding_bytes += len(encoded)
         self._next_sequence += 1
         self._metrics.command_count += 1
@@ -350,6 +354,7 @@ class Proposer:
         taken: list[Waiter] = []
         keys = KeyCount()
         size = read_bytes = 0
+        has_several = len(self._waiting) > 1
         while self._waiting and len(taken) < limits.command_operations_max:
             waiter = next(iter(self._waiting))
             is_alone = waiter.operation.travels_alone
@@ -357,7 +362,8 @@ class Proposer:
             if taken and (is_alone or read_bytes > limits.pull_bytes_max):
                 break
             size += waiter.size_bytes
-            keys.add(waiter.operation, waiter.partitions)
+            if has_several:
+                keys.add(waiter.operation, waiter.partitions)
             if taken and (size > limits.command_bytes_max or keys.count > limits.command_keys_max):
                 break
             self._waiting.popitem(last=False)
@@ -380,6 +386,13 @@ class Proposer:
     def rewind(self, sequence: int) -> None:
         """Resends from this sequence on, or from the lowest outstanding one if that is higher."""
         self._next_to_send = min(max(sequence, self.lowest_outstanding), self._next_sequence)
+
+    def may_precede_write(self, sequence: int) -> bool:
+        """Whether all callbacks that `applied` would run for this command may precede the store's write."""
+        if not self._outstanding or self._misrouted:
+            return False
+        oldest = self._outstanding[0]
+        return oldest.sequence == sequence and oldest.may_precede_write
 
     def applied(self, sequence: int, index: int, results: Sequence[Result]) -> None:
         """Gives each waiter of the applied command with this sequence its result, in order."""
@@ -413,13 +426,13 @@ class Proposer:
         return True
 
     def _report(self, batched: BatchedOperation, result: Result, index: int) -> None:
-        self._metrics.count_appended(result, self._config_of)
         for position, waiter in enumerate(batched.waiters):
             if waiter.is_over:
                 continue
             self._deadlines.remove(waiter, waiter.deadline_ms)
             own = part_of(result, position) if isinstance(result, Appended) and len(batched.waiters) > 1 else result
             waiter.finish(ProposalResult(own, index))
+        self._metrics.count_appended(result, self._config_of)
 
     # Epochs.
 
