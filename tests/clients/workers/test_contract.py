@@ -555,6 +555,22 @@ def test_a_stop_releases_the_jobs_that_were_leased_ahead(stage):
     stage.assert_released(len(stage.names) - len(worker.events("ended")))
 
 
+@pytest.mark.parametrize("is_own", [True, False], ids=["its own limit", "a limit for each key"])
+def test_a_key_keeps_its_limit_in_flight_while_the_worker_leases_ahead(stage, is_own):
+    stage.declare({"fairness": "key", "maxInFlightPerKey": 500 if is_own else 1})
+    if is_own:
+        stage.client.limit_key(stage.topic, "acme", max_in_flight=1)
+    worker = lease_ahead(stage)
+    quick_count = len(stage.names)
+    stage.publish(["wait"], count=5, key="acme")
+    worker.wait_for_starts(quick_count + 1)
+    stage.publish(count=20, key="other")
+    worker.wait_for("the other key's jobs have ended", lambda: len(worker.events("ended")) == quick_count + 20)
+    assert len(worker.events("started")) == quick_count + 21
+    stage.open_gate()
+    stage.assert_each_ran_once(worker)
+
+
 NOT_AHEAD = {
     "slow jobs": {"steps": [["sleep", 60]], "count": 12},
     "the option": {"options": {"leaseAhead": False}},
@@ -563,8 +579,7 @@ NOT_AHEAD = {
     "an order": {"consumer": {"ordering": "key"}},
     "the consumer's limit in flight": {"consumer": {"maxInFlight": 500}},
     "the topic's limit in flight": {"topic": {"maxInFlight": 500}},
-    "a limit for each key": {"topic": {"maxInFlightPerKey": 500}},
-    "one key's own limit": {"limited_key": "acme"},
+    "one key's own rate": {"limited_key": "acme"},
     "a single delivery": {"topic": {"maxDeliveries": 1}},
 }
 
@@ -573,7 +588,7 @@ NOT_AHEAD = {
 def test_nothing_is_leased_ahead_with(stage, case):
     stage.declare(case.get("topic"), case.get("consumer"))
     if key := case.get("limited_key"):
-        stage.client.limit_key(stage.topic, key, max_in_flight=500)
+        stage.client.limit_key(stage.topic, key, rate="500/s")
     stage.publish(*case.get("steps", ()), count=case.get("count", 60))
     link = stage.link()
     stage.assert_each_ran_once(stage.start(concurrency=2, program={"url": link.url}, **case.get("options", {})))

@@ -103,15 +103,17 @@ async def test_slow_tasks_are_pulled_singly(library, url, client, queue, counts)
 
 
 @both
-@pytest.mark.parametrize("cause", ["option", "rate", "limit of each key", "single try"])
+@pytest.mark.parametrize("cause", ["option", "rate", "rate of one key", "single try"])
 @pytest.mark.usefixtures("quick")
 async def test_what_keeps_the_python_worker_from_leasing_ahead_does_so_here(library, url, client, queue, counts, cause):
     if cause == "rate":
         client.put_consumer(queue, library, {"rate": {"messages": 1000, "perMs": 1000}})
     else:
         client.put_consumer(queue, library)
-    if settings := {"limit of each key": {"maxInFlightPerKey": 9}, "single try": {"maxDeliveries": 1}}.get(cause):
-        client.put_topic(queue, {"fairness": "key"} | settings)
+    if cause == "rate of one key":
+        client.limit_key(queue, "acme", rate="1000/s")
+    if cause == "single try":
+        client.put_topic(queue, {"fairness": "key", "maxDeliveries": 1})
     ran = []
     async with backlog(library, url, client, queue, 10, ran.append, lease_ahead=cause != "option"):
         await becomes("all tasks have run", lambda: len(ran) == 10)
