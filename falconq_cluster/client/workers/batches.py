@@ -3,6 +3,9 @@
 A batch is the jobs of one partition key from one pull. No job is leased while a batch fills. Instead, a worker that has
 caught up rests before its next pull, and the jobs gather in the topic, where any worker can take them.
 
+A pull is for one batch, since its jobs may have many keys, or be retries, and then need many calls. Only behind a
+backlog that has just filled all batches of a pull is the next one for all free calls.
+
 With the consumer's `batchSize`, each pull is the turn of one key. A short batch then says nothing about the other keys,
 so the worker has caught up only when a key comes round again with no full batch in between.
 """
@@ -54,8 +57,8 @@ def _batch_max(job: Job, size: int) -> int:
 class Filling:
     """The rests of one worker with a batch handler."""
 
-    def __init__(self, fill_s: float) -> None:
-        self._fill_s, self._rests_until = fill_s, 0.0
+    def __init__(self, batching: Batching) -> None:
+        self._size, self._fill_s, self._rests_until = batching.size, batching.fill_s, 0.0
         self._is_behind = False
         self._short_keys: set[object] = set()
         """The keys that have had a short batch since the last rest or full batch."""
@@ -73,7 +76,7 @@ class Filling:
         """Takes the response to a pull that could have had `full_count` jobs."""
         keys = {(job.topic, job.partition_key) for job in pulled.jobs}
         self._is_behind = len(pulled.jobs) >= full_count or pulled.is_rate_limited
-        if self._is_behind:
+        if self._is_behind or len(pulled.jobs) >= self._size:  # A limit on bytes may have cut a larger pull short.
             self._short_keys.clear()
         elif len(keys) == 1 and not keys <= self._short_keys and len(self._short_keys) < SHORT_KEYS_MAX:
             self._short_keys |= keys

@@ -52,7 +52,38 @@ async function killsOnlyTheBadJob(settings, ofConsumer, sizes, { calls = [], cli
   assert.equal(calls[0].length, 8);
 }
 
+/** Drains 600 words with these first letters, four calls at a time, and returns the most jobs that a pull requested. */
+async function largestPull(letters, ofConsumer) {
+  await client.putTopic(topic, { workQueue: true, fairness: "key" });
+  await client.putConsumer(topic, ofConsumer);
+  await WORDS.publishBatch(client, Array.from({ length: 600 }, (_, index) => letters[index % letters.length]));
+  const counts = [];
+  const counting = (address, init) => {
+    if (address.endsWith("/pull")) counts.push(JSON.parse(init.body).max);
+    return fetch(address, init);
+  };
+  const handle = (jobs) => {
+    assert.ok(jobs.length <= 8);
+    return jobs.map(() => 0);
+  };
+  handlers.on(WORDS, handle, { batch: 8, concurrency: 4 });
+  assert.equal(await handlers.drain(new Client(url, { fetch: counting })), 600);
+  return Math.max(...counts);
+}
+
 const cases = {
+  async a_pull_serves_all_free_calls_behind_full_batches() {
+    assert.equal(await largestPull("a", {}), 32);
+  },
+
+  async short_batches_are_pulled_one_at_a_time() {
+    assert.equal(await largestPull("abc", {}), 8);
+  },
+
+  async batches_under_a_rate_are_pulled_one_at_a_time() {
+    assert.equal(await largestPull("a", { rate: { messages: 100_000, perMs: 1000 } }), 8);
+  },
+
   async each_job_succeeds_or_fails_alone() {
     const outcomes = {
       a: () => 1,

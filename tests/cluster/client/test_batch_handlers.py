@@ -11,6 +11,7 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Queue, RejectMessage, Spread
 from falconq_cluster.testing import drain_flow, make_job
+from tests.clients.workers.link import link
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
@@ -77,6 +78,23 @@ def test_a_batch_fails_unless_its_handler_returns_an_item_for_each_job(client, w
     words.publish_batch(client, ["a1", "a2"])
     assert handlers.drain(client) == 0
     assert "for each of its 2 jobs" in client.consumer(words.name).last_errors[0].error
+
+
+@pytest.mark.parametrize(
+    ("first_letters", "settings", "count_max"),
+    [("a", {}, 32), ("abc", {}, 8), ("a", {"rate": {"messages": 100_000, "perMs": 1000}}, 8)],
+    ids=["full batches", "short batches", "a rate"],
+)
+def test_a_pull_serves_all_free_calls_only_behind_full_batches(node, client, words, first_letters, settings, count_max):
+    client.put_consumer(words.name, "default", settings)
+    client.put_topic(words.name, {"fairness": "key"})
+    handlers, sizes = Handlers(concurrency=4), []
+    handlers.on(words, batch=8)(lambda jobs: sizes.append(len(jobs)) or [0] * len(jobs))
+    words.publish_batch(client, [*first_letters] * (600 // len(first_letters)))
+    with link(node.http_port) as counting, Client(counting.url, timeout_s=DEADLINE_SECONDS) as linked:
+        assert handlers.drain(linked) == 600
+    assert max(counting.pull_counts) == count_max
+    assert max(sizes) <= 8
 
 
 @pytest.mark.parametrize(("mix_keys", "expected"), [(False, ["a1 a2", "b1", "c1"]), (True, ["a1 b1 a2 c1"])])

@@ -4,6 +4,9 @@
  * No job is leased while a batch fills. Instead, a worker that has caught up rests before its next pull, and the jobs
  * gather in the topic, where any worker can take them.
  *
+ * A pull is for one batch, since its jobs may have many keys, or be retries, and then need many calls. Only behind a
+ * backlog that has just filled all batches of a pull is the next one for all free calls.
+ *
  * With the consumer's `batchSize`, each pull is the turn of one key. A short batch then says nothing about the other
  * keys, so the worker has caught up only when a key comes round again with no full batch in between.
  */
@@ -60,13 +63,15 @@ export function outcomeOf<T>(outcomes: Outcomes<T>, job: Job<T>, hasSeenCancella
 
 /** The rests of one worker with a batch handler. */
 export class Filling {
+  readonly #size: number;
   readonly #fillMs: number;
   /** The keys that have had a short batch since the last rest or full batch. */
   readonly #shortKeys = new Set<string | null>();
   #restsUntil = 0;
   #isBehind = false;
 
-  constructor(fillMs: number) {
+  constructor({ batch, fillMs }: { batch: number; fillMs: number }) {
+    this.#size = batch;
     this.#fillMs = fillMs;
   }
 
@@ -84,7 +89,8 @@ export class Filling {
     const [key, other] = new Set(deliveries.map(({ partitionKey }) => partitionKey));
     const isFirstTurn = key !== undefined && other === undefined && !this.#shortKeys.has(key);
     this.#isBehind = deliveries.length >= fullCount || isRateLimited;
-    if (this.#isBehind) this.#shortKeys.clear();
+    // A limit on bytes may have cut a pull for several batches short.
+    if (this.#isBehind || deliveries.length >= this.#size) this.#shortKeys.clear();
     else if (isFirstTurn && this.#shortKeys.size < SHORT_KEYS_MAX) this.#shortKeys.add(key);
     else {
       this.#shortKeys.clear();
