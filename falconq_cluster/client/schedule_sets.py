@@ -20,12 +20,12 @@ def set_of(schedule: Schedule) -> str | None:
 
 
 def all_schedules(ask: Ask) -> Iterator[Schedule]:
-    """Yields the schedules of every topic that the token may read. This takes a request for each topic."""
+    """Yields the schedules of every topic that the token may read. It sends requests only for topics that have some."""
     after = None
     while page := ask(topics.topics(after=after, fresh=True)):
-        for topic in page:
+        for name in (topic.name for topic in page if topic.schedule_count):
             with suppress(TopicNotFound, Forbidden):
-                yield from _schedules_of(ask, topic.name)
+                yield from schedules_of(ask, name)
         after = page[-1].name
 
 
@@ -47,7 +47,8 @@ def dropped_from(set_name: str, declared: Iterable[tuple[str, str]], existing: I
     return dropped
 
 
-def _schedules_of(ask: Ask, topic: str) -> Iterator[Schedule]:
+def schedules_of(ask: Ask, topic: str) -> Iterator[Schedule]:
+    """Yields all schedules of one topic."""
     after = None
     while page := ask(schedules.schedules(topic, after=after, fresh=True)):
         yield from page

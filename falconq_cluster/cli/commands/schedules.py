@@ -37,7 +37,10 @@ def list_schedules(topic: OptionalTopic = None, *, as_json: AsJson = False, conn
         falconq schedule list
         falconq schedule list reports
     """
-    with connection.client() as client, of_topics(connection, client, topic, _schedules_of) as found:
+    with (
+        connection.client() as client,
+        of_topics(connection, client, topic, _schedules_of, lambda each: each.schedule_count) as found,
+    ):
         if as_json:
             print_json([as_stored(each) for each in found])
             return
@@ -51,10 +54,9 @@ def list_schedules(topic: OptionalTopic = None, *, as_json: AsJson = False, conn
 
 
 def _schedules_of(client: Client, topic: str) -> list[Schedule]:
-    found: list[Schedule] = []
-    while page := client.schedules(topic, after=found[-1].schedule if found else None, fresh=True):
-        found += page
-    return found
+    from falconq_cluster.client.schedule_sets import schedules_of
+
+    return list(schedules_of(client.ask, topic))
 
 
 def _timing(schedule: Schedule) -> str:

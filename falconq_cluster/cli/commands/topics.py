@@ -74,10 +74,15 @@ def list_topics(*, shard: ShardName = None, as_json: AsJson = False, connection:
 
 @contextlib.contextmanager
 def of_topics[T](
-    connection: Connection, client: Client, topic: str | None, read: Callable[[Client, str], list[T]]
+    connection: Connection,
+    client: Client,
+    topic: str | None,
+    read: Callable[[Client, str], list[T]],
+    count_in: Callable[[TopicAnswer], int],
 ) -> Iterator[list[T]]:
     """Yields what `read` finds in one topic, or in all topics if `topic` is None.
 
+    Of all topics, it reads only those for which `count_in` returns that they have something to find.
     After the caller's block has shown it, this reports the topics and shards that could not be read.
     """
     from falconq_cluster.client.errors import Forbidden, TopicNotFound
@@ -87,7 +92,7 @@ def of_topics[T](
         return
     topics, missing = _reachable_topics(client, connection.timeout_s)
     found, forbidden_count = [], 0
-    for each in topics:
+    for each in filter(count_in, topics):
         try:
             with contextlib.suppress(TopicNotFound):  # It was deleted meanwhile.
                 found += read(client, each.name)

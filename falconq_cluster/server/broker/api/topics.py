@@ -42,6 +42,7 @@ class TopicInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     consumer_count: int = 0
     key_limit_count: int = 0
     key_rate_count: int = 0
+    schedule_count: int = 0
     workload: int | None = None
     """The number of jobs that are running or due for its only consumer. Only a read of this one topic has it."""
     outcome_bytes: int = 0
