@@ -31,7 +31,7 @@ import {
 export interface RoundTrip {
   /** The JSON value to send. It shares nothing with what the program gave. */
   stored: unknown;
-  /** What the reader will get. */
+  /** What the reader will get. Without a schema, that is `stored` itself, so it must not be changed. */
   arrived: unknown;
 }
 
@@ -48,7 +48,7 @@ export function* roundTrip(given: unknown, schema: StandardSchema | undefined): 
     const [difference] =
       given === undefined ? differences(value ?? null, arrived ?? null) : differences(value, arrived);
     if (difference) throw new Misfit(differenceText(difference, schema !== undefined));
-    return { stored: fromJson(text), arrived };
+    return { stored: schema ? fromJson(text) : read, arrived }; // A schema may have changed what it has read.
   }
 
   if (!schema) return yield* compared(given, given, []);

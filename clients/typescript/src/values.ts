@@ -20,7 +20,7 @@ export function isObject(value: unknown): value is Fields {
 
 /** Whether the value is nothing but its fields: a plain object, or an instance of a class without methods. */
 export function isRecord(value: unknown): value is Fields {
-  if (!isObject(value) || kindOf(value) !== "Object") return false;
+  if (!isObject(value) || Object.prototype.toString.call(value) !== "[object Object]") return false;
   for (
     let type = Object.getPrototypeOf(value);
     type && Object.getPrototypeOf(type);
@@ -64,11 +64,12 @@ export function differences(given: unknown, arrived: unknown): Difference[] {
     ancestors.add(one);
     for (const name of Object.keys(one)) compareField(name, one[name], ownField(other, name));
     for (const name of Object.keys(other)) if (!Object.hasOwn(one, name)) compareField(name, undefined, other[name]);
-    compare(contentOf(one), contentOf(other));
+    if (!Array.isArray(one) && !isRecord(one)) compare(contentOf(one), contentOf(other));
     ancestors.delete(one);
   }
 
   function compareField(name: string, one: unknown, other: unknown): void {
+    if (one === other) return;
     path.push(name);
     compare(one, other);
     path.pop();
@@ -99,7 +100,6 @@ function isSameShape(one: object, other: object): boolean {
 
 /** Returns what an object such as a Date, a Map or a URL keeps outside its fields. */
 function contentOf(value: object): unknown {
-  if (Array.isArray(value) || isRecord(value)) return undefined;
   if (["Map", "Set"].includes(kindOf(value))) return Array.from(value as Iterable<unknown>);
   return "toJSON" in value && typeof value.toJSON === "function" ? value.toJSON() : String(value);
 }

@@ -2,6 +2,7 @@
 
 Rules:
 - Responses below 1 KiB, streams and binary bodies are not compressed.
+- A large response is not compressed if a sample of it hardly shrinks, as base64 does. That is also the slowest work.
 - A response with a strong ETag is not compressed, because such a tag identifies exact bytes.
 """
 
@@ -18,6 +19,9 @@ LOOP_BYTES_MAX = 131_072
 """The largest body that is compressed on the event loop, in 0.4 ms. Larger ones go to a thread, without the GIL."""
 LEVEL = 1
 """This level shrinks JSON lists to a tenth. Higher levels take several times as long to save a few percent."""
+SAMPLED_BYTES_MIN, SAMPLE_BYTES = 32_768, 2048
+SAMPLE_SHARE_MAX = 0.7
+"""Compression must shrink the sample to this share of its size. Base64 of random bytes stays above three quarters."""
 _GZIP = 16 + zlib.MAX_WBITS
 
 
@@ -27,7 +31,7 @@ async def compressed(response: Response, accept_encoding: str | None) -> Respons
     if len(body) < COMPRESSED_BYTES_MIN or not tag.startswith("W/") or not _is_text(response.content_type):
         return response
     headers = {**response.headers, "Vary": "Accept-Encoding"}
-    if not accepts_gzip(accept_encoding or ""):
+    if not accepts_gzip(accept_encoding or "") or not _is_likely_to_shrink(body):
         return replace(response, headers=headers)
     packed = _gzip(body) if len(body) <= LOOP_BYTES_MAX else await asyncio.to_thread(_gzip, body)
     return replace(response, body=packed, headers=headers | {"Content-Encoding": "gzip"})
@@ -40,6 +44,13 @@ def accepts_gzip(accept_encoding: str) -> bool:
         coding, _, weight = part.partition(";q=")
         is_wanted[coding] = weight == "" or weight.strip("0.") != ""
     return is_wanted.get("gzip", is_wanted.get("*", False))
+
+
+def _is_likely_to_shrink(body: bytes) -> bool:
+    if len(body) < SAMPLED_BYTES_MIN:
+        return True
+    middle = len(body) // 2
+    return len(_gzip(body[middle : middle + SAMPLE_BYTES])) <= SAMPLE_BYTES * SAMPLE_SHARE_MAX
 
 
 def _gzip(body: bytes) -> bytes:

@@ -1,6 +1,8 @@
 """Large answers are compressed for those who say that they can read it, and for nobody else."""
 
+import base64
 import gzip
+import random
 
 import aiohttp
 import pytest
@@ -64,3 +66,9 @@ async def test_what_is_too_large_for_the_loop_is_the_same_too() -> None:
 )
 async def test_a_body_of_a_strong_tag_or_of_no_text_stays_as_it_is(answer: Response) -> None:
     assert await compressed(answer, "gzip") is answer
+
+
+async def test_a_large_response_that_would_hardly_shrink_stays_as_it_is() -> None:
+    body = b'{"message":"%b"}' % base64.b64encode(random.Random(0).randbytes(100_000))
+    response = await compressed(Response(body), "gzip")
+    assert (response.body, response.headers) == (body, {"Vary": "Accept-Encoding"})
