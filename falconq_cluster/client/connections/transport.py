@@ -35,6 +35,7 @@ from falconq_cluster.client.connections.wire import (
     PART_BYTES,
     SILENT_S,
     BaseConnection,
+    ResponseParser,
     encode_request,
     prepare_socket,
     wanted_member,
@@ -55,7 +56,7 @@ class Connection(BaseConnection):
         prepare_socket(self._socket)
         if tls is not None:
             self._socket = tls.wrap_socket(self._socket, server_hostname=node.host)
-        super().__init__(node, self._socket, start)
+        super().__init__(node, self._socket, start, ResponseParser())
         self._process_id = os.getpid()
 
     def is_usable(self) -> bool:

@@ -77,13 +77,15 @@ def wanted_member(send: Send) -> str | None:
 class BaseConnection(ABC):
     """What both transports know of an open connection."""
 
-    def __init__(self, node: Node, connected: Any, start: Callable[[Actions[None]], None]) -> None:
+    def __init__(
+        self, node: Node, connected: Any, start: Callable[[Actions[None]], None], response: ResponseParser
+    ) -> None:
         """`connected` is its socket, and `start` runs probes in the background."""
         self.node = node
         self._connected, self._start = connected, start
         self._stream: Send | None = None
         """The request that has opened a stream on this connection."""
-        self.response = ResponseParser()
+        self.response = response
         self.last_member: str | None = None
         """The node that has last responded on it."""
         self._used_at = 0.0
@@ -153,7 +155,7 @@ class ResponseParser:
         self._headers, self._parts, self.status = {}, [], 0
         self.is_complete = self.keeps_alive = False
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         """Parses received bytes. Empty bytes mean that the connection was closed. Raises: ConnectionError."""
         if not data:
             self.keeps_alive = False
