@@ -71,7 +71,7 @@ CASES = {
     ),
     **{
         f"a proxy that refuses batches with {status} gets only one": Case(
-            [[{}], THREE, THREE], [ALONE, BATCH, *[ALONE] * 6], [*PASSED, respond(status)]
+            [THREE] * 3, [BATCH, BATCH, *[ALONE] * 6], [*PASSED, respond(status)]
         )
         for status in (403, 404, 413)
     },

@@ -171,7 +171,8 @@ def test_publishes_that_overlap_share_a_request_and_keep_their_own_results_and_e
       client.publish(topic, "delayed", { delayMs: "1h" }),
       client.publish(topic, "unique", { uniqueKey: "key" }),
     ]);
-    assert.deepEqual(sent.sort(), [...times(3, () => "messages"), "messages:batch"]);
+    // After lone publishes, "first" goes at once. "bad" goes on alone after its refusal.
+    assert.deepEqual(sent.sort(), [...times(4, () => "messages"), "messages:batch"]);
     assert.deepEqual([first.status, unique.status, bad.reason.code], ["fulfilled", "fulfilled", "unknown_priority"]);
     assert.equal((await client.job(topic, good.value.id)).message, "good");
     assert.deepEqual(Object.keys(good.value), Object.keys(alone));

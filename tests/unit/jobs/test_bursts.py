@@ -112,6 +112,13 @@ async def test_publishes_that_overlap_share_requests_and_each_gets_its_own_resul
     assert sorted(body.count(b"\n") + 1 for _, body in proxy.requests) == [88, 256, 256]
 
 
+async def test_after_a_lone_publish_the_next_goes_at_once_and_after_a_burst_it_waits_for_others(many, proxy):
+    await many.publish("t", 0)
+    for _ in range(2):
+        await asyncio.gather(*(many.publish("t", number) for number in range(5)))
+    assert sorted(body.count(b"\n") + 1 for _, body in proxy.requests) == [1, 1, 4, 5]
+
+
 async def test_the_option_turns_the_sharing_off(proxy, monkeypatch):
     monkeypatch.setenv("FALCONQ_URL", proxy.url)
     async with AsyncClient.from_env(share_requests=False, max_connections=2) as many:
