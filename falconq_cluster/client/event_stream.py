@@ -8,7 +8,6 @@ Rules:
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import replace
 
 import msgspec
 
@@ -50,7 +49,7 @@ class Following:
     def connect(self) -> Call[None]:
         """Returns the call that opens or resumes the stream."""
         self._rest, self._fields = b"", {}
-        return replace(self._call, headers={**self._call.headers, **self._name, "Last-Event-ID": self._last_id})
+        return self._call.changed(headers={**self._call.headers, **self._name, "Last-Event-ID": self._last_id})
 
     def connected(self, status: int) -> None:
         """Records that the stream is open, which has acknowledged all messages seen before."""

@@ -22,7 +22,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
-from dataclasses import replace
 
 from falconq_cluster.client import AsyncClient, Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
@@ -225,7 +224,7 @@ class TaskClient(Client):
     def ask[T](self, call: Call[T]) -> T:
         if (timeout_s := attempt_s.get()) is None:
             return super().ask(call)
-        return Client.ask(self.within(min(timeout_s, self._timeout_s)), replace(call, may_pause=False))
+        return Client.ask(self.within(min(timeout_s, self._timeout_s)), call.changed(may_pause=False))
 
     def disconnect(self) -> None:
         """Closes the idle connections, without waiting for the publishes of other threads."""
@@ -236,4 +235,4 @@ class AsyncTaskClient(AsyncClient):
     """Works like `TaskClient`."""
 
     async def ask[T](self, call: Call[T]) -> T:
-        return await super().ask(call if attempt_s.get() is None else replace(call, may_pause=False))
+        return await super().ask(call if attempt_s.get() is None else call.changed(may_pause=False))

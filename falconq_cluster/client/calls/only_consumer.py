@@ -4,7 +4,6 @@ A node can choose it too, but a worker needs the name.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -98,7 +97,7 @@ def _with_names[T](topic: str, follow: Callable[[list[str]], Call[T] | T], *, ma
             return follow(names)
         target = path("v1", "topics", topic, "consumers", DEFAULT, consistency="linearizable")
         found = Call("GET", target, lambda later: follow([*names, DEFAULT] if later.is_success else names))
-        return replace(found, result_codes=frozenset({ConsumerNotFound.kind}))
+        return found.changed(result_codes=frozenset({ConsumerNotFound.kind}))
 
     target = path("v1", "topics", topic, "consumers", max=SHOWN_NAMES_MAX + 1, consistency="linearizable")
     return Call("GET", target, read, result_codes=frozenset({Forbidden.kind, *[TopicNotFound.kind] * may_be_missing}))
