@@ -278,6 +278,7 @@ OF_TOPICS = (
     Call("publish", body=JOB),
     Call("createMessage", body=JOB, headers=lambda c: {"Idempotency-Key": str(c.number)}),
     Call("sinkMessage", body=JOB),
+    Call("createMessageAndWait", body=JOB, query="waitMs=0"),
     Call("createMessages", body=[{"message": "job", "partitionKey": f"new-{each}"} for each in range(100)]),
     Call("getMessage", variables=_message, prepare=_published()),
     Call("getMessage", "long gone", variables={"id": "20.0"}, refusals=(404, 410)),

@@ -72,6 +72,7 @@ class Publishing(Actor):
     features = (
         "publish",
         "publish with a key",
+        "publish and wait",
         "publish with a sequence",
         "duplicate publish",
         "atomic batch",
@@ -123,7 +124,10 @@ class Publishing(Actor):
         value = self.world.number()
         headers = {"Idempotency-Key": f"key-{value}", "traceparent": f"00-{value + 1:032x}-{value + 1:016x}-01"}
         body = {"message": {"n": value}, "headers": {"kind": "keyed"}}
-        await self._publish("publish with a key", self._path(), [value], json=body, headers=headers)
+        what, path = "publish with a key", self._path()
+        if self.world.rng.choice((True, False)):
+            what, path, body = "publish and wait", self._path(":wait?waitMs=10"), body | {"keepOutcomeMs": 1000}
+        await self._publish(what, path, [value], json=body, headers=headers)
 
     async def _sequenced(self) -> None:
         value = self.world.number()

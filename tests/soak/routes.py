@@ -58,6 +58,7 @@ SCRIPT_ROUTES = {
 
 ACTOR_ROUTES = {
     "POST /topic/{topic}/publish",
+    "POST /v1/topics/{topic}/messages:wait",
     "POST /v1/topics/{topic}/sink",
     "POST /v1/topics/{topic}/stream",
     "GET /topics",

@@ -37,6 +37,7 @@ GUIDES = {
     "createMessage": "../guides/publishing.md",
     "createMessages": "rules.md#batch-requests",
     "appendStream": "stream.md#appending",
+    "createMessageAndWait": "#jobs",
     "sinkMessage": "formats.md#knative",
     "replayMessages": "../guides/event-log.md#replay-and-follow",
     "getMessage": "#jobs",

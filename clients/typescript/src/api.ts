@@ -1936,6 +1936,16 @@ export interface components {
              * @description Number of keys that have limits of their own; absent if there are none.
              */
             keyLimits?: number;
+            /**
+             * Format: int64
+             * @description Number of those keys whose limits include a rate; absent if there are none.
+             */
+            keyRates?: number;
+            /**
+             * Format: int64
+             * @description Number of schedules; absent if there are none.
+             */
+            schedules?: number;
         };
         /**
          * StoredDeadLetterAnswer

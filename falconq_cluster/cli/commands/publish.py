@@ -31,13 +31,15 @@ from falconq_cluster.common.exit_codes import exit_code_of
 from falconq_cluster.common.setting_spellings import priority_among
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import Client, NewMessage
+    from falconq_cluster.client import Client, JobInfo, NewMessage, Published
 
 PROGRESS_S = 0.5
 SHOWN_FAILURES_MAX = 10
 SHOWN_CHARS_MAX = 80
 KEEP_OUTCOME_S = 3600.0
 """How long --wait keeps the outcome, so that `falconq wait` can go on after a timeout."""
+FIRST_WAIT_MS = 500
+"""How long the publish of --wait waits itself. It is short, because the id of a slow job is shown only afterwards."""
 _TIMES_OF_EXPORTS = frozenset({"timestamp", "diedAt"})
 _IMPORTED = frozenset({"priority", "partitionKey", "headers"})
 """Importing a message that was printed with `--json` keeps these fields. The others describe where it was stored."""
@@ -293,12 +295,12 @@ def publish(
             composer.check_all(Draft(f"message {n}", {"message": value}) for n, value in enumerate(values, 1))
             composer.check_all(draft for path in paths if not _is_pipe(path) for draft in reader.preview(path))
         for value in values:
-            published = client.publish(topic, value, **shared, idempotency_key=idempotency_key)
+            published, job = _publish_one(client, topic, value, shared, idempotency_key, looks_up=wait and not steps)
             note = " earlier, with the same idempotency key" if idempotency_key and published.duplicate else ""
             verb = f"{published.unique} the waiting job" if published.unique in ("kept", "replaced") else "published"
             if wait:
                 echo(f"{verb} {published.id}{note}", err=True)
-                print_result(client, topic, published.id, steps=steps, as_json=as_json)
+                print_result(client, topic, published.id, steps=steps, as_json=as_json, seen=job)
             else:
                 show(published, as_json=as_json, text=f"{verb} {published.id}{note}")
         if paths:
@@ -311,6 +313,18 @@ def publish(
             else:
                 send = partial(_send_with_key, client, topic, news, progress, idempotency_key)
             _send_and_summarize(send, progress, as_json=as_json)
+
+
+def _publish_one(
+    client: Client, topic: str, value: Any, options: Mapping[str, Any], idempotency_key: str | None, *, looks_up: bool
+) -> tuple[Published, JobInfo | None]:
+    """Publishes a message. With `looks_up`, the same request briefly waits for its job, and returns that too."""
+    from falconq_cluster.client.calls.jobs import publish_and_look_up
+    from falconq_cluster.client.calls.messages import new_message
+
+    if not looks_up:
+        return client.publish(topic, value, **options, idempotency_key=idempotency_key), None
+    return client.ask(publish_and_look_up(topic, new_message(value, **options), idempotency_key, wait_ms=FIRST_WAIT_MS))
 
 
 def _send(client: Client, topic: str, news: Iterable[NewMessage | None], progress: Progress, timeout_s: float) -> None:

@@ -42,9 +42,19 @@ def wait(
 
 
 def print_result(
-    client: Client, topic: str, job_id: str, *, consumer: str | None = None, steps: bool, as_json: bool
+    client: Client,
+    topic: str,
+    job_id: str,
+    *,
+    consumer: str | None = None,
+    steps: bool,
+    as_json: bool,
+    seen: JobInfo | None = None,
 ) -> None:
-    """Waits for the job, up to the client's timeout, and prints its result. Without one, ends the command."""
+    """Waits for the job, up to the client's timeout, and prints its result. Without one, ends the command.
+
+    It does not wait if the job was `seen` to have succeeded.
+    """
     from falconq_cluster.client import JobError, JobFailed, WaitTimeout
     from falconq_cluster.client.waiting import ONE_CONSUMER
 
@@ -54,7 +64,7 @@ def print_result(
             found = client.wait_for_steps(topic, job_id, consumer=consumer)
             whole, last = steps_fields(found), found.last_steps
         else:
-            job = client.wait(topic, job_id, consumer=consumer)
+            job = seen if seen and seen.status == "acked" else client.wait(topic, job_id, consumer=consumer)
             whole, last = job_fields(job), [job]
     except JobError as error:
         if as_json and error.job is not None:

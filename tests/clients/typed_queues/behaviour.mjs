@@ -42,6 +42,32 @@ const cases = {
     await assert.rejects(new Queue("apps", Build, z.number()).wait(client, id), NoResult);
   },
 
+  async one_request_publishes_a_job_and_returns_its_result() {
+    const paths = [];
+    // The first response is lost, and the retry must find the same job.
+    const losing = async (address, init) => {
+      const response = await fetch(address, init);
+      if (!address.endsWith("/livez") && paths.push(new URL(address).pathname) === 1) throw new TypeError("lost");
+      return response;
+    };
+    handlers.on(BUILDS, (job) => new Date(job.message.number));
+    const calling = BUILDS.publishAndWait(new Client(url, { token, fetch: losing }), { number: 17 });
+    await until(async () => (await handlers.drain(client)) === 1);
+    assert.deepEqual((await calling).result, new Date(17));
+    assert.deepEqual(paths, Array(2).fill("/v1/topics/apps/messages:wait"));
+    assert.equal(await handlers.drain(client), 0);
+  },
+
+  async a_wait_that_ends_first_gives_the_id_of_its_job() {
+    handlers.on(BUILDS, (job) => new Date(job.message.number));
+    const error = await BUILDS.publishAndWait(client, { number: 17 }, { timeoutMs: 10 }).catch((thrown) => thrown);
+    assert.equal(error.name, "WaitTimeout");
+    await assert.rejects(BUILDS.publishAndWait(await clientWith("publish"), { number: 1 }), { code: "forbidden" });
+    await assert.rejects(BUILDS.publishAndWait(client, { number: 1 }, { timeoutMs: -1 }), RangeError);
+    assert.equal(await handlers.drain(client), 1);
+    assert.deepEqual((await BUILDS.wait(client, error.jobId)).result, new Date(17));
+  },
+
   async a_question_gets_its_answer_or_times_out() {
     const [seen, verdict] = [{}, { by: 2n ** 60n, at: new Date(0) }];
     const answer = (uniqueKey, given = verdict, more = {}) =>

@@ -316,6 +316,7 @@ def test_a_dead_letter_topic_takes_no_message_by_any_route(url, admin):
         ("POST", "/v1/topics/failures/messages", one),
         ("POST", "/v1/topics/failures/messages", one | {"delayMs": 1}),
         ("POST", "/v1/topics/failures/sink", one),
+        ("POST", "/v1/topics/failures/messages:wait?waitMs=0", one),
         ("POST", "/v1/topics/failures/stream", [1, 2]),
         ("POST", "/v1/topics/failures/messages:batch?atomic=true", [one]),
         ("POST", "/v1/topics/failures/messages:batch", [one, one]),

@@ -92,7 +92,10 @@ def _asked_wait_ms(request: Request, body: bytes) -> int | None:
     try:
         for parameter in request.operation.parameters:
             if parameter.name == "waitMs":
-                return int(Query(request.query, request.operation.parameters).text(parameter) or 0)
+                asked = Query(request.query, request.operation.parameters).text(parameter)
+                if asked is None and request.operation.publishes:
+                    return None  # A publish that waits for its job does so for as long as the home allows.
+                return int(asked or 0)
         return msgspec.json.decode(utf8_body(body), type=_Wait).wait_ms if body else 0
     except FalconQError, ValueError, RecursionError:
         return 0  # The request is invalid, so its home shard will refuse it without waiting.

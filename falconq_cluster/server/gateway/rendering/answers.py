@@ -51,7 +51,7 @@ _CREATED = (None, Uniqueness.CREATED)
 def published_response(published: Published) -> Response:
     """The response of /topic/{topic}/publish."""
     replayed = REPLAYED if published.duplicate else NO_HEADERS
-    return Response(encode(_published(published)), index=published.index, headers=replayed, about=published)
+    return Response(encode(shown_publish(published)), index=published.index, headers=replayed, about=published)
 
 
 def created_response(published: Published) -> Response:
@@ -60,7 +60,7 @@ def created_response(published: Published) -> Response:
     if published.id is not None:
         headers["Location"] = f"/v1/topics/{published.topic}/messages/{published.id}"
     status = 200 if published.duplicate or published.uniqueness not in _CREATED else 201
-    body = _encoder.encode(_published(published)) + b"\n"
+    body = _encoder.encode(shown_publish(published)) + b"\n"
     return Response(body, status=status, index=published.index, headers=headers, about=published)
 
 
@@ -77,7 +77,7 @@ def result_texts(result: PublishResult) -> Iterator[Iterable[tuple[int, bytes]]]
 
 def _range_texts(stored: PublishedRange) -> Iterable[bytes]:
     """Returns the JSON result of each message in the range. They share a template, as only offsets and ids differ."""
-    first = _published(stored.first)
+    first = shown_publish(stored.first)
     if len(stored.indexes) == 1:
         return [_encoder.encode(first)]
     assert first.id is not None
@@ -102,7 +102,7 @@ def join_results(texts: Mapping[int, bytes]) -> bytes:
     return b'{"results":[%b]}\n' % b",".join(map(texts.__getitem__, range(len(texts))))
 
 
-def _published(published: Published) -> PublishAnswer:
+def shown_publish(published: Published) -> PublishAnswer:
     return PublishAnswer(
         COMMITTED,
         published.topic,

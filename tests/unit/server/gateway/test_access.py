@@ -55,7 +55,8 @@ async def test_every_route_says_who_may_use_it_and_refuses_others(guarded: Rig) 
             case Role.EVERYBODY | Role.ANY:
                 wanted = {"metrics"} if operation.role == Role.ANY and "{topic}" in route.pattern else set()
             case role:
-                needs_two = operation.id in ("putSchedule", "resumeSchedule", "runSchedule")  # Also `publish`.
+                # A schedule also needs `publish`, and a publish that waits also needs `track` or `consume`.
+                needs_two = operation.id in ("putSchedule", "resumeSchedule", "runSchedule", "createMessageAndWait")
                 wanted = set(headers) if needs_two else headers.keys() - {str(role)}
         assert refused == wanted - set(LET_IN.get(operation.id, ())), f"{method} {route.pattern}"
 

@@ -64,6 +64,7 @@ KEYED = {
     "/topic/{topic}/publish": "Idempotency-Key",
     "/topic/{topic}/consume": "attempt",
     "/v1/topics/{topic}/messages": "Idempotency-Key",
+    "/v1/topics/{topic}/messages:wait": "Idempotency-Key",
     "/v1/topics/{topic}/sink": "Idempotency-Key",
     "/v1/topics/{topic}/stream": "Idempotency-Key",
     "/v1/topics/{topic}/messages:batch": "Idempotency-Key",
