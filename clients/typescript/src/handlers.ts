@@ -20,11 +20,7 @@ import type {
   RunOptions,
   WorkerOptions,
 } from "./worker/types.js";
-import { WAIT_MS, type Worker } from "./worker/worker.js";
-
-/** With more queues than this, the long polls are proportionally longer, so that many idle queues cost little. */
-const QUEUES_AT_FULL_PACE = 50;
-const SLOWDOWN_MAX = 6;
+import type { Worker } from "./worker/worker.js";
 
 /** The options of the worker for one queue. */
 export interface HandlerOptions extends WorkerOptions {
@@ -107,9 +103,8 @@ export class Handlers {
     if (this.#entries.size === 0) {
       throw new Error("there are no handlers; import the modules that register them with handlers.on(...)");
     }
-    const waitMs = Math.round(WAIT_MS * Math.min(Math.max(this.#entries.size / QUEUES_AT_FULL_PACE, 1), SLOWDOWN_MAX));
     return Array.from(this.#entries.values(), ({ name, handler, options, ...ofQueue }) => {
-      const { consumer, ...others } = { ...options, waitMs: options.waitMs ?? waitMs, [OF_QUEUE]: ofQueue };
+      const { consumer, ...others } = { ...options, [OF_QUEUE]: ofQueue };
       return consumer === undefined
         ? client.worker(name, wrap(handler, name), others)
         : client.worker(name, consumer, wrap(handler, name), others);

@@ -188,9 +188,10 @@ class Stage:
         return [each.id for each in self.client.publish_batch(self.topic, messages, atomic=True)]
 
     def start(self, *, mode: str = "run", program: dict[str, Any] | None = None, **options: object) -> Program:
-        """Starts a worker with these options. `program` has further fields of its argument."""
+        """Starts a worker with these options, or the default for None. `program` has further fields of its argument."""
         argument = {"url": self.node.url, "topic": self.topic, "consumer": CONSUMER, "mode": mode}
-        argument |= {"options": {"waitMs": 100, **options}, "gate": str(self.scratch / "gate"), **(program or {})}
+        given = {name: value for name, value in {"waitMs": 100, **options}.items() if value is not None}
+        argument |= {"options": given, "gate": str(self.scratch / "gate"), **(program or {})}
         started = Program([*self.command, json.dumps(argument)], self.directory, self.scratch / "stderr")
         self.stack.callback(started.close)
         return started
@@ -230,9 +231,9 @@ class Stage:
         assert [each.delivery_count for each in self.client.pull(self.topic, CONSUMER, count=400)] == [1] * count
 
 
-def with_own_node(stage: Stage) -> Stage:
+def with_own_node(stage: Stage, **settings: object) -> Stage:
     """Returns the stage with a new node."""
-    node = Node("n1", stage.scratch, *free_ports(1), 0, settings={})
+    node = Node("n1", stage.scratch, *free_ports(1), 0, settings=settings)
     node.start()
     stage.stack.callback(node.kill)
     own = replace(stage, node=node, client=stage.stack.enter_context(Client(node.url, timeout_s=DEADLINE_SECONDS)))

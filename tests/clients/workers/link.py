@@ -39,6 +39,7 @@ class Link(socketserver.ThreadingTCPServer):
         self.node_port, self.bits_per_second = node_port, bits_per_second
         self.url = f"http://127.0.0.1:{self.server_address[1]}"
         self.pull_counts: list[int] = []
+        self.pull_waits_ms: list[int] = []
         self.forward_sizes: list[int] = []
         self.extension_count = self.lookup_count = self.job_lookup_count = 0
         self.refusal: bytes | None = None
@@ -51,6 +52,8 @@ class Link(socketserver.ThreadingTCPServer):
         """How long a request that asks for a pause is held up, while other requests pass."""
         self.loses_delivery = False
         """If this is set, the next response with a job is lost, and an outage begins."""
+        self.holds_delivery = False
+        """If this is set, the next response with a job never arrives, although its connection stays open."""
         self.up, self.down = threading.Lock(), threading.Lock()
 
     def carry(self, source: socket.socket, target: socket.socket, direction: threading.Lock) -> None:
@@ -64,6 +67,9 @@ class Link(socketserver.ThreadingTCPServer):
                 if direction is self.down and self.loses_delivery and b'"m0"' in part:
                     self.loses_delivery, self.refusal = False, refusal("no_leader", 503)
                     break
+                if direction is self.down and self.holds_delivery and b'"m0"' in part:
+                    self.holds_delivery = False
+                    continue
                 if direction is self.up and b'"pause":' in part:
                     time.sleep(self.pause_delay_s)
                 if self.bits_per_second:
@@ -76,6 +82,7 @@ class Link(socketserver.ThreadingTCPServer):
     def _inspect(self, part: bytes) -> bytes | None:
         """Counts a part of a request, and returns the response if the request must not reach the node."""
         self.pull_counts += map(int, re.findall(rb'"max":(\d+)[,}]', part))
+        self.pull_waits_ms += map(int, re.findall(rb'"waitMs":(\d+)[,}]', part))
         self.extension_count += b'"extend":[{' in part
         self.lookup_count += b"/consumers?" in part
         self.job_lookup_count += part.startswith(b"GET") and b"/messages/" in part

@@ -157,13 +157,14 @@ def test_a_drain_finds_the_jobs_of_many_queues_with_the_longest_names(client):
     assert handlers.drain(client) == 3
 
 
-@pytest.mark.parametrize(("queue_count", "wait_ms"), [(2, 1000), (100, 2000), (1000, 6000)])
-def test_many_queues_share_their_connections_and_poll_longer_unless_they_have_a_wait(client, queue_count, wait_ms):
+@pytest.mark.parametrize("queue_count", [2, 1000])
+def test_many_queues_share_their_connections_and_keep_standing_pulls_unless_they_have_a_wait(client, queue_count):
     handlers = handling(TEXTS, print, wait_ms=70)
     for number in range(1, queue_count):
         handlers.on(Queue(f"q{number}", int))(print)
     own, *others = (each._plan for each in handlers.workers(client))
-    assert (own.options.wait_ms, {each.options.wait_ms for each in others}) == (70, {wait_ms})
+    assert (own.options.wait_ms, own.options.has_standing_pull) == (70, False)
+    assert all(each.options.has_standing_pull for each in (*others, client.worker("by-name")._plan))
     assert {each.transport for each in others} == {own.transport}
 
 

@@ -19,7 +19,7 @@ import type {
   WorkerOptions,
 } from "./types.js";
 
-export const WAIT_MS = 1000;
+const WAIT_MS = 1000;
 const LEASE_MS_MAX = 43_200_000;
 const NAME_CHARS_MAX = 64;
 
@@ -61,6 +61,7 @@ export class Worker<T = unknown> {
       leaseMs: inRange("leaseMs", leaseMs, 100, LEASE_MS_MAX),
       followsLease: options.leaseMs === undefined,
       waitMs: inRange("waitMs", waitMs, 1),
+      hasStandingPull: options.waitMs === undefined,
       stopTimeoutMs: inRange("stopTimeoutMs", stopTimeoutMs, 0),
       timeLimitMs: timeLimitMs === undefined ? Number.POSITIVE_INFINITY : inRange("timeLimitMs", timeLimitMs, 1),
       warnAfterMs: inRange("warnAfterMs", warnAfterMs, 1),
