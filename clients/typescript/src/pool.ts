@@ -11,11 +11,12 @@ import { builtin, process } from "./worker/runtime.js";
 const CREATE = "undici:request:create";
 /** The ids of the probes that listen there too. */
 const listening = new Set<string>();
+const CHANNELS = builtin("diagnostics_channel");
 let hasTracer = false;
 
 /** Returns whether anything besides a probe listens for new requests. While a probe does, the last answer stands. */
 export function isTraced(): boolean {
-  if (listening.size === 0) hasTracer = builtin("diagnostics_channel")?.hasSubscribers(CREATE) ?? false;
+  if (listening.size === 0) hasTracer = CHANNELS?.hasSubscribers(CREATE) ?? false;
   return hasTracer;
 }
 
@@ -25,7 +26,7 @@ export async function sendThroughPool(
   onSent: () => void,
   signal: AbortSignal,
 ): Promise<Response> {
-  const channels = process?.versions?.undici ? builtin("diagnostics_channel") : undefined;
+  const channels = process?.versions?.undici ? CHANNELS : undefined;
   if (!channels) {
     onSent(); // Other runtimes don't show their pools.
     return await send({});

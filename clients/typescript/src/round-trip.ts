@@ -35,52 +35,64 @@ export interface RoundTrip {
   arrived: unknown;
 }
 
+/** What the reader must get, and the schema with which it reads. */
+interface Goal {
+  value: unknown;
+  schema: StandardSchema | undefined;
+  /** Whether the program gave `undefined`, as a handler that returns nothing does. */
+  isNothing: boolean;
+}
+
 /** Throws a `Misfit` if the schema refuses the value, if JSON can't carry it, or if its reader would get another. */
 export function* roundTrip(given: unknown, schema: StandardSchema | undefined): Checking<RoundTrip> {
-  function* compared(form: unknown, value: unknown, added: Added[]): Checking<RoundTrip> {
-    const text = encoded(form);
-    const read = fromJson(text);
-    const defaults = offer(added, read);
-    const arrived = schema ? yield* readBack(schema, read) : read;
-    // A reader gets these defaults as plain fields, which a schema may treat differently.
-    if (defaults.length > 0) return yield* compared(withDefaults(fromJson(text), defaults), value, []);
-    // A handler that returns nothing has the result null, unless its schema wants `undefined`.
-    const [difference] =
-      given === undefined ? differences(value ?? null, arrived ?? null) : differences(value, arrived);
-    if (difference) throw new Misfit(differenceText(difference, schema !== undefined));
-    return { stored: schema ? fromJson(text) : read, arrived }; // A schema may have changed what it has read.
-  }
-
-  if (!schema) return yield* compared(given, given, []);
+  const isNothing = given === undefined;
+  if (!schema) return yield* compared(given, { value: given, schema, isNothing }, []);
   // The caller may change its object while an asynchronous schema runs, and a schema may change its input.
   const input = copyOf(given);
   const output = yield* outputOf(schema, copyOf(given));
   yield* checkUnions(schema, input, output);
 
-  function* firstEqualForm(schema: StandardSchema, added: Added[]): Checking<RoundTrip> {
-    try {
-      if (isTransparent(output)) return yield* compared(output, output, added);
-    } catch {
-      // The schema converts its input, or the value can't arrive. The last form tells which.
-    }
-    const declared = yield* fieldsThatAreRead(input, output, schema);
-    for (const mayBeRenamed of [false, true]) {
-      try {
-        return yield* compared(inShapeOf(output, declared, mayBeRenamed), output, added);
-      } catch {
-        // The schema does not take its input in the shape of its output.
-      }
-    }
-    return yield* compared(declared, output, added);
-  }
-
+  const goal = { value: output, schema, isNothing };
   const added = addedFields(input, output);
   try {
-    if (added.length > 0) return yield* firstEqualForm(schema, added);
+    if (added.length > 0) return yield* firstEqualForm(input, goal, added);
   } catch {
     // The schema converts a default, or the value can't arrive.
   }
-  return yield* firstEqualForm(schema, []);
+  return yield* firstEqualForm(input, goal, []);
+}
+
+function* firstEqualForm(input: unknown, goal: Goal & { schema: StandardSchema }, added: Added[]): Checking<RoundTrip> {
+  const { value: output, schema } = goal;
+  try {
+    if (isTransparent(output)) return yield* compared(output, goal, added);
+  } catch {
+    // The schema converts its input, or the value can't arrive. The last form tells which.
+  }
+  const declared = yield* fieldsThatAreRead(input, output, schema);
+  for (const mayBeRenamed of [false, true]) {
+    try {
+      return yield* compared(inShapeOf(output, declared, mayBeRenamed), goal, added);
+    } catch {
+      // The schema does not take its input in the shape of its output.
+    }
+  }
+  return yield* compared(declared, goal, added);
+}
+
+/** Returns the form as it is stored and as it arrives, and throws a `Misfit` unless that is the goal's value. */
+function* compared(form: unknown, goal: Goal, added: Added[]): Checking<RoundTrip> {
+  const { value, schema, isNothing } = goal;
+  const text = encoded(form);
+  const read = fromJson(text);
+  const defaults = offer(added, read);
+  const arrived = schema ? yield* readBack(schema, read) : read;
+  // A reader gets these defaults as plain fields, which a schema may treat differently.
+  if (defaults.length > 0) return yield* compared(withDefaults(fromJson(text), defaults), goal, []);
+  // A handler that returns nothing has the result null, unless its schema wants `undefined`.
+  const [difference] = isNothing ? differences(value ?? null, arrived ?? null) : differences(value, arrived);
+  if (difference) throw new Misfit(differenceText(difference, schema !== undefined));
+  return { stored: schema ? fromJson(text) : read, arrived }; // A schema may have changed what it has read.
 }
 
 /** The wrapper gives the value a name in the errors of `toJson`. */
