@@ -35,13 +35,18 @@ from bench.overload import run as overload
 from bench.peers.moto import Moto
 from bench.peers.nats import Nats, SyncingNats
 from bench.peers.rabbitmq import Rabbit
+from bench.queues import options as of_options
 from bench.servers import Servers
 from bench.stalls import run as stalls
 from falconq_cluster.client.connections import wire
 from falconq_cluster.server.node.open_files import raise_limit
 
 PEERS = {"NATS": Nats, "NATS-syncing": SyncingNats, "RabbitMQ": Rabbit, "moto": Moto}
-TURNS = {"speed": (compare.ROUNDS, compare.TURN_S), "queues": (queues.ROUNDS, queues.TURN_S)}
+TURNS = {
+    "speed": (compare.ROUNDS, compare.TURN_S),
+    "queues": (queues.ROUNDS, queues.TURN_S),
+    "options": (of_options.ROUNDS, of_options.TURN_S),
+}
 
 
 def speed(options: argparse.Namespace) -> str:
@@ -89,6 +94,7 @@ def cost_of_check(options: argparse.Namespace) -> str:
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
     "queues": lambda options: "\n\n".join(queues.measure(options.trees, options.rounds, options.seconds, options.only)),
+    "options": lambda options: of_options.measure(options.trees, options.rounds, options.seconds, options.only),
     "cost": instructions,
     "workers": of_workers,
     "growth": lambda options: "\n".join(growth.measure(options.trees, options.rounds, options.seconds, options.only)),
@@ -149,7 +155,7 @@ def main() -> None:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:
         parser.error("valgrind is needed to count instructions.")
-    if has_turns and options.benchmark not in ("outbox", "queues") and shutil.which("wrk") is None:
+    if has_turns and options.benchmark not in ("outbox", "queues", "options") and shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     raise_limit()

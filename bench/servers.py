@@ -109,6 +109,9 @@ class Servers(ABC):
         costs = {"cost": 1e6 * servers_s / max(load.count, 1), "load_cost": 1e6 * load_s / max(load.count, 1)}
         return {"rate": load.count / load.seconds, "p50": load.p50_ms, "p99": load.p99_ms, **costs}
 
+    def wait_until_quiet(self) -> None:
+        self._busy_s_when_quiet()
+
     def _busy_s_when_quiet(self) -> float:
         deadline, before = time.monotonic() + QUIET_S, -1.0
         while (busy := self.busy_s()) - before > QUIET_SHARE * LOOK_S and time.monotonic() < deadline:

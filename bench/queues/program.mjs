@@ -22,7 +22,11 @@ const libraries = {
       return {
         publish: (text) => queue.publish(client, { text }),
         publishBatch: (texts) => queue.publishBatch(client, texts.map((text) => ({ text }))),
-        call: async (text) => (await queue.wait(client, (await queue.publish(client, { text })).id)).result,
+        async call(text) {
+          // Release 0.9.0 needs two calls.
+          if (queue.publishAndWait) return (await queue.publishAndWait(client, { text })).result;
+          return (await queue.wait(client, (await queue.publish(client, { text })).id)).result;
+        },
         work(handle) {
           const handlers = new Handlers({ logger: { warn: console.warn, error: console.error } });
           handlers.on(queue, async ({ message }) => handle(message.text));

@@ -56,6 +56,8 @@ class FalconQ:
         queue = await self._queue(name)
 
         async def call(text: str) -> object:
+            if hasattr(queue, "publish_and_wait"):  # Release 0.9.0 needs two calls.
+                return (await queue.publish_and_wait(self._client, Note(text))).result
             published = await queue.publish(self._client, Note(text))
             return (await queue.wait(self._client, published.id)).result
 
@@ -194,7 +196,11 @@ class Commands:
 
 
 async def serve(library: object) -> None:
-    commands = Commands(library)
+    await obey(Commands(library))
+
+
+async def obey(commands: object) -> None:
+    """Calls the method that each line of the input names, and prints its result."""
     while line := await asyncio.to_thread(sys.stdin.readline):
         name, *arguments = json.loads(line)
         print(json.dumps(await getattr(commands, name)(*arguments)), flush=True)

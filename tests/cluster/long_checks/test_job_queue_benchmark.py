@@ -9,7 +9,7 @@ import pytest
 from bench import queues
 from bench.compare import running
 from bench.falconq import ROOT, FalconQ
-from bench.queues import starts
+from bench.queues import options, starts
 from bench.queues.sides import HERE, Program, Side
 
 
@@ -22,6 +22,11 @@ def test_each_work_moves_its_jobs_through_a_real_node():
     assert len(figures[queues.IDLE]["delays_ms"]) == 5
     assert min(figures[queues.IDLE]["delays_ms"]) > 0
     assert len(figures[queues.RESULT]["delays_ms"]) == 5
+
+
+def test_each_option_is_measured_beside_its_plain_case():
+    works = options.take_turns({"ours": ROOT}, 1, 0.01, "")["ours"]
+    assert all(works[title][0][figure] > 0 for _, title, figure in options.ROWS)
 
 
 @pytest.mark.parametrize("title", [*queues.TASK_BACKLOGS, queues.CHORD])
