@@ -61,9 +61,9 @@ class Lookups:
         until_ms = clock.monotonic_ms() + wait_ms
         position = await self._find(request, request.deadline_ms)
         wait: JobWait | None = None
+        job = self._follow(request, position, self._passed_ms())
         with ExitStack() as stack:
             while True:
-                job = self._follow(request, position, self._passed_ms())
                 is_pending = self._is_pending(request, job)
                 if not is_pending or not self._may_wait(request, wait):
                     if (found := self._unconfirmed(request, job, has_run_out=is_pending and wait_ms > 0)) is not None:
@@ -77,21 +77,28 @@ class Lookups:
                         return self._report(request, job)
                 assert job is not None
                 wait = wait or stack.enter_context(self._waits.waiting(request, until_ms))
-                of_one = replace(request, consumer=job.together.consumer or request.consumer)
+                has_others = len(job.consumers) != 1
+                of_one = replace(request, consumer=job.together.consumer or request.consumer) if has_others else request
                 job = replace(job, consumers=[])  # The states of all consumers must not stay in memory during the wait.
-                await self._wait_for_one(of_one, position, job, wait)
+                job = await self._wait_for_one(of_one, position, job, wait)
+                if has_others:
+                    job = self._follow(request, position, self._passed_ms())
 
     async def _wait_for_one(
         self, request: LookupRequest, position: MessagePosition | None, job: JobView | None, wait: JobWait
-    ) -> None:
-        """Waits while the job is pending for one consumer. Reading only that one keeps each wake-up cheap."""
+    ) -> JobView | None:
+        """Waits while the job is pending for one consumer, and returns it as it is in this loop iteration.
+
+        Reading only that consumer keeps each wake-up cheap.
+        """
         while job is not None:
             log_index, _, number = job.together.id.partition(".")  # After a redrive, this is another id.
             page, is_silent = (int(log_index), int(number) >> PAGE_BITS), not job.keep_ms or job.expires_ms > 0
             await self._service.result_of(partial(self._waits.sleep, wait, (page,), is_silent=is_silent))
             job = self._follow(request, position, self._passed_ms())
             if not self._is_pending(request, job) or not self._may_wait(request, wait):
-                return
+                break
+        return job
 
     async def look_up_keys(self, request: KeysRequest) -> list[KeyMessage | None]:
         """Returns the keys' messages once one is new to the caller, or else when the wait is over.
