@@ -654,6 +654,8 @@ class Sampler:
         else:
             status = "falling_behind" if trend.is_growing else "catching_up"
         shown.status = status
+        if status == "catching_up" and shown.rates.backlog > 0:
+            shown.rates = shown.rates._replace(backlog=0)  # Only a further burst will tell whether it grows.
         is_shrinking = status in ("catching_up", "rate_limited") and shown.rates.backlog < 0
         unfinished_count = shown.backlog + shown.in_flight
         shown.catch_up_ms = round(1000 * unfinished_count / -shown.rates.backlog) if is_shrinking else None

@@ -1,4 +1,4 @@
-"""A queue's status in typical histories, which modelled workers play second by second on a real machine."""
+"""A queue's status in typical histories, which modelled or recorded workers play second by second on a real machine."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
+from falconq_cluster.server.broker.api.activity import HISTORY_MS
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Ordering, SetConsumer
 from falconq_cluster.server.machine.commands.deliver import LeasePull, SettleKind
 from falconq_cluster.server.machine.commands.topics import ConfigureTopic
@@ -14,6 +15,7 @@ from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.stored_settings import Retention, TopicSettings
 from tests.unit.server.gateway.rig import running_gateway
 from tests.unit.server.machine.dead_topics import NONCE, settle
+from tests.unit.server.node.recorded_histories import LOADS, Recording, recordings
 from tests.unit.server.node.watched_machine import Watched
 
 TICKS = 2
@@ -48,10 +50,37 @@ class Queue(Watched):
     def step(self, ms: int) -> None:
         """Time passes in `play`, between the samples too."""
 
-    def play(self, history: History) -> list[Sample]:
+    def _begin(self) -> None:
         given, later = TopicSettings(retention=Retention(acked=True), overflow="reject"), LaterTopicSettings()
         self.command(ConfigureTopic(0, "t", 0, is_change=False, given=given, later=later))
         self.wait(2)
+
+    def _sample(self, second: int, finished: int) -> list[Sample]:
+        self.wait()
+        samples = []
+        for each in self.sampler.latest().consumers:
+            figures = each.catch_up_ms, each.rates.backlog, each.name in self.sampler.behind
+            samples.append(Sample(second, each.status, *figures, each.backlog, each.in_flight, finished))
+        return samples
+
+    def replay(self, recording: Recording) -> list[Sample]:
+        self._begin()
+        running: list[int] = []
+        samples, finished = [], 0
+        for second, published in enumerate(recording.published):
+            if published:
+                self.put("t", published)
+            if due := sum(recording.started[: second + 1]) - finished - len(running):
+                running += self._take(due)
+            if done := running[: recording.ended[second]]:
+                settle(self, SettleKind.ACK, *done)
+                running, finished = running[len(done) :], finished + len(done)
+            self.now_ms += 1000
+            samples += self._sample(second, finished)
+        return samples
+
+    def play(self, history: History) -> list[Sample]:
+        self._begin()
         ends: dict[int, float] = {}
         samples, finished = [], 0
         for second in range(history.seconds):
@@ -65,10 +94,7 @@ class Queue(Watched):
                 if (free := history.slots(second) - len(ends)) > 0:
                     ends |= {offset: now + history.job_s(offset) for offset in self._take(free)}
                 self.now_ms += 1000 // TICKS
-            self.wait()
-            for each in self.sampler.latest().consumers:
-                figures = each.catch_up_ms, each.rates.backlog, each.name in self.sampler.behind
-                samples.append(Sample(second, each.status, *figures, each.backlog, each.in_flight, finished))
+            samples += self._sample(second, finished)
         return samples
 
     def _take(self, count: int) -> list[int]:
@@ -83,6 +109,11 @@ def at(when: int, count: int) -> Callable[[int], int]:
 
 def since(when: int, count: int) -> Callable[[int], int]:
     return lambda second: count * (second >= when)
+
+
+def every(seconds: int, count: int, *, backlog: int = 0) -> Callable[[int], int]:
+    """The bursts begin at second 5, and the first one has `backlog` more jobs."""
+    return lambda second: count * (second % seconds == 5) + backlog * (second == 5)
 
 
 def always(value: float) -> Callable[[int], float]:
@@ -121,6 +152,40 @@ OTHERS = {
         90, at(0, 400), since(0, 4), lambda job: 999 if job == 9 else 0.5, [CATCHING, UP]
     ),
 }
+# One worker finishes a job each second. An overload is shown from its third burst on.
+BURSTS = {
+    "bursts every 20 s above capacity": History(200, every(20, 30), always(1), always(1), [UP, CATCHING, FALLING]),
+    "bursts every 20 s below capacity": History(
+        200, every(20, 15, backlog=200), always(1), always(1), [UP, CATCHING]
+    ),
+    "bursts every minute above capacity": History(400, every(60, 90), always(1), always(1), [UP, CATCHING, FALLING]),
+    "bursts every minute below capacity": History(
+        400, every(60, 30, backlog=250), always(1), always(1), [UP, CATCHING]
+    ),
+    "bursts every minute that end in time": History(
+        180, every(60, 40), always(1), always(1), [UP, *[CATCHING, UP] * 3]
+    ),
+    "bursts every ten minutes above capacity": History(
+        2000, every(600, 700), always(1), always(1), [UP, CATCHING, FALLING]
+    ),
+    "bursts every ten minutes below capacity": History(
+        2000, every(600, 300, backlog=1000), always(1), always(1), [UP, CATCHING]
+    ),
+    "bursts above capacity that stop": History(
+        400, lambda second: every(60, 90)(second) * (second < 200), always(1), always(1),
+        [UP, CATCHING, FALLING, CATCHING, UP],
+    ),
+    "bursts above capacity until more workers start": History(
+        400, every(60, 120), lambda second: 1 + 2 * (second > 260), always(1), [UP, CATCHING, FALLING, CATCHING]
+    ),
+    "two bursts beside a trickle": History(
+        300, lambda second: (second % 3 == 0) + 300 * (second in (5, 65)), always(2), always(1.5), [UP, CATCHING]
+    ),
+    "an overload that begins while a backlog shrinks": History(
+        200, lambda second: at(5, 1000)(second) + since(100, 2)(second), always(1), always(1), [UP, CATCHING, FALLING]
+    ),
+}  # fmt: skip
+HISTORIES = DRAINING | OTHERS | BURSTS
 
 
 @pytest.fixture
@@ -129,9 +194,9 @@ async def queue():
         yield Queue(rig)
 
 
-@pytest.mark.parametrize("name", DRAINING | OTHERS)
+@pytest.mark.parametrize("name", HISTORIES)
 async def test_the_status_follows_the_history_and_agrees_with_the_figures(queue, name):
-    history = (DRAINING | OTHERS)[name]
+    history = HISTORIES[name]
     samples = queue.play(history)
     lasting = [status for status, same in groupby(each.status for each in samples) if len(list(same)) > 1]
     assert [status for status, _ in groupby(lasting)] == history.statuses
@@ -139,7 +204,24 @@ async def test_the_status_follows_the_history_and_agrees_with_the_figures(queue,
         assert each.status != FALLING or each.growth >= 0, each
         assert each.status != CATCHING or each.growth <= 0, each
         assert each.status != UP or each.waiting <= 5 * TICKS * history.slots(each.second), each
-    assert samples[-1].is_behind == (history.statuses[-1] in (FALLING, STALLED))
+    lasts_long = (samples[-1].catch_up_ms or 0) > HISTORY_MS
+    assert samples[-1].is_behind == (history.statuses[-1] in (FALLING, STALLED) or lasts_long)
+
+
+@pytest.mark.parametrize("name", LOADS)
+async def test_real_workers_fall_behind_from_the_third_burst_on_only_if_those_exceed_their_capacity(queue, name):
+    third_s = 5 + 2 * LOADS[name].every_s
+    samples = queue.replay(recordings()[name])
+    is_overloaded = "above capacity" in name
+    later = {(each.status, each.is_behind) for each in samples if each.second >= third_s + 5}
+    assert later == {(FALLING, True) if is_overloaded else (CATCHING, False)}
+
+
+async def test_the_estimate_counts_the_bursts_that_will_arrive_meanwhile(queue):
+    samples = queue.play(History(900, every(60, 40, backlog=240), always(1), always(1), []))
+    end = min(each.second for each in samples if each.second > 5 and each.status == UP)
+    for each in samples[185:500]:
+        assert 0.5 <= each.catch_up_ms / 1000 / (end - each.second) <= 2, each
 
 
 @pytest.mark.parametrize("name", DRAINING)

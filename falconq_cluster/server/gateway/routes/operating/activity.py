@@ -149,7 +149,7 @@ class ConsumerActivityRow(msgspec.Struct, frozen=True, rename="camel"):
         describe(
             f"`no_workers`: no lease is open, and nobody has pulled or waited on any node for {SILENCE_MS // 1000} s. "
             "`stalled`: it has workers and a backlog, and has settled nothing for far longer than its jobs take. "
-            "`falling_behind`: jobs keep arriving at least as fast as they end. "
+            "`falling_behind`: its backlog keeps reaching new peaks, in a stream or in three bursts. "
             "`failing`: most of its recent deliveries have failed. "
             "`waiting_for_room`: a limit refuses its forwards, so more workers would not help. "
             "`rate_limited`: its workers take all that its rates and the pauses of its keys allow."
