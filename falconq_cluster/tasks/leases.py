@@ -103,7 +103,7 @@ class LeaseKeeper:
 
     def _begin(self) -> None:
         self._lock = _thread.RLock()
-        self._name = worker_header(isolates=self._isolates)
+        self._name = worker_header(isolates=self._isolates, prefetches=True)
         self._lanes: dict[Source, _Lane] = {}
         """A lane is here for as long as its thread runs."""
 
@@ -167,10 +167,15 @@ class LeaseKeeper:
                     lane.is_idle = False
                     lane.wakeups.put(None)
 
+    def note_start(self, lease_id: str, delivered_at: float) -> None:
+        """Notes that a task begins now, which the library has held since this monotonic time."""
+        for lane in list(self._lanes.values()):
+            lane.leases.note_start(lease_id, delivered_at)
+
     def promise_isolation(self) -> None:
         """Makes pulls say that this worker runs suspects alone. Its expired leases then use up no tries."""
         if not self._isolates:
-            self._isolates, self._name = True, worker_header(isolates=True)
+            self._isolates, self._name = True, worker_header(isolates=True, prefetches=True)
 
     def withdraw_alone(self, source: Source, lease_id: str) -> None:
         """Tells the cluster that a kill is no longer the fault of a task that runs alone. It does not wait."""

@@ -82,6 +82,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     OpenStream,
     Pull,
     PullExisting,
+    ReportRuns,
     RetryJobs,
     Settle,
     SettleCrashes,
@@ -583,6 +584,8 @@ def _version_15(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
     yield 0, [DeleteTopic(0, "reborn", ANY_VERSION)]
     yield 0, [append("reborn", "2")]
     assert machine.state.topics["reborn.dead"].left_behind
+    yield 0, [lease("reborn", "c", 1)]
+    yield 100, [ReportRuns(0, "reborn", "c", [(0, 0, NONCE, 40)])]
     for operations in _whole_flows(machine):
         yield 0, operations
 

@@ -34,6 +34,10 @@ export interface components {
             crash?: components["schemas"]["CrashBody"][];
             /** @description Jobs that ran `alone` until their worker was asked to stop. A kill now counts as no crash of theirs. */
             stopping?: string[];
+            /** @description How long the handlers of jobs that end here have run, in ms, by lease id. Give it for jobs that have waited in the worker, so that this wait does not count as their run time. Default: `{}`. */
+            ranMs?: {
+                [key: string]: number;
+            };
         };
         /**
          * ActionAnswer
@@ -47,6 +51,16 @@ export interface components {
             count: number;
             /** @description The other ids, in the order of the request. */
             failed: components["schemas"]["FailedJobAnswer"][];
+        };
+        /**
+         * AskedAnswer
+         * @description The question of a step.
+         */
+        AskedAnswer: {
+            /** @description Its name, which may be empty. */
+            name: string;
+            /** @description Its answer; absent while it is open, and after its timeout. */
+            answer?: unknown;
         };
         /**
          * AwaitedJobAnswer
@@ -225,6 +239,8 @@ export interface components {
             wouldSkip?: number;
             /** @description Only for a seek or a new consumer, and only if messages after its offset or time have been removed. */
             missing?: components["schemas"]["MissingAnswer"][];
+            /** @description Only for a seek: the old and the new position. */
+            moves?: components["schemas"]["SeekMoveAnswer"][];
             /**
              * Format: int64
              * @description With an `ordering`, the most messages of one key that a pull takes, in order; 1 by default.
@@ -363,7 +379,7 @@ export interface components {
             runningMs: number | null;
             /** @description The worker of that delivery, if it has named itself. */
             worker: components["schemas"]["WorkerAnswer"] | null;
-            /** @description How long the delivery that has `acked` it took, in ms. */
+            /** @description How long the try that has `acked` it took, in ms. */
             durationMs: number | null;
             /** @description The last error of a job that is `acked` since. */
             earlierError: string | null;
@@ -575,6 +591,10 @@ export interface components {
             forwardedBy: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The first job of its flow, if it is a step of one flow. */
             firstJob: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description The `uniqueKey` of the flow's first job; null without the role `consume` for its topic. */
+            flowKey: string | null;
+            /** @description The step's question, also after its end; null without the role `consume`. */
+            asked: components["schemas"]["AskedAnswer"] | null;
             /** @description Message headers as published. */
             headers: {
                 [key: string]: string;
@@ -657,7 +677,7 @@ export interface components {
             runningMs: number | null;
             /** @description The worker of that delivery, if it has named itself. */
             worker: components["schemas"]["WorkerAnswer"] | null;
-            /** @description How long the delivery that has `acked` it took, in ms. */
+            /** @description How long the try that has `acked` it took, in ms. */
             durationMs: number | null;
             /** @description The last error of a job that is `acked` since. */
             earlierError: string | null;
@@ -772,7 +792,7 @@ export interface components {
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
             cancellation: ("effective" | "pending") | null;
-            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
+            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. After a cancellation, it is the first step that had failed by itself. */
             cause: components["schemas"]["CauseAnswer"] | null;
             /** @description Up to 100 questions for which the flow waits, or the flow behind which it waits. */
             openQuestions: components["schemas"]["OpenQuestionAnswer"][];
@@ -827,7 +847,7 @@ export interface components {
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
             cancellation: ("effective" | "pending") | null;
-            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
+            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. After a cancellation, it is the first step that had failed by itself. */
             cause: components["schemas"]["CauseAnswer"] | null;
             /** @description Up to 100 questions for which the flow waits, or the flow behind which it waits. */
             openQuestions: components["schemas"]["OpenQuestionAnswer"][];
@@ -973,7 +993,7 @@ export interface components {
             stages: components["schemas"]["StageAnswer"][];
             /** @description Null unless the flow was cancelled. Once that is `effective`, no step starts any more. */
             cancellation: ("effective" | "pending") | null;
-            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. */
+            /** @description The step because of which the flow has not succeeded. While it runs, this is its first failed step. After a cancellation, it is the first step that had failed by itself. */
             cause: components["schemas"]["CauseAnswer"] | null;
             /** @description Up to 100 questions for which the flow waits, or the flow behind which it waits. */
             openQuestions: components["schemas"]["OpenQuestionAnswer"][];
@@ -1051,6 +1071,8 @@ export interface components {
             forwardedBy?: components["schemas"]["JobAddressAnswer"] | null;
             /** @description The first job of that step's flow. */
             firstJob?: components["schemas"]["JobAddressAnswer"] | null;
+            /** @description For an open question, the `uniqueKey` of that first job, if the token may consume it. */
+            flowKey?: string | null;
             /**
              * Format: date-time
              * @description When it was `acked`.
@@ -1711,6 +1733,27 @@ export interface components {
             };
         };
         /**
+         * SeekMoveAnswer
+         * @description How a seek has moved a consumer in one partition.
+         */
+        SeekMoveAnswer: {
+            /**
+             * Format: int64
+             * @description Partition number.
+             */
+            partitionID: number;
+            /**
+             * Format: int64
+             * @description Offset of its oldest unfinished message before. A seek to it returns there.
+             */
+            before: number;
+            /**
+             * Format: int64
+             * @description The same offset after the seek.
+             */
+            after: number;
+        };
+        /**
          * SettledAnswer
          * @description The outcome of an ack request.
          */
@@ -1796,6 +1839,8 @@ export interface components {
              * @description When it was published or forwarded.
              */
             publishedAt: string | null;
+            /** @description The step's question, also after its end; null without the role `consume`. */
+            asked: components["schemas"]["AskedAnswer"] | null;
             /**
              * @description The job's status. Overall, it is the first of this list that any consumer has.
              * @enum {string}
@@ -1836,7 +1881,7 @@ export interface components {
             runningMs: number | null;
             /** @description The worker of that delivery, if it has named itself. */
             worker: components["schemas"]["WorkerAnswer"] | null;
-            /** @description How long the delivery that has `acked` it took, in ms. */
+            /** @description How long the try that has `acked` it took, in ms. */
             durationMs: number | null;
             /** @description The last error of a job that is `acked` since. */
             earlierError: string | null;

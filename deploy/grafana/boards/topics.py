@@ -126,14 +126,14 @@ CONSUMERS = [
     Panel(
         "Wait time",
         percentiles("falconq_consumer_job_wait_seconds"),
-        "From when a job is due until its first delivery. If it rises, the queue needs more workers or a higher rate.",
+        "From when a job is due until its first try. If it rises, the queue needs more workers or a higher rate.",
         "s",
         alerts=("FalconQLagGrows",),
     ),
     Panel(
         "Run time",
         percentiles("falconq_consumer_job_run_seconds"),
-        "From a delivery until its end, including the time for which a worker has leased the job ahead.",
+        "From the start of a handler until its end.",
         "s",
         alerts=("FalconQLongJob",),
     ),

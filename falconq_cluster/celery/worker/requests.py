@@ -51,6 +51,8 @@ class RequestMixin(Request):
 
     def on_accepted(self, *args: Any, **kwargs: Any) -> None:
         keep_through_outages(self.message)
+        if isinstance(self.message, TopicMessage) and self.task.acks_late:
+            self.message.channel.qos.note_start(self.message.delivery_tag)
         super().on_accepted(*args, **kwargs)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:

@@ -35,6 +35,8 @@ class KeyOrder:
         self._waiting: dict[OrderingKey, deque[Job]] = {}
         self._leased_until: dict[str, float] = {}
         """For each waiting message, the monotonic time until which its lease is known to last."""
+        self._delivered_at: dict[OrderingKey, float] = {}
+        """For each key with waiting messages, the monotonic time of their pull."""
 
     def admit(self, messages: Sequence[Job]) -> tuple[Sequence[Job], list[Job]]:
         """Takes the messages of one pull, and returns those to handle now and those to release."""
@@ -56,6 +58,7 @@ class KeyOrder:
                     # The cluster delivers a key again only after its earlier leases have ended.
                     outdated += self._take_waiting(key)
                 self._waiting[key].append(message)
+                self._delivered_at[key] = time.monotonic()
                 self._leased_until[lease_of(message)] = time.monotonic() + self.lease_s
             pulled.add(key)
         return ready, outdated
@@ -72,7 +75,14 @@ class KeyOrder:
             return [waiting.popleft()], []
         rest = self._take_waiting(key)
         del self._waiting[key]
+        self._delivered_at.pop(key, None)
         return [], rest
+
+    def delivery_of(self, message: Job) -> float:
+        """Returns when a message arrived that `ended` has just handed out."""
+        key = ordering_key(message)
+        assert key is not None
+        return self._delivered_at[key]
 
     def extended(self, lease_ids: Iterable[str], *, sent_at: float, lost: Iterable[str]) -> None:
         """Records the response to a request that was sent at this monotonic time to extend leases."""

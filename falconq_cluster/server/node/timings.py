@@ -9,6 +9,9 @@ weight 50, so that busy and quiet times count in their true proportions.
 
 A lease that expires or is released gives no run time, because it does not show how long the job's work takes.
 Neither does that of a worker which acknowledges its jobs before it runs them.
+
+A worker that has held a job before starting it reports how long the handler ran. The rest of the lease counts as
+waiting, so the wait of a job that such a worker has prefetched is known only when the job ends.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +25,7 @@ from falconq_cluster.server.broker.api.timings import JobTimings
 from falconq_cluster.server.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.server.broker.topic_counts import OTHER_TOPICS
 from falconq_cluster.server.machine.commands.deliver import Leased, LeasedEach, LeasedRange, Pulled, Range
-from falconq_cluster.server.machine.events import InFlightChanged
+from falconq_cluster.server.machine.events import InFlightChanged, JobRan
 from falconq_cluster.server.machine.machine import Applied, Machine
 from falconq_cluster.server.machine.state.state import ConsumerState
 from falconq_cluster.server.raft.ports import RaftView
@@ -53,6 +56,10 @@ class _Job:
     until_ms: int
     """When its lease expires, as last seen."""
     weight: int
+    wait_ms: int | None = None
+    """Its wait until the delivery, if that has not been counted yet."""
+    ran_ms: int | None = None
+    """How long its handler ran, if its worker has reported that."""
 
 
 @dataclass(slots=True)
@@ -125,6 +132,9 @@ class Timings:
 
     def _measure(self, applied: Applied) -> None:
         if self._running:
+            for event in applied.events:
+                if type(event) is JobRan:
+                    self._note_run(event)
             changed = {(event.topic, event.consumer) for event in applied.events if type(event) is InFlightChanged}
             for name in changed & self._running.keys():
                 self._end_runs(name, applied)
@@ -157,29 +167,45 @@ class Timings:
         for each in ranges:
             messages = each.messages
             while position < messages.count:
-                if each.acquired_count == 1:
-                    self._add_wait(name, messages, step, applied)
-                self._begin_run(name, messages.partition, messages.offset + position, step, applied)
+                wait_ms = self._wait_ms(name, messages, applied) if each.acquired_count == 1 else None
+                job = self._begin_run(name, messages.partition, messages.offset + position, step, applied)
+                if job is not None and self._is_prefetched(name, job):
+                    job.wait_ms = wait_ms
+                elif wait_ms is not None:
+                    self._add_wait(name, wait_ms, step, applied)
                 position += step
             position -= messages.count
 
-    def _add_wait(self, name: SeriesName, delivered: Range, weight: int, applied: Applied) -> None:
+    def _wait_ms(self, name: SeriesName, delivered: Range, applied: Applied) -> int | None:
         """Measures a first delivery. A delayed message enters its level when it is due, so its batch has that time."""
         machine = self._machine()
         try:
             level = machine.state.topics[name[0]].partitions[delivered.partition].levels[delivered.level]
         except LookupError:
-            return  # A later operation of the same entry has deleted or replaced the topic.
-        if (batch := level.batch_holding(machine.reader, delivered.offset)) is not None:
-            wait_ms = max(applied.stamp_ms - batch.stamp_ms, 0)
-            self._queues[name].timings.waits.add(applied.elapsed_ms, wait_ms, weight)
-            self._export(self._metrics.job_wait, name, wait_ms, weight, applied)
+            return None  # A later operation of the same entry has deleted or replaced the topic.
+        batch = level.batch_holding(machine.reader, delivered.offset)
+        return None if batch is None else max(applied.stamp_ms - batch.stamp_ms, 0)
 
-    def _begin_run(self, name: SeriesName, partition: int, offset: int, weight: int, applied: Applied) -> None:
+    def _add_wait(self, name: SeriesName, wait_ms: int, weight: int, applied: Applied) -> None:
+        self._queues[name].timings.waits.add(applied.elapsed_ms, wait_ms, weight)
+        self._export(self._metrics.job_wait, name, wait_ms, weight, applied)
+
+    def _begin_run(self, name: SeriesName, partition: int, offset: int, weight: int, applied: Applied) -> _Job | None:
         consumer = self._consumer(name)
         held = None if consumer is None else consumer.in_flight.get(partition, offset)
-        if held is not None and len(jobs := self._running.setdefault(name, [])) < FOLLOWED_MAX:
-            jobs.append(_Job(partition, offset, held.row.nonce, applied.elapsed_ms, held.row.until_ms, weight))
+        if held is None or len(jobs := self._running.setdefault(name, [])) >= FOLLOWED_MAX:
+            return None
+        jobs.append(_Job(partition, offset, held.row.nonce, applied.elapsed_ms, held.row.until_ms, weight))
+        return jobs[-1]
+
+    def _is_prefetched(self, name: SeriesName, job: _Job) -> bool:
+        worker = self._workers.of_nonce(*name, job.nonce)
+        return worker is not None and worker.prefetches
+
+    def _note_run(self, event: JobRan) -> None:
+        for job in self._running.get((event.topic, event.consumer), ()):
+            if (job.partition, job.offset) == (event.partition, event.offset):
+                job.ran_ms = event.ran_ms
 
     def _end_runs(self, name: SeriesName, applied: Applied) -> None:
         """Measures the consumer's sampled jobs whose leases this entry has settled."""
@@ -193,14 +219,19 @@ class Timings:
             elif (held := consumer.in_flight.get(job.partition, job.offset)) and held.row.nonce == job.nonce:
                 job.until_ms = held.row.until_ms
                 going_on.append(job)
-            elif now_ms < job.until_ms and not (held is not None and held.row.is_released):
-                self._add_run(name, job, applied)
+            else:
+                if job.wait_ms is not None:
+                    held_ms = 0 if job.ran_ms is None else now_ms - job.started_ms - job.ran_ms
+                    self._add_wait(name, job.wait_ms + held_ms, job.weight, applied)
+                if now_ms < job.until_ms and not (held is not None and held.row.is_released):
+                    self._add_run(name, job, applied)
         if going_on:
             self._running[name] = going_on
 
     def _add_run(self, name: SeriesName, job: _Job, applied: Applied) -> None:
-        timings, duration_ms = self._queues[name].timings, applied.elapsed_ms - job.started_ms
-        timings.add_lease(duration_ms)
+        timings, lease_ms = self._queues[name].timings, applied.elapsed_ms - job.started_ms
+        timings.add_lease(lease_ms)
+        duration_ms = lease_ms if job.ran_ms is None else job.ran_ms
         if (worker := self._workers.of_nonce(*name, job.nonce)) is None or not worker.acks_early:
             timings.runs.add(applied.elapsed_ms, duration_ms, job.weight)
             self._export(self._metrics.job_run, name, duration_ms, job.weight, applied)

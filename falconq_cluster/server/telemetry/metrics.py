@@ -398,13 +398,13 @@ class Metrics:
         )
         self.job_wait = self._histograms(
             "falconq_consumer_job_wait_seconds",
-            "On the leader: time from when a job was due until its first delivery, estimated from a sample.",
+            "On the leader: time from when a job was due until its first try began, estimated from a sample.",
             *("shard", "topic", "consumer"),
             bounds_s=JOB_BUCKETS,
         )
         self.job_run = self._histograms(
             "falconq_consumer_job_run_seconds",
-            "On the leader: time from a delivery until its worker settled it, estimated from a sample.",
+            "On the leader: time for which a job's handler ran, estimated from a sample.",
             *("shard", "topic", "consumer"),
             bounds_s=JOB_BUCKETS,
         )

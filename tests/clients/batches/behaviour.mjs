@@ -244,6 +244,15 @@ const cases = {
     assert.deepEqual(seen, ["a0,b0", "a1,b1", "a2"]);
   },
 
+  async a_job_that_waits_in_its_worker_for_its_key_has_its_own_duration() {
+    const published = await WORDS.publishBatch(client, ["a0", "a1", "a2"]);
+    await client.putConsumer(topic, { ordering: "key", messagesPerKey: 10 });
+    handlers.on(WORDS, () => setTimeout(1000, 0));
+    assert.equal(await handlers.drain(client), 3);
+    const { durationMs } = await client.job(topic, published[2].id);
+    assert.ok(durationMs >= 990 && durationMs < 2000, `it took ${durationMs} ms`);
+  },
+
   async a_time_limit_fails_the_whole_batch_even_if_the_handler_then_returns() {
     const handle = (jobs) => new Promise((resolve) => jobs[0].signal.addEventListener("abort", () => resolve()));
     handlers.on(WORDS, handle, { batch: 64, timeLimitMs: 50, concurrency: 1 });

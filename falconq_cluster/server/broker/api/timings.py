@@ -59,9 +59,9 @@ class JobTimings:
     """The samples of one consumer."""
 
     waits: Samples = field(default_factory=Samples)
-    """Each is the time from when a job was due until its first delivery."""
+    """Each is the time from when a job was due until its first try began."""
     runs: Samples = field(default_factory=Samples)
-    """Each is the time from a delivery until its lease was settled."""
+    """Each is the time for which a handler ran, as its worker has reported it, or else the duration of the lease."""
     lease_ms: int = 0
     """A moving average of how long its workers hold a job, or 0 until one has ended."""
 

@@ -24,6 +24,8 @@ class WorkerInfo(msgspec.Struct, frozen=True, gc=False):
     """Whether the worker runs a job alone when that job is suspected of a crash."""
     acks_early: bool = False
     """Whether it may acknowledge a job before it runs it, so that the lease does not show the job's run time."""
+    prefetches: bool = False
+    """Whether it may hold a job for long before it starts it, and then reports how long the handler ran."""
     takes_batches: bool = False
     """Whether it handles the jobs of a pull in one call, so that they may count once toward a limit."""
 

@@ -18,6 +18,7 @@ WORKER_INFO = Text(
     f"are percent-encoded, and their first {VALUE_CHARS_MAX} characters are kept. With `isolates=true`, the worker "
     "promises to honour `crashes.mustRunAlone`. Its leases that expire beside other jobs then use up no try. "
     "With `acksEarly=true`, it may acknowledge a job before it runs it, so its jobs get no run time. "
+    "With `prefetches=true`, its jobs' wait times last until the start that `ranMs` of their settlement implies. "
     "With `batches=true`, it handles the jobs of a pull in one call. Other workers get one job in each pull from a "
     "consumer with `batchSize`.",
     example="id=5f0c2a9e; host=web-1; pid=4242; name=billing",
@@ -50,6 +51,7 @@ def _read(header: str) -> WorkerInfo:
         worker,
         isolates=values.get("isolates") == "true",
         acks_early=values.get("acksEarly") == "true",
+        prefetches=values.get("prefetches") == "true",
         takes_batches=values.get("batches") == "true",
     )
 

@@ -37,8 +37,8 @@ class DurationsAnswer(msgspec.Struct, frozen=True, rename="camel"):
 class TimingsAnswer(msgspec.Struct, frozen=True):
     """How long a consumer's jobs wait and run."""
 
-    wait: Annotated[DurationsAnswer, describe("The time from when a job was due until its first delivery.")]
-    run: Annotated[DurationsAnswer, describe("The time from a delivery until its worker settled it.")]
+    wait: Annotated[DurationsAnswer, describe("The time from when a job was due until its first try began.")]
+    run: Annotated[DurationsAnswer, describe("The time for which a job's handler ran.")]
 
 
 def shown_timings(timings: JobTimings | None, sample: Activity) -> TimingsAnswer:

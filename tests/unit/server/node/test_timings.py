@@ -15,6 +15,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     LeaseEach,
     LeasePull,
     LeaseRange,
+    ReportRuns,
     Settle,
     SettleItem,
     SettleKind,
@@ -251,3 +252,18 @@ async def test_a_worker_that_acknowledges_early_has_no_run_time(node):
     node.wait(3)
     node.command(Settle(0, "t", "c", [SettleItem(SettleKind.ACK, 0, offset, worker.tagged(NONCE))]))
     assert (await medians(node), counted(node, "run")) == ((2000, None), None)
+
+
+@pytest.mark.parametrize(
+    ("ran_ms", "expected"), [(1000, (4000, 1000)), (60_000, (2000, 3000))], ids=["true", "too long"]
+)
+async def test_the_time_for_which_a_worker_has_prefetched_a_job_counts_as_waiting(node, ran_ms, expected):
+    worker = read_worker(worker_header(prefetches=True)["Worker-Info"])
+    node.workers.named.seen("t", "c", worker)
+    node.put("t", 1)
+    node.wait(2)
+    [offset] = take(node, nonce=worker.tagged(NONCE))
+    node.wait(3)
+    node.command(ReportRuns(0, "t", "c", [(0, offset, worker.tagged(NONCE), ran_ms)]))
+    node.command(Settle(0, "t", "c", [SettleItem(SettleKind.ACK, 0, offset, worker.tagged(NONCE))]))
+    assert await medians(node) == expected

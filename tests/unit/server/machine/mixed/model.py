@@ -75,6 +75,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     LeasePull,
     OpenStream,
     Pull,
+    ReportRuns,
     RetryJobs,
     Settle,
     SettleItem,
@@ -705,6 +706,8 @@ class Model:
                 assert told == self._cancelled_extensions, f"{operation} has reported {told} as cancelled"
             case CancelJobs():
                 self._cancel_jobs(operation, {number: code for number, code, _ in result.failed})
+            case ReportRuns():
+                self._report_runs(operation)
             case RetryJobs():
                 self._act_on_jobs(operation, {number: code for number, code, _ in result.failed})
             case Redrive() if result.count:
@@ -1064,6 +1067,15 @@ class Model:
         is_needed = any(last in each.waiting or last in each.in_flight for each in topic.consumers.values())
         is_stored = last is not None and not last.is_trimmed and not last.is_cancelled
         assert is_skipped == (is_stored and (is_needed or not topic.consumers)), f"{schedule} came after {last}"
+
+    def _report_runs(self, operation):
+        topic = self.topics[operation.topic]
+        consumer = topic.consumers.get(operation.consumer)
+        for partition, offset, nonce, ran_ms in operation.runs:
+            message = topic.messages.get((partition, offset))
+            held = consumer and consumer.in_flight.get(message)
+            if held and nonce and held.nonce == nonce and held.until_ms > self._tx.elapsed_ms:
+                self.outcomes.ran(self._tx, topic, operation.consumer, message, ran_ms)
 
     def _settle(self, operation, failed, workers):
         topic, now_ms = self.topics[operation.topic], self._tx.elapsed_ms

@@ -327,6 +327,17 @@ def settle_crashes(w, kind):
     return kind(*w.head(), consumer, items, [b""] * len(items), {}) if items else None
 
 
+@generates(deliver.ReportRuns, weight=2)
+def report_runs(w, kind):
+    name, known = w.consumer(), w.replicas.model.topics.get(w.topic)
+    consumer = None if known is None else known.state.consumers.get(name)
+    held = [] if consumer is None else w.some(list(consumer.in_flight), w.pick(1, 3))
+    runs = [
+        (each.partition, each.offset, w.pick(each.row.nonce, each.row.nonce, b"old"), w.pick(0, 1, 40)) for each in held
+    ]
+    return kind(*w.head(), name, runs) if runs else None
+
+
 def _workers(nonces):
     tags = (nonce[-deliver.TAG_BYTES :] for nonce in nonces)
     return {tag: deliver.WorkerName(tag.hex(), "host", 7, None) for tag in tags}

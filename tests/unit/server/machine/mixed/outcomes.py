@@ -65,7 +65,9 @@ class Tries:
     """What one consumer's workers have done with a job."""
 
     started_ms: int = 0
-    """The log time of the last delivery, or 0 if that was given back."""
+    """The log time of the last delivery, or 0 if that was given back. A worker may report a later start."""
+    delivered_ms: int = 0
+    """The elapsed time of the last delivery."""
     error_ends_ms: float = math.inf
     """The elapsed time at which a success no longer keeps its error. A replay after that can't bring it back."""
     worker: object = None
@@ -164,8 +166,13 @@ class Outcomes:
             return
         job = topic.jobs[message.id]
         job.tries[name].started_ms, job.tries[name].worker, job.was_delivered = tx.log_time_ms, None, True
+        job.tries[name].delivered_ms = tx.elapsed_ms
         if is_first and name in job.deaths:  # A retry continues a run that may have begun before a redrive.
             job.deaths[name].is_replayed = True
+
+    def ran(self, tx, topic, name, message, ran_ms):
+        if not message.is_gone and ran_ms < tx.elapsed_ms - (tries := topic.jobs[message.id].tries[name]).delivered_ms:
+            tries.started_ms = tx.log_time_ms - ran_ms
 
     def given_back(self, topic, name, message):
         if not message.is_gone:
