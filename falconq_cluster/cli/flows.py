@@ -5,7 +5,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from falconq_cluster.cli.job_texts import awaited_text
-from falconq_cluster.cli.output import EXIT_REFUSED, counted, echo, print_json, show, stop
+from falconq_cluster.cli.output import EXIT_REFUSED, counted, echo, print_json, show, stop, warn
+from falconq_cluster.cli.responses import Outcome, show_outcome, with_outcome
 from falconq_cluster.cli.tables import fields, table
 
 if TYPE_CHECKING:
@@ -84,11 +85,28 @@ def retry_flow(client: Client, topic: str, job_id: str) -> Changed:
     return _refused(job_id, f"its flow has no dead job to retry, and its status is {progress.flow_status}{cause}")
 
 
+def _cancelled(client: Client, topic: str, job_id: str | None = None, **keys: str | None) -> Outcome[FlowProgress]:
+    from falconq_cluster.client.calls import jobs
+
+    return client.ask(with_outcome(jobs.cancel_flow(topic, job_id, **keys)))
+
+
+def cancel_and_show(client: Client, topic: str, job_id: str, partition_key: str | None, *, as_json: bool) -> None:
+    progress, unchanged = _cancelled(client, topic, job_id, partition_key=partition_key)
+    if unchanged is not None:
+        warn(f"nothing was changed, because {unchanged}")
+    show_progress(progress, as_json=as_json)
+
+
 def cancel_flow(client: Client, topic: str, job_id: str) -> Changed:
     from falconq_cluster.client import Changed
 
-    progress = client.cancel_flow(topic, job_id)
-    return Changed(1, []) if progress.cancellation else _refused(job_id, "its flow has succeeded")
+    progress, unchanged = _cancelled(client, topic, job_id)
+    if progress.flow_status == "succeeded":
+        return _refused(job_id, "its flow has succeeded")
+    if unchanged is not None:
+        warn(f"job {job_id} was not changed, because {unchanged}")
+    return Changed(int(unchanged is None), [])
 
 
 def cancel_key(client: Client, topic: str, unique_key: str, partition_key: str | None, *, as_json: bool) -> None:
@@ -102,14 +120,17 @@ def cancel_key(client: Client, topic: str, unique_key: str, partition_key: str |
         refusal = error
     step_count = 0
     try:
-        flow = client.cancel_flow(topic, unique_key=unique_key, partition_key=partition_key)
+        flow, unchanged = _cancelled(client, topic, unique_key=unique_key, partition_key=partition_key)
     except Forbidden, MessageNotFound:
         if refusal is not None:
             raise refusal from None
     else:
-        if flow.cancellation is None and refusal is not None:
+        if flow.flow_status == "succeeded" and refusal is not None:
             raise stop("nothing was cancelled, because the key's latest job has succeeded", EXIT_REFUSED)
-        step_count = flow.total - 1
+        if unchanged is not None and refusal is not None:
+            show_outcome(Outcome({"count": 0, "failed": []}, unchanged), as_json=as_json, text="")
+            return
+        step_count = 0 if unchanged else flow.total - 1
     text = f"cancelled 1 job with its {counted(step_count, 'step')}" if step_count else "cancelled 1 job"
     show({"count": 1, "failed": []}, as_json=as_json, text=text)
 

@@ -3,9 +3,11 @@
 from collections.abc import Callable
 from dataclasses import replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+
+from falconq_cluster.cli.output import show, warn
 
 if TYPE_CHECKING:
     from falconq_cluster.client import DeadLetter, JobInfo, JobSteps, ListedJob, Message, Schedule
@@ -71,6 +73,29 @@ def stored_job(target: str) -> Call[dict[str, Any]]:
         return decoded(msgspec.json.decode(response.body, type=dict[str, msgspec.Raw]))
 
     return Call("GET", target, read)
+
+
+class Outcome[T](NamedTuple):
+    """The result of an action, and why the node had nothing to do, or None if it has changed something."""
+
+    result: T
+    unchanged: str | None
+
+
+def with_outcome[T](call: Call[T]) -> Call[Outcome[T]]:
+    def read(response: Any) -> Outcome[T]:
+        return Outcome(call.read(response), response.headers.get("falconq-unchanged"))
+
+    return replace(call, read=read)  # type: ignore[arg-type,return-value]  # `replace` can't change the type.
+
+
+def show_outcome(outcome: Outcome[Any], *, as_json: bool, text: str) -> None:
+    """Prints `text` only if the action has changed something. Beside JSON, the reason for no change goes to stderr."""
+    if outcome.unchanged is not None:
+        text = f"nothing was changed, because {outcome.unchanged}"
+        if as_json:
+            warn(text)
+    show(outcome.result, as_json=as_json, text=text)
 
 
 def with_verb[T](call: Call[T]) -> Call[tuple[T, str]]:

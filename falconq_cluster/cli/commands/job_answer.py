@@ -7,7 +7,8 @@ import typer
 
 from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.options import AsJson
-from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, show, stop
+from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE, stop
+from falconq_cluster.cli.responses import Outcome, show_outcome, with_outcome
 
 
 @with_connection
@@ -27,6 +28,8 @@ def answer_job(
     Examples:
         falconq job answer reviews 36.0 '{"approved": true}'
     """
+    from falconq_cluster.client.calls.jobs import answer_flow
+
     try:
         value = msgspec.json.decode(answer, type=msgspec.Raw)
     except ValueError as error:
@@ -38,5 +41,7 @@ def answer_job(
             raise stop(f"{text}; its status is {job.status}", EXIT_REFUSED)
         if (first := job.first_job) is None or not first.topic:
             raise stop("the token needs a role for the topic of the flow's first job too", EXIT_REFUSED)
-        client.answer_flow(first.topic, first.id, question_topic=topic, name=job.question, answer=value)
-    show({"topic": topic, "id": job_id}, as_json=as_json, text=f"answered the question of job {job_id}")
+        call = answer_flow(first.topic, first.id, question_topic=topic, name=job.question, answer=value)
+        _, unchanged = client.ask(with_outcome(call))
+    outcome = Outcome({"topic": topic, "id": job_id}, unchanged)
+    show_outcome(outcome, as_json=as_json, text=f"answered the question of job {job_id}")

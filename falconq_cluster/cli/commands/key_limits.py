@@ -11,6 +11,7 @@ from falconq_cluster.cli.connection import Connection, Topic, with_connection
 from falconq_cluster.cli.help import App
 from falconq_cluster.cli.options import AsJson
 from falconq_cluster.cli.output import EXIT_USAGE, counted, print_json, show, stop
+from falconq_cluster.cli.responses import show_outcome, with_outcome
 from falconq_cluster.cli.tables import table
 from falconq_cluster.common.units import format_rate
 
@@ -77,14 +78,17 @@ def set_limits(
     Examples:
         falconq limit set orders acme --max-in-flight 20 --rate 50/s
     """
+    from falconq_cluster.client.calls.key_limits import limit_key
+
     if max_in_flight is None and rate is None:
         raise stop("give --max-in-flight, --rate or both; 'falconq limit remove' removes a key's limits", EXIT_USAGE)
     with connection.client() as client:
         client.topic(topic)  # A mistyped name must not create a topic.
-        found = client.limit_key(topic, _checked(key), max_in_flight=max_in_flight, rate=rate)
+        outcome = client.ask(with_outcome(limit_key(topic, _checked(key), max_in_flight=max_in_flight, rate=rate)))
+    found = outcome.result
     running = f"maxInFlight {found.max_in_flight}" if found.max_in_flight else "no maxInFlight of its own"
     paced = f"the rate {format_rate(found.rate)}" if found.rate else "no rate of its own"
-    show(found, as_json=as_json, text=f"key {key} of topic {topic} now has {running}, and {paced}")
+    show_outcome(outcome, as_json=as_json, text=f"key {key} of topic {topic} now has {running}, and {paced}")
 
 
 @app.command("remove")
@@ -95,11 +99,12 @@ def remove_limits(topic: Topic, key: PartitionKey, *, as_json: AsJson = False, c
     Examples:
         falconq limit remove orders acme
     """
+    from falconq_cluster.client.calls.key_limits import limit_key
+
     with connection.client() as client:
-        had_limits = client.key_limit(topic, _checked(key)) is not None
-        found = client.limit_key(topic, key)
-    text = f"removed the limits of key {key}" if had_limits else f"key {key} had no limits of its own"
-    show(found, as_json=as_json, text=f"{text} in topic {topic}")
+        client.topic(topic)  # A mistyped name must not create a topic.
+        outcome = client.ask(with_outcome(limit_key(topic, _checked(key))))
+    show_outcome(outcome, as_json=as_json, text=f"removed the limits of key {key} in topic {topic}")
 
 
 @app.command("import")

@@ -14,7 +14,7 @@ from falconq_cluster.cli.message_input import read_argument
 from falconq_cluster.cli.only_names import require_name, schedule_of
 from falconq_cluster.cli.options import AsJson, Yes, duration_option, to_ms
 from falconq_cluster.cli.output import confirm, print_json, show
-from falconq_cluster.cli.responses import as_stored, with_verb
+from falconq_cluster.cli.responses import Outcome, as_stored, show_outcome, with_outcome, with_verb
 from falconq_cluster.cli.tables import fields, table
 
 if TYPE_CHECKING:
@@ -173,9 +173,12 @@ def pause(topic: Topic, name: OptionalName = None, *, as_json: AsJson = False, c
     Examples:
         falconq schedule pause reports nightly
     """
+    from falconq_cluster.client.calls.schedules import pause_schedule
+
     with connection.client() as client:
         name = schedule_of(client, topic, name)
-        show(as_stored(client.pause_schedule(topic, name)), as_json=as_json, text=f"paused schedule {topic}/{name}")
+        found, unchanged = client.ask(with_outcome(pause_schedule(topic, name)))
+    show_outcome(Outcome(as_stored(found), unchanged), as_json=as_json, text=f"paused schedule {topic}/{name}")
 
 
 @app.command()
@@ -186,10 +189,13 @@ def resume(topic: Topic, name: OptionalName = None, *, as_json: AsJson = False, 
     Examples:
         falconq schedule resume reports nightly
     """
+    from falconq_cluster.client.calls.schedules import resume_schedule
+
     with connection.client() as client:
         name = schedule_of(client, topic, name)
-        found = client.resume_schedule(topic, name)
-    show(as_stored(found), as_json=as_json, text=f"resumed schedule {topic}/{name}; next run: {_next_run(found)}")
+        found, unchanged = client.ask(with_outcome(resume_schedule(topic, name)))
+    text = f"resumed schedule {topic}/{name}; next run: {_next_run(found)}"
+    show_outcome(Outcome(as_stored(found), unchanged), as_json=as_json, text=text)
 
 
 @app.command("delete")

@@ -23,7 +23,7 @@ from falconq_cluster.cli.output import (
     tell_changes,
     warn,
 )
-from falconq_cluster.cli.responses import with_verb
+from falconq_cluster.cli.responses import Outcome, show_outcome, with_outcome, with_verb
 from falconq_cluster.cli.tables import fields, fill_text, table
 from falconq_cluster.common.setting_spellings import settings_of_arguments
 
@@ -305,11 +305,15 @@ def delete_outcomes(topic: Topic, *, yes: Yes = False, as_json: AsJson = False, 
     Examples:
         falconq topic delete-outcomes exports --yes
     """
+    from falconq_cluster.client.calls import topics
+
     with connection.client() as client:
         what = f"all results of topic {topic}, also of jobs that another consumer has not finished"
         confirm(f"Delete {what}, and the outcomes of its ended jobs?", yes=yes)
-        client.delete_outcomes(topic)
-    show({"deleting": topic}, as_json=as_json, text=f"deleting the outcomes of topic {topic}")
+        _, unchanged = client.ask(with_outcome(topics.delete_outcomes(topic)))
+    show_outcome(
+        Outcome({"deleting": topic}, unchanged), as_json=as_json, text=f"deleting the outcomes of topic {topic}"
+    )
 
 
 @app.command("purge")

@@ -73,6 +73,26 @@ def consumer_info(engine: BrokerEngine, topic: str, consumer: str, *, index: int
     )
 
 
+def why_pause_stays(
+    engine: BrokerEngine, topic: str, consumer: str, key: str | None, duration_ms: int | None
+) -> str | None:
+    """Returns why a pause would change nothing. Its duration is None until a resume, and a resume has 0."""
+    views = engine.views()
+    if not views.consumer_exists(topic, consumer):
+        return None
+    found, state = known_consumer(views, topic, consumer)
+    pauses = views.jobs(engine.raft.elapsed_ms()).pauses
+    pause = pauses.of_consumer(state) if key is None else pauses.of_key(found, state, key)
+    if duration_ms is None:
+        return "the consumer was already paused" if state.is_paused else None
+    if duration_ms:
+        lasts_longer = pause is not None and pause.until_ms >= engine.raft.log_time_ms() + duration_ms
+        return "a pause that ends later is in force; to shorten it, resume first" if lasts_longer else None
+    if key is not None:
+        return "the key was not paused" if pause is None else None
+    return "the consumer was not paused" if pause is None and not state.is_paused else None
+
+
 def consumers_page(engine: BrokerEngine, topic: str, after: str, limit: int) -> list[ConsumerInfo]:
     """Returns consumers whose names follow `after`. Raises: topic_not_found."""
     views, raft = engine.views(), engine.raft

@@ -14,6 +14,7 @@ from falconq_cluster.server.broker.api.dead_letters import (
     DeadLetterPage,
     DeadLettersRequest,
     RedriveRequest,
+    RunningRedrive,
 )
 from falconq_cluster.server.broker.api.job_lists import STEPS_MAX
 from falconq_cluster.server.broker.async_engine import AsyncEngine
@@ -148,7 +149,15 @@ def dead_letter_step(views: Views, request: DeadLettersRequest, *, bytes_max: in
         dead_letter_queue=None if queue is None else queue.name,
         redrive_failure=move_failure(queue) if queue is not None and undeleted_count(views.state, queue) else None,
         scanned_count=count,
+        redrive=_running_redrive(views.state.topics.get(name)) or _running_redrive(queue),
     )
+
+
+def _running_redrive(holder: TopicState | None) -> RunningRedrive | None:
+    """An SQS move task with a destination of its own is no redrive."""
+    if holder is None or not holder.redrive_left or (holder.sqs is not None and holder.sqs.tasks[0].destination):
+        return None
+    return RunningRedrive(holder.redrive_left, holder.redrive.rate)
 
 
 def _topic_page(views: Views, name: str, request: DeadLettersRequest, bytes_max: int) -> _Page:

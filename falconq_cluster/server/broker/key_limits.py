@@ -41,6 +41,14 @@ class KeyLimits:
             return False
         return self._engine.topic_row(topic) is None or self.get(topic, limit.key) is None
 
+    def why_same(self, topic: str, limit: KeyLimitRow) -> str | None:
+        """Returns why `put` would change nothing, as far as this node knows."""
+        if self._engine.topic_row(topic) is None:
+            return None
+        if (known := self.get(topic, limit.key)) is not None:
+            return "the key already had these limits" if known == limit else None
+        return None if limit.in_flight_max or limit.rate != NO_RATE else "the key had no limits of its own"
+
     def get(self, topic: str, key: str) -> KeyLimitRow | None:
         """Returns the key's own limits as this node has them, or None if it has none."""
         found = known_topic(self._engine.views(), topic)

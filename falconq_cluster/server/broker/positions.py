@@ -33,6 +33,14 @@ async def seek_operation(engine: BrokerEngine, request: SeekRequest) -> Seek:
     return SeekPartitions(NO_DEADLINE, request.topic, request.consumer, Start(), offsets)
 
 
+def with_moves(info: ConsumerInfo, before: Positions, after: Positions, *, was_idle: bool) -> ConsumerInfo:
+    """Adds what a seek has changed. Unless the consumer `was_idle`, it has at least ended leases or retries."""
+    pairs = zip(before.partitions, after.partitions, strict=False)
+    moves = [(new.partition, min(old.offsets), min(new.offsets)) for old, new in pairs]
+    is_same = was_idle and before.partitions == after.partitions
+    return replace(info, moves=moves, unchanged="the consumer was already at this position" if is_same else None)
+
+
 def with_missing(engine: BrokerEngine, info: ConsumerInfo, start: Start | Mapping[int, int] | None) -> ConsumerInfo:
     """Adds the partitions that have lost messages after this start. Only an offset or a time can miss any."""
     topic = engine.views().state.topics.get(info.topic)

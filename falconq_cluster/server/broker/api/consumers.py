@@ -53,6 +53,10 @@ class ConsumerInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_new: bool = False
     missing: Sequence[Missing] = ()
     """After a seek or a creation, the partitions that no longer have all messages from the new position on."""
+    moves: Sequence[tuple[int, int, int]] = ()
+    """After a seek, each partition with the offset of its oldest unfinished message before and after."""
+    unchanged: str | None = None
+    """Why a seek or a change of settings had nothing to do."""
     error_job_ids: Sequence[str | None] = ()
     """For each error in `view.errors`, the id of the last job that had it, or None if that job is no longer stored.
 

@@ -1,6 +1,6 @@
 """Requests and responses about dead letters."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -47,12 +47,31 @@ class RedriveRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     deadline_ms: int
 
 
+class RunningRedrive(msgspec.Struct, frozen=True, gc=False):
+    """A redrive that has not ended. Its `rate` is per second, and 0 means no limit."""
+
+    left_count: int
+    rate: int
+
+
+class RedriveForecast(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """What was known just before a redrive began."""
+
+    withheld: Mapping[str, int]
+    """The number of its dead letters whose jobs will not run, by the reason."""
+    is_exact: bool
+    """Whether all its dead letters were examined."""
+    replaced: RunningRedrive | None
+    """The earlier redrive, which it has ended."""
+
+
 class RedriveInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The result of starting a redrive."""
 
     topic: str
     dead_letter_topic: str
     count: int
+    forecast: RedriveForecast
     index: int
     dead_letter_queue: str | None = None
     """The topic of the SQS dead-letter queue, if there is one. `count` does not include that queue's messages."""
@@ -98,6 +117,7 @@ class DeadLetterPage(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     redrive_failure: str | None = None
     """Why the latest redrive from the SQS dead-letter queue (a move task, in SQS terms) has stopped early."""
     scanned_count: int = 0
+    redrive: RunningRedrive | None = None
 
     def holder_of(self, letter: DeadLetter) -> str:
         return (letter.is_in_queue and self.dead_letter_queue) or self.dead_letter_topic

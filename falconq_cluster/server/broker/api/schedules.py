@@ -97,4 +97,6 @@ class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     index: int
     """The log index of the state that is shown."""
     is_new: bool = False
+    unchanged: str | None = None
+    """Why a pause or a resume had nothing to do."""
     awaited: AwaitedJob | None = None

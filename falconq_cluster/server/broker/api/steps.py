@@ -5,7 +5,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from falconq_cluster.server.broker.api.message import JobReport, LookupRequest, MessageId
+from falconq_cluster.server.broker.api.message import Asked, JobReport, LookupRequest, MessageId
 from falconq_cluster.server.machine.views.jobs import Status
 from falconq_cluster.server.machine.views.steps import OpenQuestion, Path
 
@@ -60,6 +60,7 @@ class Answered(msgspec.Struct, frozen=True):
     index: int
     is_asked: bool
     """Whether the flow has asked the question. Otherwise the answer was only stored."""
+    is_repeat: bool = False
 
 
 class ReopenRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,6 +88,7 @@ class JobStep(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_shared: bool
     partition_key: str | None = None
     published_ms: int | None = None
+    asked: Asked | None = None
     job: JobReport
 
 
@@ -113,8 +115,13 @@ class FlowProgress(msgspec.Struct, frozen=True, kw_only=True):
     last: JobStep | None = None
     """The only one of those, if the flow has succeeded and its result was asked for."""
     cause: JobStep | None = None
-    """The step that has failed the flow. While that is running, it is the first step that has failed."""
+    """The step that has failed the flow. While that is running, it is the first step that has failed.
+
+    A cancelled flow has one only if a step had failed otherwise.
+    """
     open_questions: Sequence[OpenQuestion] = ()
+    unchanged: str | None = None
+    """Why a cancellation had nothing to do."""
 
     @property
     def flow_status(self) -> FlowStatus:
@@ -133,6 +140,8 @@ class FlowsRequest(msgspec.Struct, frozen=True, kw_only=True):
     topic: str
     status: FlowStatus | None
     partition_key: str | None
+    unique_key: str | None = None
+    awaits_answer: bool = False
     after: MessageId | None
     """The page has only lower ids."""
     limit: int

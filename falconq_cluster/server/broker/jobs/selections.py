@@ -362,8 +362,8 @@ class _Action:
         async for job, view in self._views(self.ids, consumer):
             if view is None:
                 self.fail(job, "message_not_found", _UNKNOWN_JOB)
-            elif status not in (None, view.together.status):
-                self.fail(job, WRONG_STATE, f"the job's status is {view.together.status}, not {status}")
+            elif status not in (None, _listed_status(view.together)):
+                self.fail(job, WRONG_STATE, f"the job's status is {_listed_status(view.together)}, not {status}")
             else:
                 states[job] = view.together
         return states
@@ -494,7 +494,14 @@ def _left_by_another_topic(holder: str) -> FalconQError:
     return FalconQError("forbidden", f"{text}; {advice}", details={"role": "manage", "topic": holder})
 
 
+def _listed_status(state: JobState) -> str:
+    """A blocked final job has ended for its flow, but its message is still listed among the delayed ones."""
+    return "delayed" if state.reason is BLOCKED else state.status
+
+
 def _has_ended(state: JobState) -> str:
+    if state.reason is BLOCKED:
+        return "the job is a blocked final job, which runs only after a retry; to end it for good, cancel its flow"
     text = f"the job has ended, and its status is {state.status}"
     if state.forwarded is None or (steps := state.forwarded.steps or state.forwarded.links.final) is None:
         return text

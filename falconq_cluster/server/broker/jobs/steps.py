@@ -27,6 +27,7 @@ from falconq_cluster.server.broker.api.steps import (
 from falconq_cluster.server.broker.async_engine import AsyncEngine
 from falconq_cluster.server.broker.delivery.results import check_home, known_topic
 from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.jobs.asked import asked_by, flow_key_of
 from falconq_cluster.server.broker.jobs.lookups import Lookups
 from falconq_cluster.server.broker.jobs.reports import Reports, consumer_not_found, has_consumer, not_found, not_kept
 from falconq_cluster.server.broker.jobs.tallies import POLL_WAIT_MS, Tallies
@@ -78,6 +79,9 @@ class StepLookups:
             return job_id
         job = self._lookups.views().follow(topic, job_id.log_index, job_id.number, None)
         return job_id if job is None or job.keep_ms else MessageId.of(job.together.id)
+
+    def flow_key(self, first: JobRef | None) -> str | None:
+        return flow_key_of(self._views(None), first)
 
     async def look_up(self, request: StepsRequest) -> JobSteps:
         """Returns steps once all have ended, or else when the wait is over."""
@@ -162,12 +166,13 @@ class StepLookups:
         # A step can't be cancelled like this. It is proposed anyway, so that the state machine's refusal says why.
         is_step = self._first(asked).facts.first is not None
         has_later_job = request.key is not None and request.key.latest != asked.id
-        if is_step or has_later_job or self._cancellation(first) is None:
+        was_cancelled = not (is_step or has_later_job or self._cancellation(first) is None)
+        if not was_cancelled:
             # This also checks that the caller may access the topics of all steps.
             tally = await self._tallies.count(start, asked.consumer)
             before = self._shown(request, tally, None)
             if before.status == "acked" and not (is_step or has_later_job or tally.has_replaced_steps):
-                return self._with_last(request, tally, before)
+                return replace(self._with_last(request, tally, before), unchanged="the flow has already succeeded")
             assert start.steps is not None
             await self._waits.apply(self._cancelling(request, start.steps.topic_number), asked.deadline_ms)
         began_ms = clock.monotonic_ms()
@@ -175,7 +180,8 @@ class StepLookups:
             if self._lookups.is_cut_short(asked):
                 break
             await self._waits.rest(min(max((now_ms - began_ms) // 4, CANCEL_POLL_MS_MIN), CANCEL_POLL_MS_MAX))
-        return await self._progress(request, start, first)
+        progress = await self._progress(request, start, first)
+        return replace(progress, unchanged="the flow was already cancelled") if was_cancelled else progress
 
     def _cancelling(self, request: StepsRequest, topic_number: int) -> CancelFlow:
         asked, key = request.job, request.key
@@ -191,7 +197,8 @@ class StepLookups:
         if (step_of := self._first(asked).facts.first) is not None:
             raise bad_field("id", f"job {asked.id} is a step; name the first job of its flow, which is {step_of.id}")
         self._check_is_no_repeat(first, request)
-        is_early = self._question(first, request) is None
+        earlier = self._question(first, request)
+        is_early = earlier is None
         if usage is not None:
             usage.check_rates()
             if is_early:  # Only the end of a flow frees its room, so a waiting question always gets its answer.
@@ -208,7 +215,8 @@ class StepLookups:
         if usage is not None:
             usage.take(1, size)
         row = self._question(first, request)
-        return Answered(index, is_asked=row is not None and row.step is not None)
+        is_repeat = earlier is not None and not earlier.takes_answer
+        return Answered(index, is_asked=row is not None and row.step is not None, is_repeat=is_repeat)
 
     def _check_is_no_repeat(self, first: JobRef, request: AnswerRequest) -> None:
         """Raises: ambiguous_key if the key's previous flow has just had this answer. Nobody may have seen this one."""
@@ -252,7 +260,9 @@ class StepLookups:
             questions = [each for each in views.open_questions(first) if each.step.topic in tally.stages]
             shown = replace(shown, open_questions=questions or self._questions_ahead(views, first, tally))
         cause = tally.cause if shown.has_ended else tally.failure
-        if cause is None or shown.cancellation is not None:
+        if shown.cancellation is not None:
+            cause = tally.own_failure
+        if cause is None:
             return shown
         seen = views.follow(cause)
         return replace(shown, cause=_step_of(self._engine, seen)) if seen.has_ended else shown
@@ -446,7 +456,8 @@ class _Page:
                 return False
             self._request.check_topic(branch.steps.topic)
             seen = views.follow(branch)
-            step = replace(_step_of(self._engine, seen), parent=self._latest.get(branch.depth - 1))
+            asked = None if seen.job is None else asked_by(views, branch.job, seen.job.facts.first)
+            step = replace(_step_of(self._engine, seen), parent=self._latest.get(branch.depth - 1), asked=asked)
             if self._result_bytes_left < 0 and step.job.result is not None:
                 step = _without_result(step)
             self._result_bytes_left -= len(step.job.result or b"")

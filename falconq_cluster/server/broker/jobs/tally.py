@@ -21,6 +21,8 @@ class Tally:
     rank: int = 0
     failure: Branch | None = None
     """The position of the first step that has failed, even if others have not ended."""
+    own_failure: Branch | None = None
+    """The same, among the steps that no cancellation has ended."""
     has_replaced_steps: bool = False
     """Whether a step has steps of an earlier run. They are not listed, but the flow lasts while one can run."""
     has_blocked_job: bool = False
@@ -47,6 +49,9 @@ class Tally:
             self.stages[each.topic] = _added([self.stages.get(each.topic, _NO_STEPS), passed])
         if has_failed and self.failure is None and not views.is_handled(seen):
             self.failure = replace(seen.branch)
+        is_own_failure = has_failed and status not in ("cancelled", "skipped")
+        if is_own_failure and self.own_failure is None and not views.is_handled(seen):
+            self.own_failure = replace(seen.branch)
         self.has_ended &= seen.has_ended
         self.has_blocked_job |= seen.is_blocked
         self.has_replaced_steps |= bool(seen.replaced)
@@ -65,6 +70,7 @@ def sum_of(tallies: Sequence[Tally]) -> Tally:
         if not each.has_ended and whole.has_ended:
             whole.has_ended, whole.ended_before = False, each.ended_before
         whole.failure = whole.failure or each.failure
+        whole.own_failure = whole.own_failure or each.own_failure
         whole.has_replaced_steps |= each.has_replaced_steps
         whole.last_count, whole.last = whole.last_count + each.last_count, whole.last or each.last
         if each.cause is not None and whole.status in ENDED and (whole.cause is None or each.rank < whole.rank):

@@ -236,7 +236,12 @@ class Schedules:
         _expected_version(row, if_version)
         next_ms = 0 if is_paused else next_run_ms(row.timing, now_ms, anchor_ms=row.next_ms, spans=row.spans)
         operation = PauseSchedule(NO_DEADLINE, topic, name, is_paused, row.version, next_ms)
-        return await self._changed(operation, deadline_ms)
+        info = await self._changed(operation, deadline_ms)
+        if row.is_paused != is_paused:
+            return info
+        return replace(
+            info, unchanged="the schedule was already paused" if is_paused else "the schedule was not paused"
+        )
 
     async def run(
         self,

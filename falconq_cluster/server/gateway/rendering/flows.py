@@ -85,7 +85,10 @@ class FlowSummaryAnswer(_Counts, frozen=True, kw_only=True):
     ]
     cause: Annotated[
         CauseAnswer | None,
-        describe("The step because of which the flow has not succeeded. While it runs, this is its first failed step."),
+        describe(
+            "The step because of which the flow has not succeeded. While it runs, this is its first failed step. After "
+            "a cancellation, it is the first step that had failed by itself."
+        ),
     ]
     open_questions: Annotated[
         list[OpenQuestionAnswer],

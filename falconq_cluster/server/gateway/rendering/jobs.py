@@ -7,7 +7,7 @@ import msgspec
 
 from falconq_cluster.common.times import rfc3339
 from falconq_cluster.server.auth.caller import Caller
-from falconq_cluster.server.broker.api.message import JobReport
+from falconq_cluster.server.broker.api.message import Asked, JobReport
 from falconq_cluster.server.gateway.declarations import describe
 from falconq_cluster.server.gateway.rendering.workers import WorkerAnswer, shown_worker
 from falconq_cluster.server.machine.operations.delayed.waiting import NEVER_MS
@@ -58,6 +58,24 @@ ShownAwaits = Annotated[
 ]
 ShownQuestion = Annotated[str | None, describe("The name of the question, while it awaits its answer.")]
 
+FlowKey = Annotated[
+    str | None, describe("The `uniqueKey` of the flow's first job; null without the role `consume` for its topic.")
+]
+
+
+class AskedAnswer(msgspec.Struct, frozen=True):
+    """The question of a step."""
+
+    name: Annotated[str, describe("Its name, which may be empty.")]
+    answer: Annotated[
+        msgspec.Raw | msgspec.UnsetType, describe("Its answer; absent while it is open, and after its timeout.")
+    ] = msgspec.UNSET
+
+
+ShownAsked = Annotated[
+    AskedAnswer | None, describe("The step's question, also after its end; null without the role `consume`.")
+]
+
 
 class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """What has become of a job."""
@@ -83,7 +101,7 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     ]
     running_ms: Annotated[int | None, describe("For how long it has been `running`, in ms.")]
     worker: Annotated[WorkerAnswer | None, describe("The worker of that delivery, if it has named itself.")]
-    duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")]
+    duration_ms: Annotated[int | None, describe("How long the try that has `acked` it took, in ms.")]
     earlier_error: Annotated[str | None, describe("The last error of a job that is `acked` since.")]
     cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")]
     abandoned: Annotated[
@@ -115,6 +133,12 @@ class JobFields(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 def shown_address(caller: Caller, topic: str, job_id: str) -> JobAddressAnswer:
     return JobAddressAnswer(topic if caller.sees(topic) else "", job_id)
+
+
+def shown_asked(asked: Asked | None) -> AskedAnswer | None:
+    if asked is None:
+        return None
+    return AskedAnswer(asked.name, msgspec.UNSET if asked.answer is None else msgspec.Raw(asked.answer.encode()))
 
 
 def shown_forward(caller: Caller, forwarded: Forwarded) -> ForwardedAnswer | None:

@@ -115,6 +115,13 @@ class Routes(ABC):
         if found != wanted:
             raise FalconQError("precondition_failed", f"the resource {why}, so the request's condition is false")
 
+    async def _why_unchanged(self, request: Request, reason: Callable[[], str | None]) -> str | None:
+        """Returns why an action will have nothing to do. A reason counts only once this node has caught up."""
+        if reason() is None:
+            return None
+        await self._service.confirm_read(request.deadline_ms)
+        return reason()
+
     async def _confirm_token(self, request: Request) -> None:
         """Confirms with the leader that the token is not revoked, before an action whose effect outlasts the token.
 

@@ -4,6 +4,7 @@ A key may contain any character, so it is named in the body or the query, and no
 """
 
 import re
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -28,6 +29,7 @@ from falconq_cluster.server.gateway.parsing.page_tokens import bad_token
 from falconq_cluster.server.gateway.parsing.publish import PARTITION_KEY_CHARS_MAX
 from falconq_cluster.server.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.server.gateway.rendering.answers import encode
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import READ, Routes, next_page
 from falconq_cluster.server.machine.commands.key_limits import KEY_LIMIT_BYTES
 from falconq_cluster.server.machine.format.key_limit_rows import KeyLimitRow
@@ -100,7 +102,7 @@ KEY_LIMITS = {
         f"Each key with limits counts as {KEY_LIMIT_BYTES} bytes toward a token's quota `storedBytes`. {UNITS_TEXT}",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: KeyLimitBody}, examples={JSON: {"partitionKey": "acme", "maxInFlight": 20}}),
-        replies=(HttpReply(text="The key's new limits.", body=KeyLimitAnswer),),
+        replies=(HttpReply(text="The key's new limits.", body=KeyLimitAnswer, headers=(UNCHANGED,)),),
         problems=("topic_not_found", "precondition_failed", "quota_exceeded", *PROBLEMS_OF_WRITES),
         creates_topic=True,
     ),
@@ -120,6 +122,7 @@ class KeyLimitRoutes(Routes):
         body = await self._read_body(request, KeyLimitBody)
         limit = KeyLimitRow(body.partition_key, body.max_in_flight or 0, read_rate(body.rate))
         await self._wait_min_index(request)
+        unchanged = await self._why_unchanged(request, partial(self._service.key_limits.why_same, request.topic, limit))
         index = await self._service.key_limits.put(
             request.topic,
             limit,
@@ -127,7 +130,7 @@ class KeyLimitRoutes(Routes):
             wants_work_queue=body.work_queue,
             deadline_ms=request.deadline_ms,
         )
-        return Response(encode(shown_limit(limit)), index=index)
+        return noting_unchanged(Response(encode(shown_limit(limit)), index=index), unchanged)
 
     async def _list(self, request: Request) -> Response:
         query, limits = request.parameters, self._service.key_limits

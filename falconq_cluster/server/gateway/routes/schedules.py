@@ -47,6 +47,7 @@ from falconq_cluster.server.gateway.parsing.publish import read_idempotency_key
 from falconq_cluster.server.gateway.parsing.schedule_settings import EXAMPLE, ScheduleBody, read_schedule
 from falconq_cluster.server.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.server.gateway.rendering.answers import encode
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import READ, Routes, condition_of, next_page, refuse_body
 from falconq_cluster.server.gateway.routes.failure_topics import admit_failure_topics
 from falconq_cluster.server.gateway.routes.operating.activity import FILTER, OFFSET, Matching, filter_words, has_words
@@ -159,6 +160,7 @@ AFTER = Name(name="after", text="Last name on the previous page.")
 STATUS = Choice(name="status", text="Show only schedules in this state.", choices=("any", "needs_attention"))
 
 _SHOWN = HttpReply(text="The schedule.", body=ScheduleAnswer, headers=("ETag",))
+_PAUSED = HttpReply(text="The schedule.", body=ScheduleAnswer, headers=("ETag", UNCHANGED))
 _NOT_FOUND = ("topic_not_found", "schedule_not_found")
 _read = partial(HttpOperation, tag="Schedules", role=Role.CONSUME, headers=(MIN_INDEX,))
 _change = partial(
@@ -224,11 +226,12 @@ SCHEDULE = {
         replies=(HttpReply(text="The schedule is deleted.", body=ScheduleDeletedAnswer),),
     ),
 }
-PAUSE = _change(id="pauseSchedule", summary="Pause the runs of a schedule")
+PAUSE = _change(id="pauseSchedule", summary="Pause the runs of a schedule", replies=(_PAUSED,))
 RESUME = _change(
     id="resumeSchedule",
     summary="Resume the runs of a schedule",
     text="It needs the role `publish` too. The runs that fell into the pause are left out.",
+    replies=(_PAUSED,),
 )
 RUN = _change(
     id="runSchedule",
@@ -315,7 +318,7 @@ class ScheduleRoutes(Routes):
         info = await schedules.pause(
             topic, name, is_paused=is_paused, if_version=condition_of(request), deadline_ms=request.deadline_ms
         )
-        return _response(request, info)
+        return noting_unchanged(_response(request, info), info.unchanged)
 
     async def run(self, request: Request) -> Response:
         _require_publish(request)

@@ -64,6 +64,7 @@ async def test_dead_letters_are_listed_with_reason_consumer_and_origin(rig: Rig)
         "next": None,
         "deadLetterQueue": None,
         "redriveFailure": None,
+        "redrive": None,
         "scanned": 2,
     }
     assert rig.service.confirmed_count == 1
@@ -98,6 +99,9 @@ async def test_a_redrive_says_how_many_go_back(rig: Rig, body: object, asked: ob
         "topic": "orders",
         "deadLetterTopic": "orders.dead",
         "failed": [],
+        "withheld": [],
+        "exact": True,
+        "stopped": 0,
     }
     assert (rig.service.requests[-1].count_max, rig.service.requests[-1].rate) == asked
 

@@ -26,6 +26,8 @@ SHOWN = RUNNING | {
     "publishedAt": TIME,
     "forwardedBy": None,
     "firstJob": None,
+    "flowKey": None,
+    "asked": None,
     "topic": "orders",
     "message": {"a": [1, 2.5, "ä"]},
     "priority": "high",

@@ -30,8 +30,8 @@ REPEATS = [
     (Sent("PUT", f"{TOPIC}/consumers/c", {"leaseMs": 700}), SAME),
     (Sent("PATCH", f"{TOPIC}/consumers/c", {"maxInFlight": 7}), SAME),
     (Sent("DELETE", f"{TOPIC}/consumers/c"), "consumer_not_found"),
-    (Sent("POST", f"{TOPIC}/consumers/c/seek", {"to": "earliest"}), SAME),
-    (Sent("POST", f"{TOPIC}/consumers/c/seek", {"to": {"offset": 2}}), SAME),
+    (Sent("POST", f"{TOPIC}/consumers/c/seek", {"to": "earliest"}), "moves"),
+    (Sent("POST", f"{TOPIC}/consumers/c/seek", {"to": {"offset": 2}}), "moves"),
     (Sent("POST", f"{TOPIC}/consumers/c/pause"), SAME),
     (Sent("POST", f"{TOPIC}/consumers/c/resume"), SAME),
     (Sent("PUT", f"{TOPIC}/schedules/new", {"everyMs": 60_000, "message": 1}), SAME),
@@ -140,6 +140,8 @@ async def test_a_repeat_through_another_node_changes_nothing_and_is_answered_as_
     if repeated == "count":
         assert answer["count"] > 0
         assert again == answer | {"count": 0}
+    elif repeated == "moves":
+        assert again == answer | {"moves": [each | {"before": each["after"]} for each in answer["moves"]]}
     elif repeated == "failed":
         assert (answer["count"], again["count"], again["failed"][0]["code"]) == (1, 0, "precondition_failed")
     else:

@@ -47,6 +47,7 @@ from falconq_cluster.server.gateway.parsing.units import UNITS_TEXT
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.jobs import PauseAnswer, shown_pause
 from falconq_cluster.server.gateway.rendering.shapes import MissingAnswer, shown_missing
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import DRY_RUN, READ, Routes, is_dry_run, next_page, refuse_body
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.consumers import PAUSE_REASON_CHARS_MAX, PauseFor, Start, StartKind
@@ -105,6 +106,14 @@ class LastErrorAnswer(msgspec.Struct, frozen=True):
         str | None,
         describe("Id of the last job with this error; null if that is gone, and far down in a list of consumers."),
     ] = msgspec.field(name="jobId")
+
+
+class SeekMoveAnswer(msgspec.Struct, frozen=True):
+    """How a seek has moved a consumer in one partition."""
+
+    partition: Annotated[int, describe("Partition number.")] = msgspec.field(name="partitionID")
+    before: Annotated[int, describe("Offset of its oldest unfinished message before. A seek to it returns there.")]
+    after: Annotated[int, describe("The same offset after the seek.")]
 
 
 # mypy can't see a generated base class.
@@ -167,6 +176,9 @@ class ConsumerAnswer(LaterAnswer, frozen=True, rename="camel"):  # type: ignore[
         list[MissingAnswer] | msgspec.UnsetType,
         describe("Only for a seek or a new consumer, and only if messages after its offset or time have been removed."),
     ] = msgspec.UNSET
+    moves: Annotated[
+        list[SeekMoveAnswer] | msgspec.UnsetType, describe("Only for a seek: the old and the new position.")
+    ] = msgspec.UNSET
 
 
 class PartitionPositionAnswer(msgspec.Struct, frozen=True, rename="camel"):
@@ -209,6 +221,7 @@ class ConsumerDeletedAnswer(msgspec.Struct, frozen=True):
 _SEEK_HINT = '{"to": "earliest"}, {"to": {"offset": 5}} or {"to": {"time": "2026-01-31T12:00:00Z"}}'
 _PROBLEMS = ("topic_not_found", "consumer_not_found", *PROBLEMS_OF_WRITES)
 _SHOWN = HttpReply(text="The consumer.", body=ConsumerAnswer)
+_CHANGED = HttpReply(text="The consumer.", body=ConsumerAnswer, headers=(UNCHANGED,))
 
 LIST = HttpOperation(
     id="listConsumers",
@@ -244,7 +257,7 @@ CONSUMER: dict[str, HttpOperation] = {
             content={JSON: ConsumerBody}, is_required=False, examples={JSON: {"start": "latest", "leaseMs": 60000}}
         ),
         replies=(
-            _SHOWN,
+            _CHANGED,
             HttpReply(text="The consumer was created.", status=201, body=ConsumerAnswer, headers=("Location",)),
         ),
         problems=("topic_not_found", "already_exists", "precondition_failed", *PROBLEMS_OF_WRITES),
@@ -257,7 +270,7 @@ CONSUMER: dict[str, HttpOperation] = {
         text="Omitted settings stay unchanged.",
         headers=(MIN_INDEX,),
         body=Body(content={JSON: ConsumerBody}, is_required=False, examples={JSON: {"leaseMs": 60000}}),
-        replies=(_SHOWN,),
+        replies=(_CHANGED,),
         problems=("already_exists", *_PROBLEMS),
     ),
     "DELETE": HttpOperation(
@@ -285,13 +298,14 @@ POSITION = HttpOperation(
 SEEK = HttpOperation(
     id="seekConsumer",
     summary="Move a consumer to another position",
+    on_retry="the same, but with the new position as `before` in `moves`",
     tag="Consumers",
     role=Role.MANAGE,
     text="All leases of the consumer end, and its messages in flight count as undelivered.",
     parameters=(DRY_RUN,),
     headers=(MIN_INDEX,),
     body=Body(content={JSON: SeekBody}, examples={JSON: {"to": "earliest"}}, hint=_SEEK_HINT),
-    replies=(_SHOWN,),
+    replies=(_CHANGED,),
     problems=("unknown_partition", "offset_gone", *_PROBLEMS),
 )
 PAUSE = HttpOperation(
@@ -305,7 +319,7 @@ PAUSE = HttpOperation(
     ),
     body=Body(content={JSON: PauseBody}, is_required=False, examples={JSON: {"forMs": 60000, "reason": "upkeep"}}),
     headers=(MIN_INDEX,),
-    replies=(_SHOWN,),
+    replies=(_CHANGED,),
     problems=("precondition_failed", *_PROBLEMS),
 )
 RESUME = HttpOperation(
@@ -316,7 +330,7 @@ RESUME = HttpOperation(
     text="Without a key, this ends both kinds of pause of the whole consumer, and leaves those of keys.",
     body=Body(content={JSON: ResumeBody}, is_required=False, examples={JSON: {"partitionKey": "acme"}}),
     headers=(MIN_INDEX,),
-    replies=(_SHOWN,),
+    replies=(_CHANGED,),
     problems=_PROBLEMS,
 )
 
@@ -415,12 +429,14 @@ class ConsumerRoutes(Routes):
         await self._wait_min_index(request)
         if is_paused and key is None and consumer == DEFAULT:
             await self._service.create_default_consumer(topic, deadline_ms)
+        wanted = topic, consumer, key, duration_ms if is_paused else 0
+        unchanged = await self._why_unchanged(request, partial(self._service.why_pause_stays, *wanted))
         if duration_ms is None:
             info = await self._service.pause_consumer(topic, consumer, is_paused=is_paused, deadline_ms=deadline_ms)
         else:
             operation = PauseFor(NO_DEADLINE, topic, consumer, key, duration_ms, reason)
             info = await self._service.pause_for(operation, deadline_ms)
-        return _response(request, info)
+        return noting_unchanged(_response(request, info), unchanged)
 
 
 def _response(request: Request, info: ConsumerInfo, skipped_count: int | msgspec.UnsetType = msgspec.UNSET) -> Response:
@@ -428,7 +444,8 @@ def _response(request: Request, info: ConsumerInfo, skipped_count: int | msgspec
     if not request.caller.may(Role.CONSUME, request.topic):  # Hide errors and reasons, which often quote messages.
         shown = replace(shown, errors=[], pause=shown.pause and replace(shown.pause, reason=None))
     headers = {"Location": f"/v1/topics/{shown.topic}/consumers/{shown.consumer}"} if info.is_new else {}
-    return Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)
+    response = Response(encode(shown), status=201 if info.is_new else 200, index=info.index, headers=headers)
+    return noting_unchanged(response, info.unchanged)
 
 
 def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
@@ -457,6 +474,7 @@ def shown_consumer(info: ConsumerInfo) -> ConsumerAnswer:
         lost=dict(zip(info.levels, view.lost, strict=True)),
         failed_count=view.failed_count,
         missing=shown_missing(info.missing),
+        moves=[SeekMoveAnswer(*each) for each in info.moves] or msgspec.UNSET,
         workload=msgspec.UNSET if info.workload is None else info.workload,
         errors=[
             LastErrorAnswer(each.text, rfc3339(each.at_ms), each.count, job_id)

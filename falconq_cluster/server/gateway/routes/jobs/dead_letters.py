@@ -33,6 +33,7 @@ from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.page_tokens import token_pattern
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.shapes import Headers
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import READ, Routes, next_page, refuse_body
 from falconq_cluster.server.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.server.gateway.routes.jobs.selections import (
@@ -92,6 +93,13 @@ class DeadLetterAnswer(msgspec.Struct, frozen=True, rename="camel"):
     stored_in: Annotated[str, describe("The dead-letter topic or SQS dead-letter queue that holds it.")]
 
 
+class RunningRedriveAnswer(msgspec.Struct, frozen=True):
+    """A redrive in progress. A redrive with a `max` of 0 stops it."""
+
+    left: Annotated[int, describe("Number of dead letters that it has yet to move.")]
+    rate: Annotated[int | None, describe("Maximum number of messages per second; null without a limit.")]
+
+
 class DeadLetterPageAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """One page of dead letters, the oldest first. Those of an SQS dead-letter queue follow those of the topic."""
 
@@ -108,6 +116,7 @@ class DeadLetterPageAnswer(msgspec.Struct, frozen=True, rename="camel"):
         str | None, describe("Why the latest redrive of that queue has left messages behind; null if it has not.")
     ]
     scanned: Scanned
+    redrive: Annotated[RunningRedriveAnswer | None, describe("The redrive in progress; null without one.")]
 
 
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -137,6 +146,13 @@ class DeleteDeadLettersBody(msgspec.Struct, forbid_unknown_fields=True, frozen=T
     )
 
 
+class WithheldAnswer(msgspec.Struct, frozen=True):
+    """Dead letters whose jobs will not run, because their consumer is deleted or their flow is cancelled."""
+
+    count: Annotated[int, describe("Their number.")]
+    detail: Annotated[str, describe("Explanation for people.")]
+
+
 class RedrivenAnswer(msgspec.Struct, frozen=True, rename="camel"):
     """The redrive has started. If there are many dead letters, some move after this response."""
 
@@ -145,6 +161,9 @@ class RedrivenAnswer(msgspec.Struct, frozen=True, rename="camel"):
     dead_letter_topic: Annotated[str, describe("Its dead-letter topic.")]
     count: Annotated[int, describe("Number of messages that move.")]
     failed: Annotated[list[FailedJobAnswer], describe("Those of `ids` that have not moved.")]
+    withheld: Annotated[list[WithheldAnswer], describe("Without `ids`, those of `count` that will not run.")] = []
+    exact: Annotated[bool, describe("Whether `withheld` is complete. Only the oldest ones are examined.")] = True
+    stopped: Annotated[int, describe("Number of dead letters that the redrive in progress had yet to move.")] = 0
 
 
 LIST = HttpOperation(
@@ -172,7 +191,7 @@ REDRIVE = HttpOperation(
     "role `manage` for them or for that topic, and without it must give `ids`.",
     headers=(MIN_INDEX,),
     body=Body(content={JSON: RedriveBody}, is_required=False, examples={JSON: {"max": 100, "rate": 10}}),
-    replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer),),
+    replies=(HttpReply(text="The dead letters are moved.", body=RedrivenAnswer, headers=(UNCHANGED,)),),
     problems=("topic_not_found", "already_exists", *PROBLEMS_OF_WRITES),
 )
 REDRIVE_ONE = HttpOperation(
@@ -271,8 +290,20 @@ class DeadLetterRoutes(Routes):
         )
         info = await self._service.redrive(asked)
         count, index = await self._redrive_queue(request, asked, info)
-        response = RedrivenAnswer(REDRIVEN, info.topic, info.dead_letter_topic, info.count + count, [])
-        return Response(encode(response), index=index or info.index)
+        forecast = info.forecast
+        shown = RedrivenAnswer(
+            status=REDRIVEN,
+            topic=info.topic,
+            dead_letter_topic=info.dead_letter_topic,
+            count=info.count + count,
+            failed=[],
+            withheld=[WithheldAnswer(number, detail) for detail, number in forecast.withheld.items()],
+            exact=forecast.is_exact,
+            stopped=0 if forecast.replaced is None else forecast.replaced.left_count,
+        )
+        reason = "no redrive was in progress" if body.count == 0 else "the topic had no dead letters to move"
+        response = Response(encode(shown), index=index or info.index)
+        return noting_unchanged(response, None if shown.count or shown.stopped else reason)
 
     async def _redrive_queue(
         self, request: Request, asked: RedriveRequest, info: RedriveInfo
@@ -354,6 +385,7 @@ def _of_one(result: ActionResult) -> ActionResult:
 
 
 def _shown_page(page: DeadLetterPage, end: int | None) -> DeadLetterPageAnswer:
+    running = page.redrive
     return DeadLetterPageAnswer(
         topic=page.topic,
         dead_letter_topic=page.dead_letter_topic,
@@ -362,6 +394,7 @@ def _shown_page(page: DeadLetterPage, end: int | None) -> DeadLetterPageAnswer:
         dead_letter_queue=page.dead_letter_queue,
         redrive_failure=page.redrive_failure,
         scanned=page.scanned_count,
+        redrive=None if running is None else RunningRedriveAnswer(running.left_count, running.rate or None),
     )
 
 

@@ -30,6 +30,8 @@ from falconq_cluster.server.gateway.routes.jobs.steps import reader_check
 
 STATUS = Choice(name="status", text="List only the flows with this `flowStatus`.", choices=get_args(FlowStatus))
 KEY = Text(name="partitionKey", text="List only the flows whose first job has this partition key.")
+UNIQUE_KEY = Text(name="uniqueKey", text="List only the flows whose first job has this `uniqueKey`.")
+AWAITS = Choice(name="awaits", text="List only the flows that have `openQuestions`.", choices=("answer",))
 MAX = page_size("flows", most=500, default=100)
 AFTER = Text(name="after", text="`next` of the previous page.")
 
@@ -67,7 +69,7 @@ LIST = HttpOperation(
     "a bounded number of jobs, so follow `next` until it is null. The read is linearizable. A token needs the role "
     "`track` for this topic, or else it sees only the flows whose steps are all in topics that it may consume or "
     "track.",
-    parameters=(STATUS, KEY, MAX, AFTER),
+    parameters=(STATUS, KEY, UNIQUE_KEY, AWAITS, MAX, AFTER),
     headers=(MIN_INDEX,),
     replies=(HttpReply(text="One page.", body=FlowPageAnswer, headers=("Link",)),),
     problems=("topic_not_found", *PROBLEMS_OF_READS),
@@ -104,6 +106,8 @@ class FlowRoutes(Routes):
             topic=request.topic,
             status=cast("FlowStatus", query.choice(STATUS)) if query.has(STATUS) else None,
             partition_key=query.text(KEY),
+            unique_key=query.text(UNIQUE_KEY),
+            awaits_answer=query.has(AWAITS) and query.choice(AWAITS) == "answer",
             after=_read_after(query.text(AFTER)),
             limit=query.number_or_default(MAX),
             check_topic=reader_check(request),
@@ -115,7 +119,7 @@ class FlowRoutes(Routes):
         check_token(request)
         following = None if page.following is None else str(page.following)
         shown = FlowPageAnswer([_shown(request, each) for each in page.flows], following)
-        link = next_page(request, asked.limit, following, STATUS, KEY)
+        link = next_page(request, asked.limit, following, STATUS, KEY, UNIQUE_KEY, AWAITS)
         return Response(encode(shown), index=page.index, headers=link)
 
 

@@ -119,6 +119,9 @@ class ListedJobAnswer(msgspec.Struct, frozen=True, kw_only=True, rename="camel")
     keep_outcome_ms: Annotated[int | None, describe("How long its outcome is kept, unless it is `dead`.")] = None
     forwarded_by: Annotated[JobAddressAnswer | None, describe("The job of which this kept one is a step.")] = None
     first_job: Annotated[JobAddressAnswer | None, describe("The first job of that step's flow.")] = None
+    flow_key: Annotated[
+        str | None, describe("For an open question, the `uniqueKey` of that first job, if the token may consume it.")
+    ] = None
     ended_at: Annotated[str | None, describe("When it was `acked`.", format="date-time")] = None
     duration_ms: Annotated[int | None, describe("How long the delivery that has `acked` it took, in ms.")] = None
     cancel_requested: Annotated[bool, describe("Whether it is `running`, and was cancelled.")] = False
@@ -214,7 +217,8 @@ RETRY = _action(
     summary="Retry jobs now",
     on_retry="the same or the ids in `failed`, and retries a job that has failed again",
     text="A retrying job becomes due. So does a delayed message, for all consumers. A dead job is redriven to this "
-    "consumer only. Each id succeeds or fails alone.",
+    "consumer only. A blocked final job, which counts as `delayed`, starts without its failed steps. Each id succeeds "
+    "or fails alone.",
     body=Body(content={JSON: RetryJobsBody}, examples={JSON: {"ids": ["9.0"]}}),
 )
 GIVE_UP = _action(
@@ -305,6 +309,8 @@ class JobRoutes(Routes):
     def _shown(self, caller: Caller, asked: JobsRequest, page: JobPage, job: ListedJob) -> ListedJobAnswer:
         message, state, facts = job.message, job.state, job.facts
         worker = state.worker or self._service.workers.of_nonce(asked.topic, asked.consumer, state.nonce)
+        flow = facts.first if state.awaits == "answer" else None
+        sees_flow = flow is not None and caller.may(Role.CONSUME, flow.topic)
         return ListedJobAnswer(
             id=message.id,
             job_id=facts.job_id or job_id_of(message.id, message.headers),
@@ -321,6 +327,7 @@ class JobRoutes(Routes):
             keep_outcome_ms=job.keep_ms or None,
             forwarded_by=None if facts.forwarded_by is None else shown_address(caller, *facts.forwarded_by),
             first_job=None if facts.first is None else shown_address(caller, facts.first.topic, facts.first.id),
+            flow_key=self._service.steps.flow_key(flow) if sees_flow else None,
             next_try_at=shown_time(state.due_ms),
             started_at=shown_time(state.started_ms),
             running_ms=state.running_ms,

@@ -20,6 +20,7 @@ from falconq_cluster.server.gateway.http.access import forbidden
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.fields import read_name
 from falconq_cluster.server.gateway.rendering.answers import encode
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import Routes
 from falconq_cluster.server.gateway.routes.consuming.ack import LeaseId
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY
@@ -80,7 +81,7 @@ ANSWER = HttpOperation(
     parameters=(PARTITION_KEY, UNIQUE_KEY),
     headers=(MIN_INDEX,),
     body=Body(content={JSON: QuestionAnswerBody}, examples={JSON: {"topic": "reviews", "answer": {"approved": True}}}),
-    replies=(HttpReply(text="The answer counts.", body=QuestionAnsweredAnswer),),
+    replies=(HttpReply(text="The answer counts.", body=QuestionAnsweredAnswer, headers=(UNCHANGED,)),),
     problems=(
         *("topic_not_found", "message_not_found", "precondition_failed", "topic_full", "quota_exceeded", "other_shard"),
         *("ambiguous_key", "request_timeout", "body_too_large", "index_not_reached"),
@@ -128,7 +129,8 @@ class QuestionRoutes(Routes):
         job, key = await live_flow(self._service, request)
         asked = AnswerRequest(job, topic, body.name, answer.decode(), key)
         done = await self._service.steps.answer(asked, request.caller)
-        return Response(encode(QuestionAnsweredAnswer(job.topic, str(job.id), done.is_asked)), index=done.index)
+        response = Response(encode(QuestionAnsweredAnswer(job.topic, str(job.id), done.is_asked)), index=done.index)
+        return noting_unchanged(response, "the question already had this answer" if done.is_repeat else None)
 
     async def reopen(self, request: Request) -> Response:
         body = await self._read_body(request, ReopenBody)

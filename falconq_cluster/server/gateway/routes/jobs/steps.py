@@ -34,11 +34,14 @@ from falconq_cluster.server.gateway.rendering.flows import Ended, FlowProgressAn
 from falconq_cluster.server.gateway.rendering.jobs import (
     ForwardedAnswer,
     JobFields,
+    ShownAsked,
     for_tracker,
     job_fields,
+    shown_asked,
     shown_forward,
     shown_time,
 )
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, wait_parameter
 from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job, live_flow
@@ -73,6 +76,7 @@ class StepAnswer(JobFields, frozen=True, rename="camel"):
     consumer: Annotated[str | None, describe("The consumer whose status is shown, if the topic has one.")]
     partition_key: Annotated[str | None, describe("Key of its message.")]
     published_at: Annotated[str | None, describe("When it was published or forwarded.", format="date-time")]
+    asked: ShownAsked
 
 
 class StepsAnswer(msgspec.Struct, frozen=True):
@@ -167,7 +171,7 @@ CANCEL = HttpOperation(
     variables=(FIRST_JOB,),
     parameters=(PARTITION_KEY, UNIQUE_KEY),
     headers=(MIN_INDEX,),
-    replies=(HttpReply(text="The counts after the cancellation.", body=FlowProgressAnswer),),
+    replies=(HttpReply(text="The counts after the cancellation.", body=FlowProgressAnswer, headers=(UNCHANGED,)),),
     problems=(*_NOT_FOUND, "request_timeout", "body_too_large", "index_not_reached", *PROBLEMS_OF_WRITES),
 )
 RETRY = HttpOperation(
@@ -242,7 +246,8 @@ class StepRoutes(Routes):
         job, key = await live_flow(self._service, request)
         asked = StepsRequest(job=job, key=key, check_topic=_unless_tracking(request, (Role.MANAGE,)))
         await self._confirm_token(request)
-        return _progress_response(request, await self._asked(request, self._service.steps.cancel, asked))
+        found = await self._asked(request, self._service.steps.cancel, asked)
+        return noting_unchanged(_progress_response(request, found), found.unchanged)
 
     async def retry(self, request: Request) -> Response:
         await refuse_body(request)
@@ -318,6 +323,7 @@ def _shown(
         consumer=job.state.consumer or None,
         partition_key=step.partition_key if may_consume else None,
         published_at=shown_time(step.published_ms),
+        asked=shown_asked(step.asked) if may_consume else None,
         **job_fields(caller, job, show_forward),
     )
 

@@ -32,6 +32,7 @@ from falconq_cluster.server.gateway.http.audit import NAME_CHARS_MAX, acts_on
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.cluster_shapes import DiskAnswer, ReportAnswer
+from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, refuse_body
 from falconq_cluster.server.telemetry import METRICS_CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE, Metrics
 
@@ -180,7 +181,9 @@ MOVE = HttpOperation(
         "some milliseconds. If the member already leads, nothing changes."
     ),
     body=Body(content={JSON: LeaderBody}, examples={JSON: {"to": "n2"}}),
-    replies=(HttpReply(text="The member leads; the cluster as seen by this node.", body=ClusterAnswer),),
+    replies=(
+        HttpReply(text="The member leads; the cluster as seen by this node.", body=ClusterAnswer, headers=(UNCHANGED,)),
+    ),
     problems=(
         "bad_request", "unknown_field", "request_timeout", "body_too_large", "unsupported_media_type", "overloaded",
         "leader_not_moved",
@@ -275,8 +278,9 @@ class ClusterRoutes(Routes):
         """Responds once the member leads. Raises: leader_not_moved if that takes too long."""
         body = await self._read_body(request, LeaderBody)
         acts_on(member=body.to[:NAME_CHARS_MAX])
+        unchanged = "the member was already the leader" if self._node.leader == body.to else None
         if await self._node.move_leader(body.to):
-            return Response(encode(self._node.status()))
+            return noting_unchanged(Response(encode(self._node.status())), unchanged)
         text = (
             f"{body.to} did not take over: it may be down, unreachable from the leader or behind its log (see "
             f"/v1/cluster); the leader is {self._node.leader or 'not known here'}"
