@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from importlib.resources import files
+from pathlib import Path
 from typing import Literal
 
 import pytest
@@ -90,6 +91,15 @@ async def opened(page: Page, url: str, view: str = "") -> None:
     """Opens a view of the dashboard."""
     await page.goto(f"{url}/dashboard{view}")
     await page.wait_for_selector("body[data-ready=yes]")
+
+
+async def photograph(page: Page, stem: Path) -> None:
+    """Saves the page as a phone and a desktop show it, in both themes, for a person to look at."""
+    for width in (400, 1280):
+        await page.set_viewport_size({"width": width, "height": 900})
+        for scheme in ("dark", "light"):
+            await page.emulate_media(color_scheme=scheme)
+            await page.screenshot(path=f"{stem}-{width}-{scheme}.png")
 
 
 async def findings(page: Page) -> list[str]:

@@ -420,7 +420,7 @@ async def test_a_keys_own_limits_are_set_shown_and_removed(
     await page.fill("dialog[open] [name=key]", key)
     await page.fill("dialog[open] [name=maxInFlight]", "2")
     await page.click("dialog[open] button.primary")
-    await expect(page.locator("#toast")).to_have_text("Saved the key's limits.")
+    await expect(page.locator("#toast")).to_have_text("Saved the key's limits: 2 running jobs.")
     assert len((await shop.call("POST", f"{path}/pull", {"max": 9}))["deliveries"]) == 2
     backlog = page.get_by_role("region", name="Keys with the largest backlog")
     cells = backlog.locator("[data-label=Running], [data-label='Own limit'], [data-label='Waits for']")
@@ -452,7 +452,7 @@ async def test_a_token_with_the_role_limit_sets_the_limits_of_a_key(browser: Bro
         await act(own, "Limit a key", key="acme", maxInFlight="2")
         limited = own.get_by_role("region", name="Keys with limits of their own")
         await expect(limited.locator("[data-label='Own limit']")).to_have_text(["2"])
-        await expect(own.locator("main").get_by_role("button")).to_have_text(["Limit a key", "Limit"])
+        await expect(own.locator("main").get_by_role("button")).to_have_text(["Limit a key", "Limit", "Remove"])
     await shop.call("DELETE", "tokens/plans")
 
 
@@ -799,6 +799,8 @@ async def test_dead_jobs_are_retried_and_a_queue_is_operated(page: Page, shop: S
     await act(page, "Seek", to="offset", offset="2")
     await page.get_by_label("to confirm").fill(scratch)
     await page.get_by_role("button", name="Skip the jobs").click()
+    await expect(page.locator("dialog")).to_contain_text("It has moved in partition 0 from offset 0 to 2.")
+    await page.get_by_role("button", name="Close").click()
     await expect(page.locator("section[aria-label^=Undelivered] [data-label=Messages]")).to_have_text(["0", "4"])
     await opened(page, shop.url, f"#/topics/{scratch}/messages/{held['id']}")
     await expect(page.locator("main")).to_contain_text("Deliveries are paused. 1 message will be delivered first.")

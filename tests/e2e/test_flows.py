@@ -6,7 +6,7 @@ import pytest
 from playwright.async_api import expect
 
 from tests.cluster.support.clients import Http
-from tests.e2e.browser import findings, opened, shared_loop
+from tests.e2e.browser import findings, opened, photograph, shared_loop
 from tests.e2e.visits import ADMIN, confirm, visited
 
 pytestmark = shared_loop
@@ -128,13 +128,13 @@ async def test_a_flow_finds_its_dead_step_on_a_later_page_and_says_why_it_has_no
         await expect(page.get_by_role("region", name="Flow")).to_contain_text("No resultthe flow ends in several jobs")
 
 
-async def begin_import(visit, *rows, **more):
+async def begin_import(visit, *rows, unique_key="file-7", **more):
     """Publishes an import that forwards these rows with a final job, and returns its id."""
     client = visit.client
     for topic in (IMPORTS, ROWS, REPORTS):
         await client.put_topic(topic, {"workQueue": True, "leaseMs": 600_000})
         await client.put_consumer(topic, "worker")
-    first = await client.publish(IMPORTS, "file", unique_key="file-7", keep_outcome_ms="1h")
+    first = await client.publish(IMPORTS, "file", unique_key=unique_key, keep_outcome_ms="1h")
     [job] = await client.pull(IMPORTS, "worker")
     final = {"topic": REPORTS, "job": {"message": "report"}}
     body = {"ack": [job.lease.id], "topic": ROWS, "messages": rows, "finalJob": final, **more}
@@ -177,7 +177,9 @@ async def test_an_operator_sees_what_a_flow_waits_for_and_answers_its_questions(
         await expect(page.get_by_role("alert").filter(has_text="must be JSON")).to_be_visible()
         await page.screenshot(path=tmp_path / "answer.png")
         await page.get_by_label("Answer, as JSON").fill('{"limit": 12345678901234567890.10}')
-        await confirm(page, f"Answered the question of job {legal}.")
+        await expect(page.locator("dialog")).to_contain_text(f"It is for file-7, the flow of job {first}")
+        await confirm(page, f"Answered the question of the flow of job {first}.")
+        await expect(page.locator("tbody tr").nth(1)).to_contain_text('Answer{"limit":12345678901234567890.10}')
         [job] = await client.pull(ROWS, "worker", count=2)
         assert (job.id, job.headers["falconq-answer"]) == (legal, '{"limit":12345678901234567890.10}')
 
@@ -189,6 +191,39 @@ async def test_an_operator_sees_what_a_flow_waits_for_and_answers_its_questions(
         [job] = await client.pull(ROWS, "worker", wait_ms=20_000)
         assert job.id == unnamed
         assert "falconq-answer" not in (job.headers or {})
+        await expect(page.locator("main")).to_contain_text("The question has ended without an answer")
+
+        await opened(page, visit.url, f"#/topics/{ROWS}/messages/{legal}")
+        status = page.get_by_role("region", name="Status")
+        await expect(status).to_contain_text("Question<b>legal</b>Asked forfile-7")
+        await expect(status.locator("pre")).to_have_text('{"limit":12345678901234567890.10}')
+
+
+async def test_flows_are_found_by_their_key_and_their_questions_and_keep_their_cause(browser, tmp_path):
+    async with visited(browser, tmp_path, True, "crm") as visit:
+        page, client, long_key = visit.page, visit.client, "contracts/2031/acme-corporation/revision-17.pdf"
+        failed = await begin_import(visit, {"message": "row"}, unique_key=long_key)
+        await (await client.pull(ROWS, "worker"))[0].reject("no such customer")
+        asking = await begin_import(visit, {"message": "draft", "delayMs": 7_200_000}, questions=["legal"])
+
+        await opened(page, visit.url, f"#/topics/{IMPORTS}/acked")
+        names, why = page.locator("tbody th"), page.locator("[data-label='Cause or question']")
+        await expect(why).to_have_text(["legal", re.compile("no such customer$")])
+        assert await page.get_by_text(long_key).evaluate(
+            "(key) => key.parentNode.scrollWidth <= key.parentNode.clientWidth"
+        )
+        assert await findings(page) == []
+        await photograph(page, tmp_path / "flows")
+        await page.get_by_label("Status").select_option("answer")
+        await expect(names).to_have_text([asking])
+        await page.get_by_label("Status").select_option("")
+        await page.get_by_label("Unique key").fill(long_key)
+        await expect(names).to_have_text([failed])
+
+        await client.cancel_flow(IMPORTS, failed)
+        await page.get_by_role("link", name=failed, exact=True).click()
+        await expect(page.locator(".title .badge").first).to_have_text("Cancelled")
+        await expect(page.locator(".cause")).to_contain_text("no such customer")
 
 
 @pytest.mark.parametrize("has_consumer", [True, False])
@@ -203,7 +238,7 @@ async def test_running_all_delayed_jobs_now_times_no_question_out(browser, tmp_p
         await opened(page, visit.url, f"#/topics/{ROWS}")
         await page.get_by_role("link", name="Delayed").first.click()
         due = page.locator("[data-label=Due]")
-        await expect(due).to_have_text([re.compile("^Waits for answerlegaltimes out in"), re.compile("^in ")])
+        await expect(due).to_have_text([re.compile("^Waits for answerlegalfor file-7times out in"), re.compile("^in ")])
         await page.get_by_role("button", name="Select all that match").click()
         await page.screenshot(path=tmp_path / "delayed.png")
         await page.get_by_role("button", name="Run now").click()
@@ -266,7 +301,7 @@ async def test_a_deleted_dead_step_is_shown_as_such_and_offers_no_retry(browser,
 
         await page.get_by_role("link", name=f"{first} in {IMPORTS}").click()
         await page.get_by_role("button", name="Cancel flow").click()
-        await confirm(page, f"job {first} with its steps.")
+        await confirm(page, "Cancelled the flow.")
         await expect(page.locator("[data-label=Status]").last).to_have_text("Cancelled")
 
 
@@ -320,6 +355,6 @@ async def test_a_reopened_question_shows_its_error_and_a_job_behind_its_flow_kee
         await expect(page.locator("dialog")).to_contain_text(error)
         await page.get_by_label("Answer, as JSON").fill('{"approved": true}')
         await page.screenshot(path=tmp_path / "answer.png")
-        await confirm(page, f"Answered the question of job {reopened}.")
+        await confirm(page, f"Answered the question of the flow of job {first}.")
         [job] = await client.pull(ROWS, "worker", wait_ms=20_000)
         assert job.headers["falconq-answer"] == '{"approved":true}'

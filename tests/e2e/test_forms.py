@@ -98,7 +98,7 @@ async def test_settings_that_are_changed_and_changed_back_are_not_stored(visit, 
     assert {name.split(".")[0] for name in await texts_of(form)} == set(SETTINGS_SCHEMA["properties"])
     await change_each_field_and_back(form)
     await page.get_by_role("button", name="Save changes").click()
-    await expect(page.locator("#toast")).to_have_text("Nothing was changed.")
+    await expect(page.locator("#toast")).to_have_text("Nothing was changed, because every field has its old value.")
     assert visit.writes == []
 
     is_work_queue = await page.get_by_label("workQueue").is_checked()
@@ -122,7 +122,7 @@ async def test_the_dialogs_store_no_field_that_is_changed_and_changed_back(visit
         await page.get_by_role("button", name=button).click()
         await expect(form).to_be_visible()
         await change_each_field_and_back(form)
-        await confirm(page, "Nothing was changed.")
+        await confirm(page, "Nothing was changed, because every field has its old value.")
         await expect(form).to_have_count(0)
     assert visit.writes == []
 
@@ -179,7 +179,8 @@ async def test_a_seek_and_a_deletion_name_the_jobs_that_they_skip(visit):
     await expect(dialog).to_contain_text("The queue deletes them.")
     assert (await findings(page), visit.writes) == ([], [])
     await page.get_by_label("Type backlog to confirm").fill("backlog")
-    await confirm(page, "Moved backlog")
+    await dialog.locator("button.primary").click()
+    await expect(dialog).to_contain_text("Moved backlogIt has moved in partition 0 from offset 0 to 1,824.")
 
     async def is_empty():
         return (await client.topic("backlog")).stored_count == 0

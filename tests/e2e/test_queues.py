@@ -149,7 +149,7 @@ async def test_a_second_consumer_of_a_work_queue_is_shown_with_a_warning_and_pag
         await opened(page, visit.url, "#/topics/mails/consumers/second")
         await page.get_by_role("button", name="Delete consumer").click()
         await page.get_by_label("Type mails to confirm").fill("mails")
-        await confirm(page, "Deleted the consumer.")
+        await confirm(page, "Deleted the consumer ")
         await expect(page.get_by_role("heading", level=1)).to_have_text("mails")
         await expect(page.get_by_role("link", name=re.compile("^Waiting ?2$"))).to_be_visible()
         await expect(page.get_by_text("runs every job")).to_have_count(0)

@@ -1,66 +1,57 @@
 // Everything that the dashboard can change. An action says in a dialog what it will do, and its button is shown only to
 // tokens with its role. If the node refuses, the dialog stays open and shows why.
 
-import { NoResponse, explain, request, topicPath } from "./api.js";
+import { explain, request, topicPath } from "./api.js";
 import { make, toast } from "./dom.js";
-import { count, exact } from "./format.js";
-import { NAME, checkbox, exactDuration, field, fieldRow, input, post, randomKey, readDuration, remove, textOf } from "./forms.js";
+import { count, exact, fromNow } from "./format.js";
+import { NAME, checkbox, field, fieldRow, input, post, randomKey, readDuration, remove, textOf } from "./forms.js";
 import { JOB_ACTIONS } from "./job_actions.js";
+import { LIMIT_ACTIONS } from "./limit_actions.js";
+import { errorText, outcomeOf, unlessNone } from "./outcome.js";
 import { href, nameOf } from "./route.js";
 import { SCHEDULE_ACTIONS } from "./schedule_actions.js";
 import { loadSchema, newTopic, onTopicConflict, plan, settingsFields, tryTopic } from "./settings.js";
 import { store } from "./store.js";
-import { select, userText } from "./widgets.js";
+import { select, userKey } from "./widgets.js";
 
-const NO_CHANGE = "Nothing was changed.";
+const UNEDITED = { unchanged: "every field has its old value" };
 const BASIC_SETTINGS = ["partitions", "levels", "defaultPriority", "workQueue"];
+const PARTITIONS_NAMED = 8;
 
 const consumerPath = ({ topic, consumer }, ...more) => topicPath(topic, "consumers", consumer, ...more);
+const nameIn = (consumer, { sole }) => nameOf({ ...consumer, sole });
 
-const RATES = { rate: "All deliveries", ratePerKey: "Deliveries of each key" };
+const withWarning = (done, warnings) => (warnings?.length ? `${done}, with a warning` : done);
 
-const rateFields = (name, rate, legend = RATES[name], placeholder = "No limit") =>
-  make(
-    "fieldset",
-    {},
-    make("legend", {}, legend),
-    fieldRow(
-      input(`${name}.messages`, "Messages", { type: "number", min: 1, value: rate?.messages, placeholder }),
-      input(`${name}.per`, "In", { value: exactDuration(rate?.perMs ?? 1000) }),
-      input(`${name}.burst`, "At once", { type: "number", min: 1, value: rate?.burst, placeholder: "Default" }),
-    ),
-  );
+const SAVE_SETTINGS = {
+  send: ({ topic, version, body }) => request(topicPath(topic), { method: "PATCH", body, headers: { "If-Match": `"${version}"` } }).catch(onTopicConflict({ topic, version })),
+  done: ({ topic, warnings }) => withWarning(`Saved the settings of ${topic}`, warnings),
+  notes: ({ warnings }) => warnings,
+};
 
-function readRate(name, values) {
-  const [messages, per, burst] = ["messages", "per", "burst"].map((part) => values[`${name}.${part}`]);
-  return messages ? { messages: Number(messages), perMs: readDuration(per, "The period"), burst: Number(burst) || undefined } : null;
+const movedOf = ({ moves }) => moves.filter(({ before, after }) => before !== after);
+const moveText = ({ partitionID, before, after }) => `partition ${partitionID} from offset ${exact(before)} to ${exact(after)}`;
+
+// The old position is shown in a report, so that the user can note it and return there.
+const SEEK = {
+  send: (target) => post(consumerPath(target, "seek"), { to: target.position }),
+  done: (consumer, names) => withWarning(`Moved ${nameIn(consumer, names)}`, consumer.missing),
+  notes: (consumer) => [
+    ...movedOf(consumer).map((move) => `It has moved in ${moveText(move)}.`),
+    !movedOf(consumer).length && "Its oldest unfinished messages are the same as before, and its leases have ended.",
+    ...(consumer.missing ?? []).map(({ partitionID, wholeFrom }) => `Partition ${partitionID} no longer has all messages below offset ${wholeFrom}.`),
+  ],
+};
+
+// A token that only manages the topic can't read the position.
+async function presentPosition(target) {
+  if (!store.may("consume", target.topic)) return {};
+  return { partitions: (await request(consumerPath(target, "position"))).partitions };
 }
 
-const limitsPath = ({ topic }) => topicPath(topic, "key-limits");
-
-const limitFields = ({ maxInFlight, rate } = {}) => [
-  input("maxInFlight", "Running jobs", { type: "number", min: 1, value: maxInFlight, placeholder: "As for all keys" }),
-  rateFields("rate", rate, "Deliveries", "As for all keys"),
-];
-
-async function saveLimits(target, values) {
-  const limits = { maxInFlight: Number(values.maxInFlight) || null, rate: readRate("rate", values) };
-  await post(limitsPath(target), { partitionKey: target.key ?? values.key, ...limits });
-  return limits.maxInFlight || limits.rate ? "Saved the key's limits." : "The key has no limits of its own now.";
-}
-
-const withWarnings = (done, warnings) => (warnings ? { title: `${done}, with a warning`, content: warnings.map((text) => make("p", {}, text)) } : `${done}.`);
-
-async function saveSettings({ topic, version, body }) {
-  const options = { method: "PATCH", body, headers: { "If-Match": `"${version}"` } };
-  const { warnings } = await request(topicPath(topic), options).catch(onTopicConflict({ topic, version }));
-  return withWarnings(`Saved the settings of ${topic}`, warnings);
-}
-
-async function seek(target) {
-  const { missing } = await post(consumerPath(target, "seek"), { to: target.position });
-  const warnings = missing?.map(({ partitionID, wholeFrom }) => `Partition ${partitionID} no longer has all messages below offset ${wholeFrom}.`);
-  return withWarnings(`Moved ${nameOf(target)} to the new position`, warnings);
+function positionText(partitions) {
+  const shown = partitions.slice(0, PARTITIONS_NAMED).map(({ partitionID, offset }) => `offset ${exact(offset)} in partition ${partitionID}`);
+  return `It is now at ${shown.join(", ")}${partitions.length > shown.length ? ", and so on" : ""}.`;
 }
 
 // Resolves to the number of unfinished jobs that the consumer would pass, and to whether its topic then deletes them.
@@ -79,11 +70,12 @@ async function readStored({ topic }) {
   return { stored, deadLetters, deadLetterTopic };
 }
 
-// `prepare(target)` adds to the target before the dialog opens. `run(target, values, form)` sends the request, and returns
-// a confirmation, a report { title, content } that the user must read, or { next } with the target of an action that asks
-// again. `needsName` makes the user type the topic. An action with `isEditor` is not run if no field has changed.
+// `prepare(target)` adds to the target before the dialog opens. `send(target, values, form)` returns the node's response,
+// which `done` and `notes` put into words (outcome.js), or else { next } with the target of an action that asks again.
+// `needsName` makes the user type the topic. An action with `isEditor` sends nothing if no field has changed.
 const ACTIONS = {
   ...JOB_ACTIONS,
+  ...LIMIT_ACTIONS,
   ...SCHEDULE_ACTIONS,
   createTopic: {
     label: "Create topic",
@@ -98,19 +90,22 @@ const ACTIONS = {
       const part = (isBasic) => settingsFields(schema, defaults, { isShown: (name) => BASIC_SETTINGS.includes(name) === isBasic });
       return [input("topic", "Name", NAME), part(true), make("details", {}, make("summary", {}, "More settings"), part(false))];
     },
-    async run(_target, { topic }, form) {
+    async send(_target, { topic }, form) {
       const options = { method: "PUT", body: (await plan(form, { topic })).body, headers: { "If-None-Match": "*" } };
-      const { warnings } = await request(topicPath(topic), options).catch(onTopicConflict({ topic }));
+      const created = await request(topicPath(topic), options).catch(onTopicConflict({ topic }));
       location.hash = href("topics", topic);
-      return withWarnings(`Created topic ${topic}`, warnings);
+      return created;
     },
+    done: ({ topic, warnings }) => withWarning(`Created topic ${topic}`, warnings),
+    notes: ({ warnings }) => warnings,
   },
   saveSettings: {
-    async run({ topic, version }, _values, form) {
+    ...SAVE_SETTINGS,
+    async send({ topic, version }, _values, form) {
       const { body, result } = await plan(form, { topic, version });
-      if (!Object.keys(body).length) return NO_CHANGE;
+      if (!Object.keys(body).length) return UNEDITED;
       const planned = { topic, version, body, removal: result.wouldRemove };
-      return planned.removal.messages ? { next: { ...planned, action: "removeMessages" } } : saveSettings(planned);
+      return planned.removal.messages ? { next: { ...planned, action: "removeMessages" } } : SAVE_SETTINGS.send(planned);
     },
   },
   removeMessages: {
@@ -120,7 +115,7 @@ const ACTIONS = {
     title: ({ topic, removal }) => `Remove up to ${count(removal.messages, "message")} from ${topic}?`,
     text: ({ removal: { unfinished } }) =>
       `The new settings remove them at once. ${unfinished ? `Up to ${exact(unfinished)} of them are unfinished, and would be lost.` : "Every consumer has finished them."} It can't be undone.`,
-    run: saveSettings,
+    ...SAVE_SETTINGS,
   },
   publish: {
     label: "Publish",
@@ -136,14 +131,14 @@ const ACTIONS = {
         input("delay", "Delay in seconds (optional)", { type: "number", min: 0, step: "any" }),
       ];
     },
-    async run({ topic }, { message, priority, partitionKey, delay }, form) {
+    send({ topic }, { message, priority, partitionKey, delay }, form) {
       const options = { priority, partitionKey: partitionKey || undefined, delayMs: delay ? Math.round(delay * 1000) : undefined };
       const body = `{"message":${asJson(message)},${JSON.stringify(options).slice(1)}`;
       // Submitting the same form again reuses the key, so a retry after a timeout publishes only once.
       if (form.sent?.body !== body) form.sent = { body, key: randomKey() };
-      const { id } = await post(topicPath(topic, "messages"), body, { "Idempotency-Key": form.sent.key });
-      return `Published message ${id}.`;
+      return post(topicPath(topic, "messages"), body, { "Idempotency-Key": form.sent.key });
     },
+    done: ({ id }) => `Published message ${id}`,
   },
   purge: {
     label: "Purge",
@@ -154,10 +149,8 @@ const ACTIONS = {
     prepare: readStored,
     text: ({ stored }) => `This deletes ${count(stored.messages, "stored message")}, for every consumer. The topic, its settings, its consumers and the outcomes of its jobs stay.`,
     fields: ({ stored }) => checkbox("delayed", `Also delete ${count(stored.delayed, "delayed message")}`),
-    async run({ topic }, { delayed }) {
-      const purged = await post(topicPath(topic, "purge") + (delayed ? "?delayed=true" : ""));
-      return `Purged ${count(purged.count, "message")} from ${topic}.`;
-    },
+    send: ({ topic }, { delayed }) => post(topicPath(topic, "purge") + (delayed ? "?delayed=true" : "")).then(unlessNone("the topic had no such messages")),
+    done: (purged) => `Purged ${count(purged.count, "message")} from ${purged.topic}`,
   },
   deleteOutcomes: {
     label: "Delete outcomes",
@@ -166,7 +159,8 @@ const ACTIONS = {
     needsName: true,
     title: ({ topic }) => `Delete the outcomes of ${topic}?`,
     text: "This deletes all results, also of jobs that another consumer has not finished. Jobs whose messages are gone become unknown. Messages and dead letters stay. It can't be undone.",
-    run: ({ topic }) => remove(topicPath(topic, "outcomes")).then(() => `Deleting the outcomes of ${topic}.`),
+    send: ({ topic }) => remove(topicPath(topic, "outcomes")),
+    done: ({ topic }) => `Deleting the outcomes of ${topic}`,
   },
   deleteTopic: {
     label: "Delete topic",
@@ -179,27 +173,12 @@ const ACTIONS = {
       `This deletes the topic with ${count(stored.messages + stored.delayed, "message")}, its settings, its consumers and its schedules. It can't be undone.` +
       (deadLetters ? ` Dead jobs stay in the topic ${deadLetterTopic} unless you delete them too, and a new topic of this name does not get them.` : ""),
     fields: ({ deadLetters, deadLetterTopic }) => (deadLetters ? checkbox("withLetters", `Also delete ${deadLetterTopic} with all its dead jobs`) : []),
-    async run({ topic }, { withLetters }) {
-      const { kept } = await remove(topicPath(topic) + (withLetters ? "?deadLetters=true" : ""));
+    async send({ topic }, { withLetters }) {
+      const deleted = await remove(topicPath(topic) + (withLetters ? "?deadLetters=true" : ""));
       location.hash = href("topics");
-      return `Deleted topic ${topic}.${kept.deadLetters ? ` The topic ${kept.deadLetterTopic} keeps ${count(kept.deadLetters, "dead job")}.` : ""}`;
+      return deleted;
     },
-  },
-  editRates: {
-    label: "Edit rates",
-    confirmation: "Save",
-    role: "manage",
-    title: (target) => `Rates of ${nameOf(target)}`,
-    isEditor: true,
-    text: "A rate limits all its workers together, and counts retries too.",
-    prepare: async (target) => ({ known: await request(consumerPath(target)) }),
-    fields: ({ known }) => Object.keys(RATES).map((name) => rateFields(name, known[name])),
-    async run(target, values) {
-      const isChanged = (name) => JSON.stringify(readRate(name, values)) !== JSON.stringify(readRate(name, target.initial));
-      const changed = Object.keys(RATES).filter(isChanged).map((name) => [name, readRate(name, values)]);
-      await request(consumerPath(target), { method: "PATCH", body: Object.fromEntries(changed) });
-      return `Saved the rates of ${nameOf(target)}.`;
-    },
+    done: ({ topic, kept }) => `Deleted topic ${topic}${kept.deadLetters ? `. The topic ${kept.deadLetterTopic} keeps ${count(kept.deadLetters, "dead job")}` : ""}`,
   },
   pause: {
     label: "Pause",
@@ -209,65 +188,57 @@ const ACTIONS = {
       "Its workers receive no messages until you resume it, or until the time is over. " +
       (isNew ? 'This creates the consumer "default", which workers use if they name none.' : "They can still acknowledge what they hold."),
     fields: () => [input("forMs", "Length, if it should end by itself", { placeholder: "1h" })],
-    run: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs: readDuration(forMs, "The length") } : undefined).then(() => `Paused ${nameOf(target)}.`),
-  },
-  limitKey: {
-    label: "Limit",
-    confirmation: "Save",
-    anyRole: ["limit", "manage"],
-    title: ({ key }) => ["Limits of the key ", userText(key)],
-    isEditor: true,
-    text: "They replace the limit and the rate for all keys. Empty a field to remove that limit of this key.",
-    prepare: async (target) => ({ known: (await request(`${limitsPath(target)}?${new URLSearchParams({ key: target.key })}`)).limits[0] }),
-    fields: ({ known }) => limitFields(known),
-    run: saveLimits,
-  },
-  limitAnyKey: {
-    label: "Limit a key",
-    confirmation: "Save",
-    anyRole: ["limit", "manage"],
-    title: ({ topic }) => `Limit a key of ${topic}`,
-    text: "These limits replace all that the key has of its own. For an empty field, the limit for all keys applies.",
-    fields: () => [input("key", "Key", { required: true, maxlength: 256 }), limitFields()],
-    run: saveLimits,
+    send: (target, { forMs }) => post(consumerPath(target, "pause"), forMs ? { forMs: readDuration(forMs, "The length") } : undefined),
+    done: (consumer, names) => `Paused ${nameIn(consumer, names)}${consumer.paused || !consumer.pause ? "" : `. It resumes ${fromNow(consumer.pause.until)}`}`,
   },
   pauseKey: {
     label: "Pause",
     role: "manage",
-    title: ({ key }) => ["Pause the key ", userText(key), "?"],
+    title: ({ key }) => ["Pause the key ", userKey(key), "?"],
     text: "The workers receive no messages of this key until the pause ends. Other keys go on.",
     fields: () => [input("forMs", "Length", { value: "1h", required: true }), input("reason", "Reason", { maxlength: 200 })],
-    run: (target, { forMs, reason }) => post(consumerPath(target, "pause"), { partitionKey: target.key, forMs: readDuration(forMs, "The length"), reason }).then(() => "Paused the key."),
+    send: (target, { forMs, reason }) => post(consumerPath(target, "pause"), { partitionKey: target.key, forMs: readDuration(forMs, "The length"), reason }),
+    done: () => "Paused the key",
   },
   resumeKey: {
     label: "Resume",
     role: "manage",
-    title: ({ key }) => ["Resume the key ", userText(key), "?"],
+    title: ({ key }) => ["Resume the key ", userKey(key), "?"],
     text: "The workers receive its messages again. Postponed jobs keep their own delays.",
-    run: (target) => post(consumerPath(target, "resume"), { partitionKey: target.key }).then(() => "Resumed the key."),
+    send: (target) => post(consumerPath(target, "resume"), { partitionKey: target.key }),
+    done: ({ paused, pause }) => `Resumed the key${paused || pause ? ", but all deliveries are still paused" : ""}`,
   },
   resume: {
     label: "Resume",
     role: "manage",
     title: (target) => `Resume ${nameOf(target)}?`,
     text: "Its workers receive messages again.",
-    run: (target) => post(consumerPath(target, "resume")).then(() => `Resumed ${nameOf(target)}.`),
+    send: (target) => post(consumerPath(target, "resume")),
+    done: (consumer, names) => `Resumed ${nameIn(consumer, names)}`,
   },
   seek: {
     label: "Seek",
     role: "manage",
     title: (target) => `Seek ${nameOf(target)}`,
     text: "All its leases end. It then receives everything from the new position on, even what it has acknowledged.",
-    fields: () => [
+    prepare: presentPosition,
+    fields: ({ partitions }) => [
+      partitions && make("p", {}, positionText(partitions)),
       field("Position", select({ name: "to" }, [["earliest", "Earliest message"], ["latest", "Latest: only new messages"], ["time", "A time"], ["offset", "An offset"]], "")),
       make("div", { class: "for-time" }, input("time", "Time, in your time zone", { type: "datetime-local", step: 1 })),
-      make("div", { class: "for-offset" }, input("offset", "Offset, in every partition", { type: "number", min: 0 })),
+      make(
+        "div",
+        { class: "for-offset" },
+        fieldRow(input("offset", "Offset", { type: "number", min: 0 }), input("partition", "Only in partition", { type: "number", min: 0, placeholder: "All" })),
+      ),
     ],
-    async run(target, { to, time, offset }) {
+    ...SEEK,
+    async send(target, { to, time, offset, partition }) {
       if ({ time, offset }[to] === "") throw new Error(`Enter the ${to}`);
-      const position = { time: { time: new Date(time).toJSON() }, offset: { offset: Number(offset) } }[to] ?? to;
+      const offsets = partition ? { offsets: { [Number(partition)]: Number(offset) } } : { offset: Number(offset) };
+      const position = { time: { time: new Date(time).toJSON() }, offset: offsets }[to] ?? to;
       const planned = { ...target, position, ...(await trySeek(target, position)) };
-      return planned.skippedCount ? { next: { ...planned, action: "skipJobs" } } : seek(planned);
+      return planned.skippedCount ? { next: { ...planned, action: "skipJobs" } } : SEEK.send(planned);
     },
   },
   skipJobs: {
@@ -276,7 +247,7 @@ const ACTIONS = {
     needsName: true,
     title: ({ position, skippedCount }) => `Skip ${position === "latest" ? "" : "up to "}${count(skippedCount, "unfinished job")}?`,
     text: (target) => `The workers of ${nameOf(target)} will not receive them. ${fateOfSkipped(target)}`,
-    run: seek,
+    ...SEEK,
   },
   deleteConsumer: {
     label: "Delete consumer",
@@ -290,18 +261,20 @@ const ACTIONS = {
       const jobs = `It has ${count(target.skippedCount, "unfinished job")}.${target.skippedCount ? ` ${fate}` : ""}`;
       return `${jobs} Its position, its settings and its leases are lost. A worker that pulls again may create it anew.`;
     },
-    async run(target) {
-      await remove(consumerPath(target));
+    async send(target) {
+      const deleted = await remove(consumerPath(target));
       location.hash = href("topics", target.topic);
-      return "Deleted the consumer.";
+      return deleted;
     },
+    done: ({ consumer }) => `Deleted the consumer ${consumer}`,
   },
   transferLeadership: {
     label: "Transfer leadership",
     role: "admin",
     title: ({ node }) => `Transfer leadership to ${node}?`,
     text: "Writes pause for some milliseconds. No message is lost.",
-    run: ({ node }) => post("v1/cluster/leader", { to: node }).then(() => `${node} is now the leader.`),
+    send: ({ node }) => post("v1/cluster/leader", { to: node }),
+    done: ({ leader }) => `${leader} is now the leader`,
   },
   revokeToken: {
     label: "Revoke",
@@ -309,10 +282,8 @@ const ACTIONS = {
     tone: "danger",
     title: ({ token }) => `Revoke the token ${token}?`,
     text: "Programs that use it lose their access at once. It can't be undone.",
-    run: ({ token }) =>
-      remove(`v1/tokens/${encodeURIComponent(token)}`).then(
-        ({ lateShards }) => `Revoked token ${token}.${lateShards ? ` It is still accepted by ${lateShards.join(", ")} until shard-0 is heard there.` : ""}`,
-      ),
+    send: ({ token }) => remove(`v1/tokens/${encodeURIComponent(token)}`),
+    done: ({ name, lateShards }) => `Revoked token ${name}${lateShards ? `. It is still accepted by ${lateShards.join(", ")} until shard-0 is heard there` : ""}`,
   },
 };
 
@@ -329,8 +300,8 @@ function asJson(text) {
 const dataAttributes = (values) => Object.fromEntries(Object.entries(values).map(([key, value]) => [`data-${key}`, value === true ? "yes" : value]));
 
 export function mayRun(action, topic) {
-  const [{ role, anyRole }, has] = [ACTIONS[action], (each) => store.may(each, topic)];
-  return anyRole ? anyRole.some(has) : [role].flat().every(has);
+  const [{ role, anyRole }, may] = [ACTIONS[action], (each) => store.may(each, topic)];
+  return anyRole ? anyRole.some(may) : [role].flat().every(may);
 }
 
 // Returns the button that opens the action's dialog, or null if the token lacks a role.
@@ -360,9 +331,10 @@ function show(content, { isWide } = {}) {
 
 const valuesOf = (form) => Object.fromEntries(new FormData(form));
 
-function needsName(target) {
-  const { needsName: needs } = ACTIONS[target.action];
-  return typeof needs === "function" ? needs(target) : needs;
+// A trait of an action is a value, or a function of its target.
+function has(trait, target) {
+  const value = ACTIONS[target.action][trait];
+  return typeof value === "function" ? value(target) : value;
 }
 
 export const openDialog = (button) => ask({ ...button.dataset });
@@ -382,7 +354,7 @@ async function ask(target) {
     heading(title(target)),
     text && make("p", {}, textOf(text, target)),
     controls,
-    Boolean(needsName(target)) && input("confirmation", `Type ${target.topic} to confirm`, { required: true }),
+    Boolean(has("needsName", target)) && input("confirmation", `Type ${target.topic} to confirm`, { required: true }),
     make("p", { class: "error", role: "alert" }),
     make(
       "div",
@@ -396,23 +368,25 @@ async function ask(target) {
 }
 
 export const closeDialog = () => dialog.close();
+export const hasOpenForm = () => dialog.open && Boolean(dialog.querySelector("form"));
 
 // Runs the form's action, and returns whether it has been carried out.
 export async function submit(form) {
   const target = targets.get(form) ?? form.dataset;
-  const { run, isEditor } = ACTIONS[target.action];
+  const action = ACTIONS[target.action];
   const values = valuesOf(form);
   const [message, button] = [form.querySelector(".error"), form.querySelector("button.primary")];
   button.disabled = true;
   message.textContent = "";
   try {
-    if (needsName(target) && values.confirmation !== target.topic) throw new Error("The name does not match, so nothing was changed");
-    const isUnchanged = isEditor && JSON.stringify(values) === JSON.stringify(target.initial);
-    const outcome = isUnchanged ? NO_CHANGE : await run(target, values, form);
-    if (outcome.next) {
-      await ask(outcome.next);
+    if (has("needsName", target) && values.confirmation !== target.topic) throw new Error("The name does not match, so nothing was changed");
+    const isUnedited = has("isEditor", target) && JSON.stringify(values) === JSON.stringify(target.initial);
+    const response = isUnedited ? UNEDITED : await action.send(target, values, form);
+    if (response.next?.action) {
+      await ask(response.next);
       return false;
     }
+    const outcome = outcomeOf(action, response, target);
     if (typeof outcome !== "string") show(make("div", {}, heading(outcome.title), outcome.content, make("div", { class: "buttons" }, closeButton("Close"))));
     else {
       toast(outcome);
@@ -420,7 +394,7 @@ export async function submit(form) {
     }
     return true;
   } catch (error) {
-    message.textContent = explain(error) + (error instanceof NoResponse ? " The change may have been made all the same." : "");
+    message.textContent = errorText(error);
     return false;
   } finally {
     button.disabled = false;

@@ -7,9 +7,10 @@ export const ROOT = new URL("../", import.meta.url);
 
 // The node refused a request; see docs/reference/errors.md.
 export class Problem extends Error {
-  constructor(status, { detail = `the request failed with status ${status}` } = {}) {
+  constructor(status, { detail = `the request failed with status ${status}`, details = {} } = {}) {
     super(detail);
     this.status = status;
+    this.details = details;
   }
 }
 
@@ -62,7 +63,8 @@ export async function request(path, { method = "GET", body, headers = {}, raw, t
   } catch (error) {
     throw new NoResponse(error.message);
   }
-  if (!response.headers.get("Content-Type")?.includes("json")) {
+  if (response.status === 204) text = "[]"; // A long poll of a stream has ended without messages.
+  else if (!response.headers.get("Content-Type")?.includes("json")) {
     if (response.status >= 500) throw new NoResponse(`a proxy responded with status ${response.status}`);
     const detail = `a proxy responded to ${path.split("?")[0]} with status ${response.status}; let it forward every path`;
     throw new Problem(response.status, { detail });
@@ -71,6 +73,9 @@ export async function request(path, { method = "GET", body, headers = {}, raw, t
   if (path === "v1/cluster") shard.shown = response.headers.get("FalconQ-Shard");
   const found = JSON.parse(raw ? quoteFields(text, raw) : text);
   if (response.headers.has("ETag")) found.etag = response.headers.get("ETag").replace(/^W\//, ""); // A proxy that compresses weakens it.
+  if (response.headers.has("FalconQ-Unchanged")) found.unchanged = response.headers.get("FalconQ-Unchanged");
+  if (response.headers.has("Stream-Next-Offset"))
+    Object.assign(found, { streamOffset: response.headers.get("Stream-Next-Offset"), isUpToDate: response.headers.has("Stream-Up-To-Date") });
   const lateShards = response.headers.get("FalconQ-Late-Shards");
   return lateShards ? { ...found, lateShards: lateShards.split(",") } : found;
 }

@@ -21,8 +21,8 @@ const PERCENTILES = [
   { field: "p95Ms", name: "95th percentile", tone: "backlog" },
 ];
 const DURATIONS = [
-  { field: "wait", title: "Wait time", meaning: "From when a job is due until its first delivery." },
-  { field: "run", title: "Run time", meaning: "From a delivery until its end, including the time for which a worker has leased the job ahead." },
+  { field: "wait", title: "Wait time", meaning: "From when a job is due until its first try begins." },
+  { field: "run", title: "Run time", meaning: "From the start of a handler until its end." },
 ];
 const MINUTE_MS = 6e4;
 

@@ -4,13 +4,14 @@ import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { activityCharts, timingCharts } from "./charts.js";
 import { make } from "./dom.js";
-import { ago, count, dateTime, duration, fromNow, number, rate } from "./format.js";
+import { ago, count, dateTime, duration, fromNow, limitText, number, rate } from "./format.js";
 import { pauseText } from "./job_status.js";
+import { OWN_LIMITS, limitsCard, readLimits } from "./key_limits.js";
 import { catchUp } from "./lists.js";
 import { positionCard, priorityTable } from "./partitions.js";
 import { waitText } from "./room.js";
 import { jobHref, tabHref } from "./route.js";
-import { card, columns, dimZero, empty, facts, link, muted, table, tile, tiles, time, userText, workerName } from "./widgets.js";
+import { card, columns, dimZero, empty, facts, link, muted, table, tile, tiles, time, userKey, userText, workerName } from "./widgets.js";
 
 const ERROR_FILTER_CHARS = 100;
 const LEASES_SHOWN = 25;
@@ -22,12 +23,10 @@ const ADVICE = {
   failing: "Most of its recent deliveries have failed. While you fix the cause, you can pause it, so that its messages don't use up their deliveries.",
   no_workers: "No worker has asked for its jobs lately, on any node. Start one.",
   stalled: "Workers are connected, but they have finished no job for unusually long.",
-  falling_behind: "Messages arrive at least as fast as the workers acknowledge them.",
+  falling_behind: "Its backlog keeps reaching new peaks, so messages arrive faster than the workers acknowledge them.",
   paused: "It is paused, so its workers receive nothing.",
   rate_limited: "Messages arrive faster than its delivery rates and the pauses of its keys allow, so more workers would not help.",
 };
-
-const limit = ({ messages, perMs, burst }) => `${number(messages)} in ${duration(perMs)}${burst ? `, ${number(burst)} at once` : ""}`;
 
 // In a work queue, the default expiry does not apply, and no other one while jobs are unfinished.
 function expiry({ workQueue }, { expireAfterMs }) {
@@ -35,13 +34,11 @@ function expiry({ workQueue }, { expireAfterMs }) {
   return workQueue ? `${duration(expireAfterMs)}, once its jobs are finished` : duration(expireAfterMs);
 }
 
-export const readLimits = (topic) => get(topicPath(topic, "key-limits"), { max: KEYS_SHOWN });
-
 export const consumerTab = {
   title: "Overview",
-  load({ owner: { topic, consumer } }) {
+  load({ info, owner: { topic, consumer } }, query) {
     const own = (part, parameters) => get(topicPath(topic, "consumers", consumer, part), parameters);
-    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), readLimits(topic), own("position")]);
+    return Promise.all([own("leases"), own("keys", { max: KEYS_SHOWN }), own("workers"), get("v1/cluster/activity", { topic, consumer }), readLimits(info, query), own("position")]);
   },
   view: overview,
 };
@@ -61,7 +58,7 @@ function advice(owner, row) {
 
 function pausesNotice(owner, pauses) {
   const line = ({ partitionKey: key, until, reason }) => {
-    const subject = key === null ? (owner.sole ? "The queue" : "The consumer") : ["The key ", make("strong", {}, userText(key))];
+    const subject = key === null ? (owner.sole ? "The queue" : "The consumer") : ["The key ", make("strong", {}, userKey(key))];
     return make("p", {}, subject, ` is paused, and resumes ${fromNow(until)}`, reason ? [": ", userText(reason)] : ".");
   };
   const more = pauses.length > PAUSES_SHOWN && make("p", {}, "More keys are paused. See the list of keys below.");
@@ -81,8 +78,8 @@ function overview([leases, keys, workers, activity, ownLimits, position], { owne
     ["Maximum in flight", number(maxInFlight)],
     ["Ordering", state.messagesPerKey > 1 ? `${state.ordering}, ${number(state.messagesPerKey)} messages in a pull` : state.ordering],
     ["Batches", state.batchSize > 1 ? `up to ${number(state.batchSize)} jobs of one key, which count once toward its limits and the rates` : "none"],
-    ["Rate", state.rate ? limit(state.rate) : "no limit"],
-    ["Rate of each key", (state.ratePerKey ? limit(state.ratePerKey) : "no limit") + unlessOwn],
+    ["Rate", state.rate ? limitText(state.rate) : "no limit"],
+    ["Rate of each key", (state.ratePerKey ? limitText(state.ratePerKey) : "no limit") + unlessOwn],
     ["Running jobs of each key", (info.maxInFlightPerKey ? number(info.maxInFlightPerKey) : "no limit") + unlessOwn],
     ["Deleted when idle for", expiry(info, state)],
     ["Created", dateTime(state.createdAt)],
@@ -109,7 +106,7 @@ function overview([leases, keys, workers, activity, ownLimits, position], { owne
       card("Delivery", ["editRates", "limitAnyKey", "seek", "deleteConsumer"].map((name) => actionButton(name, owner)), facts(settings)),
     ),
     keys.byKey ? keysCard(owner, keys, state.ordering) : null,
-    ownLimits.limits?.length ? limitsCard(owner, ownLimits, info.stored.keyLimits) : null,
+    info.stored.keyLimits > 0 ? limitsCard(owner, ownLimits, info.stored.keyLimits) : null,
     leasesCard(owner, leases),
     positionCard(position),
   ];
@@ -145,30 +142,11 @@ function workersCard(owner, { workers, total, error }) {
   return card("Workers", note, error ? empty(error) : table(shown, workers.slice(0, WORKERS_SHOWN), { key: (row) => row.id, none }));
 }
 
-const OWN_LIMITS = [
-  { title: "Own limit", class: "n", cell: (row) => (row.maxInFlight ? number(row.maxInFlight) : muted("–")) },
-  { title: "Own rate", class: "n", cell: (row) => (row.rate ? limit(row.rate) : muted("–")) },
-];
-
-export function limitsCard(owner, { limits, next }, total, button) {
-  const keyCell = ({ partitionKey: key }) => {
-    const attributes = { class: "name", title: key };
-    return owner.consumer ? link(tabHref(owner, "waiting", { key }), userText(key), attributes) : make("span", attributes, userText(key));
-  };
-  const shown = [
-    { title: "Key", class: "first", cell: keyCell },
-    ...OWN_LIMITS,
-    { title: "Actions", class: "n", cell: ({ partitionKey: key }) => actionButton("limitKey", { ...owner, key }) },
-  ];
-  const note = next && muted(`${number(limits.length)} of ${number(total ?? limits.length)}; falconq limit list shows all`);
-  return card("Keys with limits of their own", [note, button], table(shown, limits, { key: (row) => row.partitionKey, none: "No key has limits of its own." }));
-}
-
 function keysCard(owner, { keys: waiting, pauses = [], unsorted, exact: isExact }, ordering) {
   const idle = pauses.filter((pause) => !waiting.some((row) => row.partitionKey === pause.partitionKey));
   const keys = [...waiting, ...idle.map((pause) => ({ partitionKey: pause.partitionKey, waiting: 0, retrying: 0, inFlight: null, pause }))];
   const keyLink = ({ partitionKey: key, waiting, retrying }) =>
-    key === null ? muted("No key") : link(tabHref(owner, retrying > waiting ? "retrying" : "waiting", { key }), userText(key), { class: "name", title: key });
+    key === null ? muted("No key") : link(tabHref(owner, retrying > waiting ? "retrying" : "waiting", { key }), userKey(key), { class: "name", title: key });
   const name = (row) => (ordering === "partition" ? `Partition ${row.partitionID}` : keyLink(row));
   const shown = [
     { title: "Key", class: "first", cell: name },

@@ -3,11 +3,12 @@
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { make } from "./dom.js";
-import { ago, count } from "./format.js";
+import { ago, count, duration, exact } from "./format.js";
 import { ERROR, TRIES, jobRows, when } from "./jobs.js";
 import { Listing } from "./listing.js";
 import { href, jobHref } from "./route.js";
 import { listingView } from "./selection.js";
+import { store } from "./store.js";
 import { card, cursorOf, filters, link, muted, refreshButton, searchBox, select } from "./widgets.js";
 
 const nameColumn = (title, nameIn) => ({ title, cell: (letter) => make("span", { class: "name", title: nameIn(letter) }, nameIn(letter) ?? muted("–")) });
@@ -17,10 +18,16 @@ const distinct = (names) => [...new Set(names)].filter(Boolean).sort();
 const addressOf = ({ id, jobId, consumer, origin, storedIn }, sole) =>
   origin?.id ? jobHref({ topic: origin.topic, consumer, sole }, jobId, origin.id) : jobHref({ topic: storedIn }, id);
 
-function notices({ deadLetterTopic, stored: { lostDeadLetters } }, redriveFailure, otherTopics) {
+function redriveNotice(topic, { left, rate }) {
+  const pace = rate ? `, at most ${exact(rate)} a second. That takes at least ${duration(Math.max((1000 * left) / rate, 1000))}. ` : ". ";
+  return [`Retrying ${count(left, "more dead job")}${pace}`, actionButton("stopRetryAll", { topic })];
+}
+
+function notices({ topic, deadLetterTopic, stored: { lostDeadLetters } }, { redrive, redriveFailure } = {}, otherTopics) {
   const notice = (key, tone, ...text) => make("p", { class: `notice ${tone}`, "data-key": key }, text);
-  const settings = link(href("topics", deadLetterTopic, "settings"), deadLetterTopic);
+  const settings = store.may("manage", deadLetterTopic) ? link(href("topics", deadLetterTopic, "settings"), deadLetterTopic) : deadLetterTopic;
   return [
+    redrive && notice("redrive", "", redriveNotice(topic, redrive)),
     redriveFailure && notice("failure", "warn", `The last retry of all dead jobs stopped: ${redriveFailure}.`),
     lostDeadLetters > 0 &&
       notice("lost", "warn", `Retention has dropped ${count(lostDeadLetters, "dead job")}, which can't be retried any more. To keep the next ones, change the settings of `, settings, "."),
@@ -71,6 +78,6 @@ export const deadTab = {
       none: isFiltered ? "No dead job matches. A key must match exactly, and the other tabs keep the filter." : "No job is dead.",
       rows: jobRows(columns, (letter) => addressOf(letter, sole)),
     });
-    return [notices(info, response?.redriveFailure, otherTopics), card("Dead jobs", controls, list)];
+    return [notices(info, response, otherTopics), card("Dead jobs", controls, list)];
   },
 };

@@ -11,7 +11,8 @@ import { Listing } from "./listing.js";
 import { FLOW_STATUSES, flowBadges, stepsBar } from "./progress.js";
 import { jobHref, tabHref } from "./route.js";
 import { listingView } from "./selection.js";
-import { card, cursorOf, filters, link, muted, refreshButton, searchBox, select, userText } from "./widgets.js";
+import { causeText, questionLinks, stepLink } from "./steps.js";
+import { card, cursorOf, filters, link, muted, refreshButton, searchBox, select, userKey } from "./widgets.js";
 
 const jobsPath = ({ topic, consumer }) => topicPath(topic, "consumers", consumer, "jobs");
 const PARAMETERS = { status: "acked", flows: true };
@@ -42,37 +43,49 @@ const JOB_COLUMNS = [TRIES, when("Ended", "endedAt", ago), { title: "Duration", 
 const stepsCell = ({ flow }) =>
   flow ? make("span", { class: "meter" }, stepsBar(flow, flow.cancellation), `${exact(flow.succeeded)} of ${exact(flow.total)}`) : muted("No steps are known");
 
-const UNIQUE_KEY = { title: "Unique key", cell: ({ uniqueKey: key }) => (key ? make("span", { class: "name", title: key }, userText(key)) : muted("–")) };
+function whyCell({ flow }) {
+  if (flow?.cause) return [stepLink(flow.cause), " ", causeText(flow.cause)];
+  return flow?.openQuestions.length ? questionLinks(flow.openQuestions) : muted("–");
+}
+
+const UNIQUE_KEY = { title: "Unique key", cell: ({ uniqueKey: key }) => (key ? make("span", { class: "name whole" }, userKey(key)) : muted("–")) };
 
 const flowColumns = (topic, jobs) => [
   jobs.some((job) => job.uniqueKey) && UNIQUE_KEY,
   when("Published", "publishedAt", ago),
   { title: "Status", class: "text", cell: (job) => make("span", { class: "badges" }, job.flow ? flowBadges(job.flow) : statusBadge(job)) },
+  jobs.some(({ flow }) => flow?.cause || flow?.openQuestions.length) && { title: "Cause or question", class: "text", cell: whyCell },
   { title: "Succeeded steps", class: "text steps-bar", cell: stepsCell },
   { title: "Actions", class: "n", cell: (job) => job.flow && retryFlowButton(job.flow, { topic, id: job.jobId }) },
 ];
 
-const CHOICES = [["", "Any status"], ...Object.entries(FLOW_STATUSES).map(([value, [text]]) => [value, text]), ["dead", "With dead steps"]];
+const CHOICES = [["", "Any status"], ...Object.entries(FLOW_STATUSES).map(([value, [text]]) => [value, text]), ["answer", "Waits for answer"], ["dead", "With dead steps"]];
 const matches = ({ flow }, choice) => (choice === "dead" ? flow?.dead > 0 : (flow?.flowStatus ?? "succeeded") === choice);
+
+// The list of jobs has their messages, but only the list of flows can be searched by a unique key or for questions.
+function sourceOf(owner, { key, unique, flow: choice }) {
+  const awaits = choice === "answer" ? choice : undefined;
+  const isWanted = choice && !awaits && ((job) => matches(job, choice));
+  if (!unique && !awaits) return { path: jobsPath(owner), parameters: { ...PARAMETERS, partitionKey: key }, field: "jobs", isWanted };
+  const rowOf = (flow) => ({ ...flow, flow, jobId: flow.id, hasMessage: false });
+  return { path: topicPath(owner.topic, "flows"), parameters: { partitionKey: key, uniqueKey: unique, awaits }, field: "flows", rowOf, isWanted };
+}
 
 export const succeededTab = {
   title: (subject) => (hasFlows(subject) ? "Flows" : "Succeeded"),
   role: "consume",
   listsJobs: true,
-  load({ owner }, query, known) {
-    const isWanted = query.flow && ((job) => matches(job, query.flow));
-    return known?.renew() ?? Listing.read({ path: jobsPath(owner), parameters: { ...PARAMETERS, partitionKey: query.key }, field: "jobs", isWanted }, cursorOf(query));
-  },
+  load: ({ owner }, query, known) => known?.renew() ?? Listing.read(sourceOf(owner, query), cursorOf(query)),
   view(listing, subject, query) {
     const { owner } = subject;
     noteFlows(owner.topic, listing.page.rows);
-    const showsFlows = hasFlows(subject) || Boolean(query.flow);
+    const showsFlows = hasFlows(subject) || Boolean(query.flow || query.unique);
     const controls = [
       muted("Only jobs with keepOutcomeMs, the last published first"),
-      filters(searchBox(showsFlows ? "Partition key" : "Key", "key"), showsFlows && select({ name: "flow", "aria-label": "Status" }, CHOICES)),
+      filters(showsFlows && searchBox("Unique key", "unique"), searchBox(showsFlows ? "Partition key" : "Key", "key"), showsFlows && select({ name: "flow", "aria-label": "Status" }, CHOICES)),
       refreshButton(),
     ];
-    const none = query.key || query.flow ? "Nothing matches. A key must match exactly, and the other tabs keep it." : "No job with a kept outcome has succeeded.";
+    const none = query.key || query.unique || query.flow ? "Nothing matches. A key must match exactly, and the other tabs keep it." : "No job with a kept outcome has succeeded.";
     const rows = jobRows(showsFlows ? flowColumns(owner.topic, listing.page.rows) : JOB_COLUMNS, (job) => jobHref(owner, job.jobId, job.id));
     const deadJobs = link(tabHref(owner, "dead", { key: query.key }), "dead jobs");
     const note = showsFlows && subject.info.deadLetters > 0 && make("p", { class: "bar" }, muted("A flow whose first job has died is among the ", deadJobs, "."));

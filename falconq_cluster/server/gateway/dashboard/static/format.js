@@ -39,6 +39,8 @@ export function duration(ms, unitCount = 2) {
   return parts.join(" ").trim();
 }
 
+export const limitText = ({ messages, perMs, burst }) => `${number(messages)} in ${duration(perMs)}${burst ? `, ${number(burst)} at once` : ""}`;
+
 export function ago(time) {
   const ms = Date.now() - Date.parse(time);
   return ms < 5000 ? "just now" : `${duration(ms, 1)} ago`;

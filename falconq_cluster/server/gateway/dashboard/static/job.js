@@ -11,9 +11,9 @@ import { flowBadges, progressBar } from "./progress.js";
 import { href, hrefWith, jobHref, tabHref } from "./route.js";
 import { flowCard, readFlow, stepLink, stepsCard } from "./steps.js";
 import { store } from "./store.js";
-import { badge, card, cursorOf, cursorPager, empty, facts, link, muted, pageTitle, time, userText, workerName } from "./widgets.js";
+import { badge, card, cursorOf, cursorPager, empty, facts, link, muted, pageTitle, time, userKey, userText, workerName } from "./widgets.js";
 
-const RAW = { raw: { 1: ["message", "result", "progress"], 3: ["result", "progress"] } };
+const RAW = { raw: { 1: ["message", "result", "progress"], 2: ["answer"], 3: ["result", "progress"] } };
 const FORWARDED_SHOWN = 3;
 const ENDS_WAIT = { delayed: ["hastenMessages"], question: ["answerQuestion", "timeOutQuestion"] };
 
@@ -25,12 +25,13 @@ function forwardedLinks({ topic, ids }) {
   return [ids.slice(0, FORWARDED_SHOWN).map((id) => [stepLink({ topic, id }), make("br")]), moreCount > 0 && muted(`and ${exact(moreCount)} more`)];
 }
 
-function stateCard(job, { topic, id, partitionKey, publishedAt, answerError }, consumer, actions) {
+function stateCard(job, { topic, id, partitionKey, publishedAt, answerError, asked, flowKey }, consumer, actions) {
   const owner = { topic, consumer: job.consumer, sole: consumer?.sole };
   const [isRunning, isNamed] = [job.status === "running", consumer && !consumer.sole];
   const rows = [
     Number.isInteger(job.tries) && [job.redrives > 0 ? "Tries since it was dead" : "Tries", job.tries],
-    Boolean(job.question) && ["Question", userText(job.question)],
+    Boolean(job.question ?? asked?.name) && ["Question", userText(job.question ?? asked.name)],
+    asked && flowKey && ["Asked for", userKey(flowKey)],
     job.awaits && publishedAt && ["Waiting since", time(publishedAt)],
     job.nextTryAt && [job.awaits ? "Times out" : "Next try", time(job.nextTryAt)],
     (isRunning || job.worker) && ["Worker", workerName(job.worker)],
@@ -47,6 +48,8 @@ function stateCard(job, { topic, id, partitionKey, publishedAt, answerError }, c
   const error = job.error ?? job.earlierError;
   const story = [
     make("p", {}, explanation(job, consumer), isDeleted(job, topic) && " Its dead letter was deleted or is no longer retained, so it can't be retried."),
+    asked && "answer" in asked && block("Answer", asked.answer),
+    asked && !("answer" in asked) && !job.awaits && job.status !== "cancelled" && make("p", {}, "The question has ended without an answer that could be read."),
     answerError && block("Why the last answer could not be read", answerError),
     "progress" in job && block(isRunning ? "Progress" : "Last progress", job.progress),
     "progress" in job && make("p", { class: "own-progress" }, progressBar(job.progress)),
@@ -69,7 +72,7 @@ function stateCard(job, { topic, id, partitionKey, publishedAt, answerError }, c
 function content(job) {
   if (!store.may("consume", job.topic)) return empty("The message, its errors and its consumers are shown only to tokens with the role consume.");
   const kept = job.keepOutcomeMs && ["Outcome kept for", duration(job.keepOutcomeMs)];
-  return details({ ...job, id: job.jobId, dueAt: job.awaits ? null : job.dueAt }, [job.uniqueKey && ["Unique key", job.uniqueKey], kept], []);
+  return details({ ...job, id: job.jobId, dueAt: job.awaits ? null : job.dueAt }, [job.uniqueKey && ["Unique key", userKey(job.uniqueKey)], kept], []);
 }
 
 // Links name a job by the id of its publish. `query.message` is its latest message, in case that id no longer leads there.
@@ -112,6 +115,8 @@ export const jobPage = {
       isDeleted(job, topic) && badge("Deleted"),
       job.forwardedBy && make("p", {}, muted("Forwarded by "), stepLink(job.forwardedBy)),
       job.firstJob && job.firstJob.id !== job.forwardedBy?.id && make("p", {}, muted("In the flow of "), stepLink(job.firstJob)),
+      job.flowKey && make("p", {}, muted("Key of the flow: "), userKey(job.flowKey)),
+      flow && job.uniqueKey && make("p", {}, muted("Unique key: "), userKey(job.uniqueKey)),
       isRedrive && make("p", {}, muted("A retry of job "), link(jobHref({ topic, consumer: query.consumer }, job.jobId), job.jobId)),
       others || null,
     ];

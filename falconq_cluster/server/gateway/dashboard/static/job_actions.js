@@ -3,48 +3,34 @@
 import { NoResponse, Problem, explain, get, request, search, topicPath } from "./api.js";
 import { make } from "./dom.js";
 import { count, exact } from "./format.js";
-import { field, input, post, remove, textOf } from "./forms.js";
+import { field, input, post, remove } from "./forms.js";
 import { afterAction, isAwaiting, selection } from "./listing.js";
-import { select, userText } from "./widgets.js";
+import { errorText, isUnknown, unlessNone } from "./outcome.js";
+import { select, userKey, userText } from "./widgets.js";
 
 const IDS_PER_REQUEST = 400;
 const REQUESTS_AT_ONCE = 6;
-const IDS_SHOWN = 10;
 
 // Sends one request for each id, and returns { count, failed } as the routes for many ids do.
 const oneByOne = (send) => ({
   batchSize: REQUESTS_AT_ONCE,
   async send(target, ids) {
     const results = await Promise.allSettled(ids.map((id) => send(target, id)));
-    const failed = results.flatMap(({ reason }, index) => (reason ? [failure(ids[index], reason)] : []));
+    const failed = results.flatMap(({ reason, value }, index) => {
+      if (reason) return [failure(ids[index], reason)];
+      return value.unchanged ? [{ id: ids[index], detail: value.unchanged }] : [];
+    });
     return { count: ids.length - failed.length, failed };
   },
 });
 
 function failure(id, error) {
   if (!(error instanceof Problem || error instanceof NoResponse)) throw error;
-  const isUnknown = error instanceof NoResponse || error.status >= 500;
-  return { id, detail: error.message, text: explain(error) + (isUnknown ? " The change may have been made all the same." : ""), endsRun: isUnknown || [401, 403, 429].includes(error.status) };
+  return { id, detail: error.message, text: errorText(error), isUnknown: isUnknown(error), endsRun: !(error.status < 500) || [401, 403, 429].includes(error.status) };
 }
 
-function report(summary, failed, unsentCount) {
-  const idsByText = new Map();
-  for (const { id, detail, text = explain({ message: detail }) } of failed) {
-    if (!idsByText.has(text)) idsByText.set(text, []);
-    idsByText.get(text).push(id);
-  }
-  const line = ([text, ids]) =>
-    make("li", {}, make("b", {}, exact(ids.length), ": "), text, " ", make("small", {}, ids.slice(0, IDS_SHOWN).join(", "), ids.length > IDS_SHOWN && " …"));
-  return {
-    title: summary,
-    content: [
-      failed.length > 0 && [make("p", {}, `It failed for ${exact(failed.length)}:`), make("ul", { class: "failures", tabindex: "0" }, [...idsByText].map(line))],
-      unsentCount > 0 && make("p", {}, `It stopped early, so ${exact(unsentCount)} of them stayed untouched.`),
-    ],
-  };
-}
-
-// Makes an action that sends its ids in batches. Closing the dialog stops it after the current batch.
+// Makes an action that sends its ids in batches, and adds up the responses. Closing the dialog stops it after the current
+// batch. The node acts only on jobs that still have the `status` by which they were chosen.
 function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST, choose = selection, ...action }) {
   const subject = ({ id, chosen }) => (id ? `${noun} ${id}` : count(chosen.size, noun));
   return {
@@ -52,7 +38,12 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
     ...action,
     prepare: ({ id }) => ({ chosen: id ? new Map([[id, id]]) : choose() }),
     title: (target) => question(subject(target)),
-    async run(target, values, form) {
+    done({ count: doneCount, total, id, status }) {
+      const verb = typeof done === "string" ? done : done(status);
+      return doneCount < total ? `${verb} ${exact(doneCount)} of ${count(total, noun)}` : `${verb} ${id ? `${noun} ${id}` : count(doneCount, noun)}`;
+    },
+    notes: ({ unsentCount }) => [unsentCount > 0 && `It stopped early, so ${exact(unsentCount)} of them stayed untouched.`],
+    async send(target, values, form) {
       const ids = [...target.chosen.keys()];
       const [bar, text] = [make("progress", { max: ids.length, value: 0, "aria-label": "Progress" }), make("span")];
       form.querySelector(".error").before(make("p", { class: "searching" }, bar, text));
@@ -67,10 +58,8 @@ function onIds({ noun = "job", question, done, send, batchSize = IDS_PER_REQUEST
         if (result.failed?.some((each) => each.endsRun)) break;
       }
       afterAction(target.chosen);
-      const verb = textOf(done, target);
-      if (doneCount === ids.length) return `${verb} ${subject(target)}.`;
       const named = failed.map((each) => ({ ...each, id: target.chosen.get(each.id) }));
-      return report(`${verb} ${exact(doneCount)} of ${count(ids.length, noun)}`, named, ids.length - sentCount);
+      return { count: doneCount, failed: named, total: ids.length, unsentCount: ids.length - sentCount, id: target.id, status: target.status };
     },
   };
 }
@@ -134,7 +123,7 @@ export const JOB_ACTIONS = {
     ...CANCEL,
     label: cancelLabel,
     text: (target) => `${cancellationText(target)} ${HOLDS_BACK}`,
-    done: ({ status }) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
+    done: (status) => (status === "running" ? "Requested the cancellation of" : "Cancelled"),
     send: (target, ids) => post(jobsPath(target, "cancel"), { ids, status: target.status }),
   }),
   retryFlow: {
@@ -143,7 +132,8 @@ export const JOB_ACTIONS = {
     tone: "primary",
     title: ({ id }) => `Retry the dead steps of job ${id}?`,
     text: `A blocked final job runs once they have succeeded. One that has already run keeps its result. ${LIMITS_HOLD}`,
-    async run({ topic, id }, _values, form) {
+    done: (retried) => `Retried ${count(retried.count, "step")}`,
+    async send({ topic, id }, _values, form) {
       const failed = [];
       let [retriedCount, after] = [0, undefined];
       do {
@@ -153,8 +143,7 @@ export const JOB_ACTIONS = {
         failed.push(...page.failed.map((each) => (each.code === "message_not_found" ? { ...each, text: NO_LETTER } : each)));
         [retriedCount, after] = [retriedCount + page.count, page.next];
       } while (after && form.isConnected);
-      const summary = `Retried ${count(retriedCount, "step")}`;
-      return failed.length ? report(summary, failed, 0) : `${summary}.`;
+      return unlessNone("the flow has no dead step")({ count: retriedCount, failed });
     },
   },
   cancelFlow: {
@@ -164,9 +153,11 @@ export const JOB_ACTIONS = {
     tone: "danger",
     title: ({ id }) => `Cancel job ${id} with all its steps?`,
     text: "No further step starts, the final job does not run, and nothing becomes a dead letter. Running steps are asked to stop. It can't be undone.",
-    async run({ topic, id }) {
-      const { cancellation } = await post(topicPath(topic, "messages", id, "steps", "cancel"));
-      return `${cancellation === "pending" ? "Cancelling" : "Cancelled"} job ${id} with its steps.`;
+    send: ({ topic, id }) => post(topicPath(topic, "messages", id, "steps", "cancel")),
+    done({ flowStatus, cancellation }) {
+      if (flowStatus === "succeeded") return "The flow has succeeded before the cancellation could stop it";
+      if (cancellation === "pending") return "Cancelling the flow";
+      return flowStatus === "running" ? "Cancelled the flow. Its running steps are asked to stop, and may still succeed" : "Cancelled the flow";
     },
   },
   startFinalJob: onIds({
@@ -175,8 +166,7 @@ export const JOB_ACTIONS = {
     question: (job) => `Run ${job} without its failed steps?`,
     text: `Its handler gets no result from a step that has not succeeded, and fails if it needs one. ${PAUSES_HOLD}`,
     done: "Started",
-    // The status of a blocked job is skipped, by which no request can select.
-    send: (target, ids) => post(jobsPath(target, "retry"), { ids }),
+    send: (target, ids) => retry({ ...target, status: "delayed" }, ids),
   }),
   hastenJobs: onIds({ ...HASTEN, text: ({ sole }) => (sole ? PAUSES_HOLD : `A delay that the publisher has set ends for every consumer of the topic. ${PAUSES_HOLD}`), send: retry }),
   hastenMessages: onIds({
@@ -199,19 +189,20 @@ export const JOB_ACTIONS = {
     text: "The answer must have the form that the question's handler expects. The first answer counts, unless the worker can't read it and reopens the question.",
     fields: ({ job, answerError }) => [
       Boolean(job.question) && make("h3", {}, userText(job.question)),
+      make("p", {}, job.flowKey ? ["It is for ", make("b", {}, userKey(job.flowKey)), ", the flow"] : "It is for the flow", ` of job ${job.firstJob.id} in ${job.firstJob.topic}.`),
       answerError && make("p", { class: "notice warn" }, "The last answer could not be read: ", userText(answerError)),
       job.hasMessage && make("pre", { tabindex: "0" }, job.message),
       field("Answer, as JSON", make("textarea", { name: "answer", rows: 4, required: true, spellcheck: "false" })),
     ],
-    async run({ topic, id, job: { firstJob, question } }, { answer }) {
+    done: ({ id }) => `Answered the question of the flow of job ${id}`,
+    send({ topic, job: { firstJob, question } }, { answer }) {
       try {
         JSON.parse(answer);
       } catch {
         throw new Error('The answer must be JSON, such as true, "yes" or {"approved": true}');
       }
       const body = `{"answer":${answer},${JSON.stringify({ topic, name: question }).slice(1)}`;
-      await post(topicPath(firstJob.topic, "messages", firstJob.id, "steps", "answer"), body);
-      return `Answered the question of job ${id}.`;
+      return post(topicPath(firstJob.topic, "messages", firstJob.id, "steps", "answer"), body);
     },
   },
   timeOutQuestion: onIds({
@@ -253,11 +244,25 @@ export const JOB_ACTIONS = {
       input("max", "Maximum number", { type: "number", min: 1, placeholder: "All" }),
       input("rate", "Maximum per second", { type: "number", min: 1, max: 10000, placeholder: "No limit" }),
     ],
-    async run({ topic, sole }, { to = "failed", max, rate }) {
+    async send({ topic }, { to = "failed", max, rate }) {
       const moved = await post(redrivePath(topic), { to, max: Number(max) || undefined, rate: Number(rate) || undefined });
       afterAction();
-      return `Retrying ${count(moved.count, "job")}.${to === "failed" && !sole ? " Any whose consumer is deleted will stay dead." : ""}`;
+      return moved;
     },
+    done({ count: movedCount, withheld, exact: isExact }) {
+      const retriedCount = Math.max(withheld.reduce((left, each) => left - each.count, movedCount), 0);
+      return retriedCount ? `Retrying ${isExact ? "" : "up to "}${count(retriedCount, "job")}` : "No job is retried";
+    },
+    notes: ({ withheld }) => withheld.map((each) => `${count(each.count, "job")} will not run. ${explain({ message: each.detail })}`),
+  },
+  stopRetryAll: {
+    label: "Stop",
+    role: "manage",
+    dismissal: "Go on",
+    title: ({ topic }) => `Stop retrying the dead jobs of ${topic}?`,
+    text: "The jobs that have returned to the queue stay there. The others stay dead.",
+    send: ({ topic }) => post(redrivePath(topic), { max: 0 }),
+    done: ({ stopped }) => `Stopped the retry, which had about ${count(stopped, "job")} to go`,
   },
   deleteAllDead: {
     label: "Delete all",
@@ -266,11 +271,11 @@ export const JOB_ACTIONS = {
     needsName: true,
     title: ({ topic }) => `Delete all dead jobs of ${topic}?`,
     text: `The topic's other jobs stay. A deleted job can't be retried. ${HOLDS_BACK} The deletion can't be undone.`,
-    async run({ topic }) {
-      const { count: deletedCount, failed } = await post(topicPath(topic, "dead-letters", "delete"), { all: true });
+    async send({ topic }) {
+      const deleted = await post(topicPath(topic, "dead-letters", "delete"), { all: true });
       afterAction();
-      const summary = `Deleted ${count(deletedCount, "dead job")}`;
-      return failed.length ? report(summary, failed, 0) : `${summary}.`;
+      return unlessNone("no job was dead")(deleted);
     },
+    done: (deleted) => `Deleted ${count(deleted.count, "dead job")}`,
   },
 };

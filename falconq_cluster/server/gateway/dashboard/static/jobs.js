@@ -10,7 +10,7 @@ import { preview } from "./messages.js";
 import { progressBar } from "./progress.js";
 import { hrefWith, jobHref } from "./route.js";
 import { listingView } from "./selection.js";
-import { card, cursorOf, dimZero, filters, link, muted, refreshButton, searchBox, table, time, userText, workerName } from "./widgets.js";
+import { card, cursorOf, dimZero, filters, link, muted, refreshButton, searchBox, table, time, userKey, userText, workerName } from "./widgets.js";
 
 export const when = (title, field, format) => ({ title, cell: (job) => (job[field] ? time(job[field], format) : muted("–")) });
 export const TRIES = { title: "Tries", class: "n", cell: (job) => (job.tries === null ? muted("–") : dimZero(job.tries)) };
@@ -20,10 +20,12 @@ const RUNNING_FOR = { title: "Running for", cell: (job) => [duration(job.running
 const PRIORITY = { title: "Priority", cell: (job) => make("span", { class: "name" }, job.priority) };
 const PUBLISHED = when("Published", "publishedAt", ago);
 
+const flowKeyText = (key) => make("span", { class: "name whole" }, muted("for "), userKey(key));
+
 function dueCell(job) {
   const due = job.nextTryAt && time(job.nextTryAt, fromNow);
   if (!job.awaits) return due ?? muted("–");
-  return make("span", { class: "badges" }, statusBadge(job), Boolean(job.question) && make("span", { class: "name" }, userText(job.question)), due && muted("times out ", due));
+  return make("span", { class: "badges" }, statusBadge(job), Boolean(job.question) && make("span", { class: "name" }, userText(job.question)), job.flowKey && flowKeyText(job.flowKey), due && muted("times out ", due));
 }
 
 const DUE = { title: "Due", class: "text", cell: dueCell };
@@ -36,7 +38,7 @@ export function failure({ error, reason }) {
 export const ERROR = { title: "Last error", class: "text failure", cell: failure };
 export const WORKER = { title: "Worker", class: "text", cell: (job) => workerName(job.worker) };
 
-export const keyText = ({ partitionKey: key }) => (key ? make("span", { class: "name", title: key }, userText(key)) : muted("–"));
+export const keyText = ({ partitionKey: key }) => (key ? make("span", { class: "name", title: key }, userKey(key)) : muted("–"));
 const keyLink = (job) => (job.partitionKey ? link(hrefWith({ key: job.partitionKey, pages: "" }), keyText(job)) : keyText(job));
 
 // Returns the function that draws a listing's rows. `addressOf(job)` leads to the job's page.

@@ -32,7 +32,7 @@ class Search {
   }
 
   async step() {
-    const { path, parameters, field, isWanted } = this.source;
+    const { path, parameters, field, isWanted, rowOf = (row) => row } = this.source;
     const max = Math.min(isWanted ? this.wanted : this.wanted - this.rows.length, SELECTING_PAGE_SIZE);
     this.isWaiting = true;
     const page = await get(path, { ...parameters, after: this.next, max }, IN_LIST);
@@ -41,7 +41,7 @@ class Search {
     if (page.error) {
       this.isStopped = true;
     } else {
-      this.rows.push(...page[field].filter((row) => !isWanted || isWanted(row)).map(this.keep));
+      this.rows.push(...page[field].map(rowOf).filter((row) => !isWanted || isWanted(row)).map(this.keep));
       this.scannedCount += page.scanned ?? page[field].length;
       this.requestCount += 1;
       this.next = page.next;
@@ -62,8 +62,8 @@ export class Listing {
   selecting = null; // The search for the ids of all that match.
   awaiting = new Set(); // The ids of the rows that were seen to wait for an answer, for steps or for a flow.
 
-  // `source` is { path, parameters, field, isWanted }. `field` names the rows in a response, and `isWanted` is an
-  // optional filter that the node does not offer.
+  // `source` is { path, parameters, field, rowOf, isWanted }. `field` names the rows in a response, and `rowOf` may
+  // convert each. `isWanted` is an optional filter that the node does not offer.
   static async read(source, after) {
     const listing = Object.assign(new Listing(), { source, after, page: await new Search(source, { after, wanted: PAGE_SIZE }).step() });
     const isOtherPage = drawn && drawn.after !== after && JSON.stringify(drawn.source) === JSON.stringify(source);
@@ -73,7 +73,7 @@ export class Listing {
   // Reads the page again, unless that is costly or the user is working with its rows.
   async renew() {
     const isInUse = () => this.selected.size > 0 || this.selecting;
-    const size = this.page.rows.reduce((sum, row) => sum + row.message.length, 0);
+    const size = this.page.rows.reduce((sum, row) => sum + (row.message?.length ?? 0), 0);
     const isCheap = this.page.requestCount === 0 || (this.page.requestCount === 1 && this.page.isFinished && size <= LIVE_CHARS_MAX);
     if (isInUse() || !isCheap) return this;
     const { page } = await Listing.read(this.source, this.after);

@@ -3,7 +3,7 @@
 // A page is { load(route, previous), view(data, route) }. `previous` is what it loaded last for the same address, and is
 // missing after a change. An element names its handler in `data-do`.
 
-import { closeDialog, openDialog, submit } from "./actions.js";
+import { closeDialog, hasOpenForm, openDialog, submit } from "./actions.js";
 import { ROOT, isAlive, shard, token } from "./api.js";
 import { clusterPage, dashboardAddress, nodePage, problems } from "./cluster.js";
 import { make, morph } from "./dom.js";
@@ -17,6 +17,7 @@ import { schedulesPage } from "./schedules.js";
 import { showPlan, showUnits } from "./settings.js";
 import { areAllServing, shardsPage } from "./shards.js";
 import { store } from "./store.js";
+import { toggleTail } from "./tail.js";
 import { signInForm, tokensPage } from "./tokens.js";
 import { topicPage } from "./topic.js";
 import { badge, link, muted } from "./widgets.js";
@@ -30,7 +31,8 @@ const NOTICE_MS = 10_000; // The other nodes may take some seconds to see that a
 const main = document.getElementById("view");
 const alive = new Set(); // Addresses of the members that respond while this node does not.
 let failedNode = currentRoute().query.failed;
-if (failedNode) history.replaceState(null, "", hrefWith({ failed: "" }));
+let hasLostDialog = Boolean(currentRoute().query.dialog);
+if (failedNode) history.replaceState(null, "", hrefWith({ failed: "", dialog: "" }));
 
 let shown = null; // { page, route, data, address }
 let timer;
@@ -115,6 +117,7 @@ function alerts() {
   return [
     texts.length > 0 && make("div", { class: "notice bad", role: "alert", "data-key": "alerts" }, texts.map((text) => make("p", {}, text))),
     failedNode && make("p", { class: "notice", "data-key": "failover" }, `${failedNode} stopped responding, so this page now comes from another node.`),
+    hasLostDialog && make("p", { class: "notice warn", "data-key": "dialog" }, "The move to this node has closed your dialog. If you had confirmed it, check whether the change was made. Otherwise open it again."),
   ];
 }
 
@@ -141,7 +144,7 @@ async function failOver() {
   if (Date.now() - store.silentSince < FAILOVER_MS) return;
   for (const member of otherMembers()) {
     (await isAlive(dashboardAddress(member))) ? alive.add(member.id) : alive.delete(member.id);
-    if (alive.has(member.id) && !token.value && store.silentSince) return location.replace(dashboardOf(member, { failed: store.cluster.node }));
+    if (alive.has(member.id) && !token.value && store.silentSince) return location.replace(dashboardOf(member, { failed: store.cluster.node, dialog: hasOpenForm() ? "closed" : "" }));
   }
 }
 
@@ -154,15 +157,19 @@ function useToken(text) {
 
 const HANDLERS = {
   ...LISTING_HANDLERS,
-  openDialog,
+  openDialog(button) {
+    hasLostDialog = false;
+    openDialog(button);
+  },
   closeDialog,
+  toggleTail,
   submit: async (form) => (await submit(form)) && refresh({ isChanged: true }),
   reload: () => refresh({ isChanged: true }),
   signIn: (form) => useToken(form.elements.token.value.trim()),
   signOut: () => useToken(""),
   find: (form) => (location.hash = href("topics", form.dataset.topic, "messages", form.elements.id.value.trim())),
   filter(form) {
-    history.replaceState(null, "", hrefWith({ ...Object.fromEntries(new FormData(form)), offset: "", pages: "" }));
+    history.replaceState(null, "", hrefWith({ ...Object.fromEntries(new FormData(form)), offset: "", keysOffset: "", pages: "" }));
     clearTimeout(timer);
     timer = setTimeout(refresh, TYPING_MS);
     turn += 1;

@@ -6,7 +6,7 @@ import { bytes, exact } from "./format.js";
 import { partitionCards } from "./partitions.js";
 import { jobHref } from "./route.js";
 import { store } from "./store.js";
-import { PAGE_SIZE, card, cursorOf, cursorPager, empty, facts, filters, link, muted, refreshButton, searchBox, select, time, userText } from "./widgets.js";
+import { PAGE_SIZE, card, cursorOf, cursorPager, empty, facts, filters, link, muted, refreshButton, searchBox, select, time, userKey } from "./widgets.js";
 
 const PREVIEW_CHARS = 200;
 const HEX_BYTES = 4096;
@@ -79,7 +79,7 @@ export function details(message, moreFacts, actions) {
   const properties = [
     ["ID", message.id],
     ["Priority", message.priority],
-    message.partitionKey !== null && ["Key", userText(message.partitionKey)],
+    message.partitionKey !== null && ["Key", userKey(message.partitionKey)],
     Number.isInteger(message.partitionID) && ["Partition", message.partitionID],
     Number.isInteger(message.offset) && ["Offset", exact(message.offset)],
     publishedAt && ["Published", time(publishedAt)],
@@ -100,13 +100,13 @@ export function details(message, moreFacts, actions) {
 
 export const preview = ({ message, hasMessage }) => (hasMessage === false ? muted("No longer stored") : make("code", {}, message.slice(0, PREVIEW_CHARS)));
 
-function messageList(topic, messages) {
+export function messageList(topic, messages) {
   const row = (message) => {
     const summary = make(
       "summary",
       {},
       make("b", {}, message.id),
-      make("span", { class: "name", title: message.partitionKey }, message.partitionKey === null ? muted("–") : userText(message.partitionKey)),
+      make("span", { class: "name", title: message.partitionKey }, message.partitionKey === null ? muted("–") : userKey(message.partitionKey)),
       make("span", { class: "name" }, message.priority),
       time(message.timestamp),
       make("span", { class: "preview" }, preview(message)),

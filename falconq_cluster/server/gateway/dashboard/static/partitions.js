@@ -1,11 +1,14 @@
 // Shows how a topic's messages are spread over its partitions and priorities, and where a consumer stands in them.
 
+import { get, topicPath } from "./api.js";
 import { track } from "./charts.js";
 import { make } from "./dom.js";
 import { bytes, exact } from "./format.js";
 import { tabHref } from "./route.js";
 import { store } from "./store.js";
 import { card, dimZero, empty, link, muted, table } from "./widgets.js";
+
+const PARTITIONS_SHOWN = 16;
 
 export const sum = (values) => values.reduce((total, value) => total + value, 0);
 
@@ -32,6 +35,27 @@ export function positionCard({ partitions, error }) {
     { title: "Position by priority", class: "text", cell: byLevel },
   ];
   return card("Position", muted("The offset of the oldest unfinished message"), error ? empty(error) : table(columns, partitions, { key: (row) => row.partitionID }));
+}
+
+// A consumer that was deleted meanwhile is left out.
+export async function readPositions(topic, consumers) {
+  const positions = await Promise.all(consumers.map(({ consumer }) => get(topicPath(topic, "consumers", consumer, "position"))));
+  return positions.filter(({ error }) => !error);
+}
+
+// Of many partitions, each consumer shows those in which it lags most. Its own page has all.
+export function positionsCard(positions) {
+  const lagOf = (partition) => sum(Object.values(partition.lag));
+  const place = (each) => make("span", {}, muted(`Partition ${each.partitionID}: `), make("b", {}, exact(each.offset)), ` of ${exact(each.nextOffset)}, lag ${exact(lagOf(each))}`);
+  const places = ({ topic, consumer, partitions }) => {
+    const shown = partitions.length > PARTITIONS_SHOWN ? partitions.toSorted((a, b) => lagOf(b) - lagOf(a)).slice(0, PARTITIONS_SHOWN) : partitions;
+    return make("div", { class: "positions" }, shown.map(place), shown.length < partitions.length && link(tabHref({ topic, consumer }), `All ${exact(partitions.length)} partitions`));
+  };
+  const columns = [
+    { title: "Consumer", class: "first", cell: ({ consumer }) => make("span", { class: "name", title: consumer }, consumer) },
+    { title: "Position in each partition", class: "text wide", cell: places },
+  ];
+  return card("Positions", muted("The offset of the oldest unfinished message, and how many are undelivered"), table(columns, positions, { key: (row) => row.consumer }));
 }
 
 export function partitionCards(partitions, { topic, levels, stored: { outcomeBytes } }) {

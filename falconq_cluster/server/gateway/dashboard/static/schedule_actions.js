@@ -52,9 +52,18 @@ async function save(target, known, values, headers) {
     missed: values.catchesUp ? "once" : "skip",
   };
   const body = `{"message":${values.message},${JSON.stringify(settings).slice(1)}`;
-  const { schedule, nextRunAt } = await request(schedulePath(target), { method: "PUT", body, headers });
-  const next = nextRunAt ? ` Its next run is at ${dateTime(nextRunAt)}.` : "";
-  return `Saved schedule ${schedule}.${next}`;
+  return request(schedulePath(target), { method: "PUT", body, headers });
+}
+
+const nextRun = ({ nextRunAt }) => (nextRunAt ? `. Its next run is at ${dateTime(nextRunAt)}` : "");
+const saved = (schedule) => `Saved schedule ${schedule.schedule}${nextRun(schedule)}`;
+
+// A schedule would create its topic, where no worker waits if the name is mistyped.
+async function checkTopic({ topic, createsTopic }, form) {
+  const isMissing = await request(topicPath(topic)).then(() => false, (error) => error.status === 404 || Promise.reject(error));
+  if (!isMissing || createsTopic) return;
+  if (!form.elements.createsTopic) form.querySelector(".field-row").after(checkbox("createsTopic", "Create the topic too"));
+  throw new Error(`There is no topic ${topic}. Correct its name, or tick "Create the topic too"`);
 }
 
 export const SCHEDULE_ACTIONS = {
@@ -63,7 +72,11 @@ export const SCHEDULE_ACTIONS = {
     role: PUBLISHING,
     title: ({ topic }) => (topic ? `Create a schedule in ${topic}` : "Create a schedule"),
     fields: ({ topic }) => [fieldRow(!topic && input("topic", "Topic", NAME), input("schedule", "Name", NAME)), editorFields({})],
-    run: (target, values) => save({ ...values, ...target }, {}, values, { "If-None-Match": "*" }).catch(onConflict(`The schedule ${values.schedule} already exists`)),
+    async send(target, values, form) {
+      if (!target.topic) await checkTopic(values, form);
+      return save({ ...values, ...target }, {}, values, { "If-None-Match": "*" }).catch(onConflict(`The schedule ${values.schedule} already exists`));
+    },
+    done: saved,
   },
   editSchedule: {
     label: "Edit",
@@ -74,7 +87,8 @@ export const SCHEDULE_ACTIONS = {
     text: ({ known }) => (known.owner ? `Its runs count toward the quotas of ${known.owner}. Once you save, they count toward those of your token.` : "Its next run stays as it is, unless you change when it runs."),
     prepare: async (target) => ({ known: await request(schedulePath(target), { raw: { 1: ["message"] } }) }),
     fields: ({ known }) => editorFields(known),
-    run: (target, values) =>
+    done: saved,
+    send: (target, values) =>
       save(target, target.known, values, { "If-Match": target.known.etag }).catch(onConflict("Somebody else has changed the schedule. Open the editor again to see it")),
   },
   runSchedule: {
@@ -82,24 +96,24 @@ export const SCHEDULE_ACTIONS = {
     role: PUBLISHING,
     title: ({ schedule }) => `Run ${schedule} now?`,
     text: "This publishes its message. Its next run stays as it is.",
-    async run(target, _values, form) {
-      const { lastRun } = await post(schedulePath(target, "run"), undefined, { "Idempotency-Key": (form.sent ??= randomKey()) });
-      return `Published message ${lastRun.id}.`;
-    },
+    send: (target, _values, form) => post(schedulePath(target, "run"), undefined, { "Idempotency-Key": (form.sent ??= randomKey()) }),
+    done: ({ lastRun }) => `Published message ${lastRun.id}`,
   },
   pauseSchedule: {
     label: "Pause",
     role: "manage",
     title: ({ schedule }) => `Pause ${schedule}?`,
     text: "It publishes nothing until you resume it. The runs in between are left out.",
-    run: (target) => post(schedulePath(target, "pause")).then(() => `Paused ${target.schedule}.`),
+    send: (target) => post(schedulePath(target, "pause")),
+    done: ({ schedule }) => `Paused ${schedule}`,
   },
   resumeSchedule: {
     label: "Resume",
     role: PUBLISHING,
     title: ({ schedule }) => `Resume ${schedule}?`,
     text: "It runs again from its next time on.",
-    run: (target) => post(schedulePath(target, "resume")).then(() => `Resumed ${target.schedule}.`),
+    send: (target) => post(schedulePath(target, "resume")),
+    done: (schedule) => `Resumed ${schedule.schedule}${nextRun(schedule)}`,
   },
   deleteSchedule: {
     label: "Delete",
@@ -107,6 +121,7 @@ export const SCHEDULE_ACTIONS = {
     tone: "danger",
     title: ({ schedule }) => `Delete ${schedule}?`,
     text: "It runs no more. The messages that it has published stay.",
-    run: (target) => remove(schedulePath(target)).then(() => `Deleted schedule ${target.schedule}.`),
+    send: (target) => remove(schedulePath(target)),
+    done: ({ schedule }) => `Deleted schedule ${schedule}`,
   },
 };

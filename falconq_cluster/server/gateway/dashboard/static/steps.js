@@ -12,7 +12,8 @@ import { stageRow } from "./progress.js";
 import { hrefWith, jobHref } from "./route.js";
 import { PAGE_SIZE, badge, card, empty, filters, link, muted, offsetPager, refreshButton, select, table, time, userText } from "./widgets.js";
 
-const RAW = { raw: { 3: ["result", "progress"] } };
+const RAW = { raw: { 3: ["result", "progress"], 4: ["answer"] } };
+const QUESTIONS_SHOWN = 3;
 const RESULT_CHARS = 200;
 const STEPS_PER_READ = 500;
 // The steps are read again after a pause that grows with their cost, which is 5 s for 500 steps or 500 KB of results.
@@ -41,6 +42,15 @@ export async function readFlow({ topic, id }, { consumer, from, status }, previo
 // The topic is empty if the token has no role for it.
 export const stepLink = ({ topic, id }) => (topic ? link(jobHref({ topic }, id), `${id} in ${topic}`) : muted(`${id} in another topic`));
 
+export function questionLinks(questions) {
+  const named = ({ topic, id, name }) => (topic ? link(jobHref({ topic }, id), name ? userText(name) : `Question ${id}`) : muted("A question in another topic"));
+  const moreCount = questions.length - QUESTIONS_SHOWN;
+  return [questions.slice(0, QUESTIONS_SHOWN).map((each) => [named(each), " "]), moreCount > 0 && muted(`and ${exact(moreCount)} more`)];
+}
+
+export const causeText = (cause) =>
+  cause.leaseExpired ? muted("Its worker let the lease expire") : (cause.error || cause.reason) && make("span", { class: "error" }, failure(cause));
+
 const shortened = (result) => make("code", { class: "clamped text" }, result.slice(0, RESULT_CHARS), result.length > RESULT_CHARS && "…");
 
 const wholeResult = (result) => make("details", { class: "result" }, make("summary", {}, "Show the whole result"), make("pre", { tabindex: "0" }, result));
@@ -51,6 +61,12 @@ function waitText({ question, publishedAt, nextTryAt }) {
 }
 
 function outcome(step, progress) {
+  const { name, answer } = step.asked ?? {};
+  const answered = answer !== undefined && make("div", {}, name && [userText(name), " "], muted("Answer"), shortened(answer));
+  return [answered, ownOutcome(step, progress)];
+}
+
+function ownOutcome(step, progress) {
   const answerError = step.awaits === "answer" && answerErrorIn(progress, step);
   if (answerError) return [waitText(step), make("br"), make("span", { class: "error" }, failure({ reason: "Asked again", error: answerError }))];
   if (step.awaits) return waitText(step);
@@ -65,11 +81,10 @@ function buttons(step) {
 }
 
 // The step's buttons are repeated here only if its row may be on another page.
-function causeRow(cause, listed) {
+function causeRow(cause, listed, isRetryable) {
   const step = [listed.cause, ...(listed.steps ?? [])].find((each) => each?.topic === cause.topic && each?.id === cause.id);
-  const why = cause.leaseExpired ? muted("Its worker let the lease expire") : (cause.error || cause.reason) && make("span", { class: "error" }, failure(cause));
   const deleted = step && isDeleted(step, step.topic) && badge("Deleted");
-  return make("p", { class: "bar cause" }, make("b", {}, "Cause"), statusBadge(cause), deleted, stepLink(cause), why, step && listed.next && buttons(step));
+  return make("p", { class: "bar cause" }, make("b", {}, "Cause"), statusBadge(cause), deleted, stepLink(cause), causeText(cause), isRetryable && step && listed.next && buttons(step));
 }
 
 export function flowCard({ progress, listed }, job) {
@@ -84,7 +99,8 @@ export function flowCard({ progress, listed }, job) {
   return card(
     "Flow",
     [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton({ ...progress, dead }, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
-    progress.cause && !progress.cancellation && causeRow(progress.cause, listed),
+    progress.cause && causeRow(progress.cause, listed, !progress.cancellation),
+    progress.openQuestions.length > 0 && make("p", { class: "bar" }, make("b", {}, "Waits for"), questionLinks(progress.openQuestions)),
     make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
     "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), shortened(progress.result)),
     progress.result?.length > RESULT_CHARS && wholeResult(progress.result),

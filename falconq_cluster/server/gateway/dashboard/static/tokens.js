@@ -22,7 +22,8 @@ const COLUMNS = [
 ];
 
 export const tokensPage = {
-  load: (_route, previous) => previous ?? get("v1/tokens"),
+  // Every refused request is a line in the node's log, so a refusal is not repeated.
+  load: (_route, previous) => (previous?.isForbidden ? previous : get("v1/tokens")),
   view({ tokens, error }) {
     const none = token.value ? "There are no tokens yet. Create one with falconq token create." : "Access control is off, so everybody may do everything.";
     const note = muted("Admin tokens from the nodes' configuration and web tokens are not listed.");

@@ -7,40 +7,49 @@
 import { actionButton } from "./actions.js";
 import { get, topicPath } from "./api.js";
 import { activityCharts } from "./charts.js";
-import { consumerTab, limitsCard, readLimits } from "./consumer.js";
+import { consumerTab } from "./consumer.js";
 import { deadTab } from "./dead_jobs.js";
 import { make } from "./dom.js";
 import { succeededTab } from "./flows.js";
 import { bytes, count, duration, number } from "./format.js";
 import { textOf } from "./forms.js";
 import { JOB_TABS, delayedMessagesTab } from "./jobs.js";
+import { limitsCard, readLimits } from "./key_limits.js";
 import { consumerLine, linesTable, listQuery, statusBadges } from "./lists.js";
 import { messagesTab } from "./messages.js";
 import { totalTiles } from "./overview.js";
-import { sum } from "./partitions.js";
+import { positionsCard, readPositions, sum } from "./partitions.js";
 import { fillMeter, roomBadges, roomNotice } from "./room.js";
 import { href, nameOf, tabHref } from "./route.js";
 import { schedulesTab } from "./schedules.js";
 import { loadSchema, settingsFields } from "./settings.js";
 import { store } from "./store.js";
+import { tailTab } from "./tail.js";
 import { badge, card, empty, facts, filters, link, muted, offsetPager, pageTitle, searchBox } from "./widgets.js";
 
 const COUNTED_MAX = 25;
 const NO_WORKERS = "No worker has asked for this topic's jobs yet.";
 
-// The limits of keys are on a consumer's page, which a token without the role consume can't open.
+// A token that may only limit keys has nothing else to do on this page, so it gets their card even while that is empty.
 const limitsOnly = (topic) => store.may("limit", topic) && !store.may("consume", topic);
+const showsLimits = ({ topic, stored }) => limitsOnly(topic) || (stored.keyLimits > 0 && ["consume", "manage"].some((role) => store.may(role, topic)));
 
 const overviewTab = {
   title: "Overview",
-  load: ({ info: { topic } }, query) => Promise.all([get("v1/cluster/activity", { topic }), get("v1/cluster/consumers", { ...listQuery(query), topic }), limitsOnly(topic) ? readLimits(topic) : {}]),
-  view([activity, { consumers = [], total, error }, ownLimits], { info, owner }, query) {
+  load({ info }, query) {
+    const { topic } = info;
+    const listed = get("v1/cluster/consumers", { ...listQuery(query), topic });
+    const positions = listed.then(({ consumers = [] }) => readPositions(topic, consumers));
+    return Promise.all([get("v1/cluster/activity", { topic }), listed, positions, showsLimits(info) ? readLimits(info, query) : {}]);
+  },
+  view([activity, { consumers = [], total, error }, positions, ownLimits], { info, owner }, query) {
     const [{ totals }, mayList] = [activity, store.may("consume", owner.topic)];
     const links = mayList ? { delayed: tabHref(owner, "delayed"), deadLetters: tabHref(owner, "dead"), stored: tabHref(owner, "messages") } : {};
     const none = error ?? (!mayList ? "The token lacks the role consume for this topic." : query.filter ? "No consumer matches." : NO_WORKERS);
     return [
       totals && totalTiles(totals, totals.consumers ? [totals.needingAttention, count(totals.consumers, "consumer")] : [totals.unhealthyTopics, "1 topic"], links, owner.topic),
       card("Consumers", filters(searchBox("Filter by name")), linesTable(consumers.map(consumerLine), { none, isSortable: true }), offsetPager(consumers.length, total)),
+      positions.length > 0 && positionsCard(positions),
       ownLimits.limits && limitsCard(owner, ownLimits, info.stored.keyLimits, actionButton("limitAnyKey", owner)),
       activity.error ? empty(activity.error) : activityCharts(activity, owner.topic),
     ];
@@ -68,7 +77,7 @@ const settingsTab = {
   },
 };
 
-const STORAGE_TABS = { messages: messagesTab, schedules: schedulesTab, settings: settingsTab };
+const STORAGE_TABS = { messages: messagesTab, live: tailTab, schedules: schedulesTab, settings: settingsTab };
 // A topic's waiting jobs are its messages until a worker comes.
 const OTHER_NAMES = { waiting: "messages" };
 
@@ -171,11 +180,17 @@ const SEVERAL_CONSUMERS =
   "This work queue has several consumers. Each of them runs every job, and a job stays until all have finished it. " +
   "If that is a mistake, give all workers the same consumer, and delete the others.";
 
+// The role consume for a topic is enough to see its dead jobs, though not for the topic that stores them.
+function deadJobsLink(name) {
+  const topic = name.endsWith(".dead") && name.slice(0, -".dead".length);
+  return topic && store.may("consume", topic) && ["This token sees these messages as ", link(tabHref({ topic }, "dead"), `the dead jobs of ${topic}`), "."];
+}
+
 export const topicPage = {
   async load({ path: [, topic, ...rest], query }, previous) {
     const [named, name] = rest[0] === "consumers" ? rest.slice(1) : [undefined, rest[0]];
     const subject = await readSubject(topic, named);
-    if (subject.error) return { ...previous, error: subject.error };
+    if (subject.error) return { ...previous, error: subject.error, isForbidden: subject.isForbidden };
     const tabs = tabsOf(subject);
     const tab = tabs.get(name) ?? tabs.get(OTHER_NAMES[name]) ?? tabs.get("");
     const known = previous?.tab === tab && previous.subject.owner.consumer === subject.owner.consumer && !previous.data.error ? previous.data : undefined;
@@ -185,7 +200,7 @@ export const topicPage = {
 
   view(loaded, { path: [, topic], query }) {
     const { subject, tab, data, error } = loaded;
-    if (error) return [pageTitle(topic, { trail: [["Topics", href("topics")]] }), empty(error)];
+    if (error) return [pageTitle(topic, { trail: [["Topics", href("topics")]] }), empty((loaded.isForbidden && deadJobsLink(topic)) || error)];
     return [
       title(subject, tab),
       make("nav", { class: "tabs", "aria-label": "Tabs" }, tabLinks(loaded, query)),

@@ -19,6 +19,9 @@ export const nameLink = (name, ...path) => link(href(...path), name, { class: "n
 // Shows a user's text, whose direction must not change what stands beside it.
 export const userText = (text) => make("bdi", {}, text);
 
+// White space at either end would be invisible, so such a key is quoted.
+export const userKey = (key) => (key === key.trim() ? userText(key) : make("bdi", { class: "spaces" }, JSON.stringify(key)));
+
 export function workerName(worker) {
   if (!worker) return muted("Unnamed");
   const place = [worker.host, worker.pid && `process ${worker.pid}`].filter(Boolean).join(", ");
@@ -109,13 +112,13 @@ function pager(text, previous, next) {
   return make("div", { class: "pager" }, muted(text), previous || next ? [step("Previous", previous), step("Next", next)] : null);
 }
 
-export function offsetPager(shownCount, total) {
-  const offset = Number(currentRoute().query.offset ?? 0);
+export function offsetPager(shownCount, total, name = "offset") {
+  const offset = Number(currentRoute().query[name] ?? 0);
   if (!total) return null;
   return pager(
     shownCount ? `${number(offset + 1)}–${number(offset + shownCount)} of ${number(total)}` : `${number(total)} on earlier pages`,
-    offset > 0 && hrefWith({ offset: Math.max(0, Math.min(offset, total) - PAGE_SIZE) || "" }),
-    offset + shownCount < total && hrefWith({ offset: offset + PAGE_SIZE }),
+    offset > 0 && hrefWith({ [name]: Math.max(0, Math.min(offset, total) - PAGE_SIZE) || "" }),
+    offset + shownCount < total && hrefWith({ [name]: offset + PAGE_SIZE }),
   );
 }
 
