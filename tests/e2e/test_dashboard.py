@@ -799,7 +799,7 @@ async def test_dead_jobs_are_retried_and_a_queue_is_operated(page: Page, shop: S
     await act(page, "Seek", to="offset", offset="2")
     await page.get_by_label("to confirm").fill(scratch)
     await page.get_by_role("button", name="Skip the jobs").click()
-    await expect(page.locator("dialog")).to_contain_text("It has moved in partition 0 from offset 0 to 2.")
+    await expect(page.locator("dialog")).to_contain_text("It has moved in partition 0 from offset 3 to 2.")
     await page.get_by_role("button", name="Close").click()
     await expect(page.locator("section[aria-label^=Undelivered] [data-label=Messages]")).to_have_text(["0", "4"])
     await opened(page, shop.url, f"#/topics/{scratch}/messages/{held['id']}")

@@ -208,6 +208,7 @@ async def test_flows_are_found_by_their_key_and_their_questions_and_keep_their_c
 
         await opened(page, visit.url, f"#/topics/{IMPORTS}/acked")
         names, why = page.locator("tbody th"), page.locator("[data-label='Cause or question']")
+        await expect(page.locator("[data-label=Status]").first).to_have_text("RunningWaits for answer")
         await expect(why).to_have_text(["legal", re.compile("no such customer$")])
         assert await page.get_by_text(long_key).evaluate(
             "(key) => key.parentNode.scrollWidth <= key.parentNode.clientWidth"

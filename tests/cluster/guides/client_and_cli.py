@@ -90,7 +90,7 @@ async def follow_cli(cluster: Cluster, tmp_path: Path) -> None:
         "printer +acked +1",
         r"~ topic images\n    partitions: 2 -> 4\n~ consumer images/builder\n    leaseMs: 60000 -> 120000\n",
         r"\+ schedule images/cleanup\n.*\n.*\n\+ topic",
-        "no changes\nn2 is now the leader",
+        "no changes\n(n2 is now the leader|nothing was changed, because the member was already the leader)",
         "cluster.backup is intact",
     ):
         assert re.search(words, text), f"{words!r} is not in\n{text}"

@@ -53,7 +53,7 @@ const UNIQUE_KEY = { title: "Unique key", cell: ({ uniqueKey: key }) => (key ? m
 const flowColumns = (topic, jobs) => [
   jobs.some((job) => job.uniqueKey) && UNIQUE_KEY,
   when("Published", "publishedAt", ago),
-  { title: "Status", class: "text", cell: (job) => make("span", { class: "badges" }, job.flow ? flowBadges(job.flow) : statusBadge(job)) },
+  { title: "Status", class: "text", cell: (job) => make("span", { class: "badges" }, job.flow ? flowBadges(job.flow) : statusBadge(job), job.flow?.openQuestions.length > 0 && statusBadge({ awaits: "answer" })) },
   jobs.some(({ flow }) => flow?.cause || flow?.openQuestions.length) && { title: "Cause or question", class: "text", cell: whyCell },
   { title: "Succeeded steps", class: "text steps-bar", cell: stepsCell },
   { title: "Actions", class: "n", cell: (job) => job.flow && retryFlowButton(job.flow, { topic, id: job.jobId }) },
