@@ -30,6 +30,7 @@ from tests.unit.server.machine.mixed.run import (
     UniqueRun,
     UpgradedFlowRun,
 )
+from tests.unit.server.machine.mixed.timed import TimedRun
 from tests.unit.server.machine.mixed.whole_flows import MovedWholeFlowRun, UpgradedWholeFlowRun, WholeFlowRun
 
 SHOWN_FAILURES = 3
@@ -53,6 +54,7 @@ RARER_RUNS = {
     30: MovedKeyLimitRun,
     6: RetriedRun,
     26: MovedRetriedRun,
+    39: TimedRun,
     16: WholeFlowRun,
     18: WholeFlowRun,
     28: UpgradedWholeFlowRun,

@@ -327,7 +327,7 @@ def settle_crashes(w, kind):
     return kind(*w.head(), consumer, items, [b""] * len(items), {}) if items else None
 
 
-@generates(deliver.ReportRuns, weight=2)
+@generates(deliver.ReportRuns, weight=0)
 def report_runs(w, kind):
     name, known = w.consumer(), w.replicas.model.topics.get(w.topic)
     consumer = None if known is None else known.state.consumers.get(name)

@@ -31,6 +31,7 @@ from tests.unit.server.machine.mixed.run import (
     UniqueRun,
     UpgradedFlowRun,
 )
+from tests.unit.server.machine.mixed.timed import TimedRun
 from tests.unit.server.machine.mixed.whole_flows import MovedWholeFlowRun, UpgradedWholeFlowRun, WholeFlowRun
 
 SEARCHED_SEEDS = range(1, 201)
@@ -254,6 +255,13 @@ def test_keys_keep_their_own_limits_also_after_an_upgrade_or_a_move(kind, seed):
 def test_the_model_notices_a_missing_part_of_the_rules_of_limits_and_batches(guard, finding):
     with guard_disabled(guard), pytest.raises(AssertionError, match=finding):
         list(map(KeyLimitRun.run, map(KeyLimitRun, SEARCHED_SEEDS)))
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_kept_job_begins_when_its_worker_says(seed):
+    run = TimedRun(seed)
+    run.run()
+    assert run.replicas.effects["ReportRuns"]
 
 
 def test_a_seed_repeats_exactly():
