@@ -113,7 +113,7 @@ lock: FOR_IMAGE = $(COMPILE) --constraint $(LOCK) --generate-hashes
 lock: | $(BIN)/pip3 ## Renew the lock files; ARGS="-P NAME" for one package
 	@$(PIP_INSTALL) --quiet uv
 	$(COMPILE) pyproject.toml --extra dev --group build --output-file $(LOCK) $(or $(ARGS),--upgrade)
-	$(FOR_IMAGE) pyproject.toml --extra jwt --extra otel --output-file deploy/docker/requirements.txt
+	$(FOR_IMAGE) pyproject.toml --extra jwt --extra otel --extra s3 --output-file deploy/docker/requirements.txt
 	$(FOR_IMAGE) --group build --output-file deploy/docker/requirements-build.txt
 
 dist: ## Build the packages of REV, a release or a commit; needs npm and Helm

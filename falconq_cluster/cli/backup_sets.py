@@ -11,6 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from falconq_cluster.cli.buckets import BucketPath
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.config.shards import FIRST_SHARD
 
@@ -38,13 +39,13 @@ class BackupFile(NamedTuple):
         return (self.shard or FIRST_SHARD) == (shard or FIRST_SHARD)
 
 
-def files_in(folder: Path, suffix: str = "") -> list[BackupFile]:
+def files_in(folder: Path | BucketPath, suffix: str = "") -> list[BackupFile]:
     """Returns the backups whose names have this additional suffix, the newest first."""
     found = (_NAME.fullmatch(path.name.removesuffix(suffix)) for path in folder.glob(f"*.backup{suffix}"))
     return sorted((BackupFile(each[1], each[2] or "", bool(each[3])) for each in found if each), reverse=True)
 
 
-def outdated(folder: Path, stamp: str, keep: int, shard: str | None) -> list[BackupFile]:
+def outdated(folder: Path | BucketPath, stamp: str, keep: int, shard: str | None) -> list[BackupFile]:
     """Returns the backups that `--keep` deletes after a successful run, whose files have the time `stamp`.
 
     That run has backed up `shard`, or all shards if it is None.
@@ -62,7 +63,7 @@ def outdated(folder: Path, stamp: str, keep: int, shard: str | None) -> list[Bac
     return [file for file in others if file.stamp < (stamp if file.is_marked else oldest)]
 
 
-def _whole_sets(folder: Path, files: Iterable[BackupFile], count: int) -> list[str]:
+def _whole_sets(folder: Path | BucketPath, files: Iterable[BackupFile], count: int) -> list[str]:
     """Returns the timestamps of the first `count` backup runs among `files` that hold every family."""
     runs: dict[str, list[BackupFile]] = {}
     for file in files:
@@ -71,7 +72,7 @@ def _whole_sets(folder: Path, files: Iterable[BackupFile], count: int) -> list[s
     return list(islice((stamp for stamp, run in runs.items() if _is_whole(folder, run)), count))
 
 
-def _is_whole(folder: Path, run: list[BackupFile]) -> bool:
+def _is_whole(folder: Path | BucketPath, run: list[BackupFile]) -> bool:
     from falconq_cluster.server.raft.snapshots.backup import read_directory
     from falconq_cluster.server.shards.directory.changes import stale_backups
 

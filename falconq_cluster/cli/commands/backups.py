@@ -2,6 +2,8 @@
 
 The download is verified while it is written, because a node that stops ends its response early without an error. The
 file gets its name only when it is complete and on disk.
+
+In a bucket, each cluster writes to a folder of its own, so `--keep` never deletes the backups of another cluster.
 """
 
 import os
@@ -15,9 +17,10 @@ from typing import IO, TYPE_CHECKING, Annotated
 import typer
 
 from falconq_cluster.cli.backup_sets import PART, BackupFile, files_in, outdated
+from falconq_cluster.cli.buckets import BucketPath, Upload, bucket_path
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.help import App
-from falconq_cluster.cli.input_files import existing_or_stdin
+from falconq_cluster.cli.input_files import backup_source
 from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.options import STANDARD_STREAM, AsJson, ShardName
 from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_USAGE, echo, print_json, show, stop
@@ -42,7 +45,7 @@ _MEGABYTE = 1_000_000
 class _Arriving:
     """A download that is written to the output while it is read."""
 
-    def __init__(self, parts: Iterator[bytes], output: IO[bytes]) -> None:
+    def __init__(self, parts: Iterator[bytes], output: IO[bytes] | Upload) -> None:
         self._parts = parts
         self._output = output
         self._unread = bytearray()
@@ -73,7 +76,8 @@ def backup(
         str,
         typer.Argument(
             metavar="FILE",
-            help="A new file, a directory (such as backups/) for a file named after the time, or - for stdout.",
+            help="A new file, a directory (such as backups/) for a file named after the time, or - for stdout. "
+            "The file or directory may be an s3:// address.",
         ),
     ],
     *,
@@ -90,26 +94,33 @@ def backup(
     of both its shards are written again. Until the set is whole, its names end in .incomplete.backup, and --keep
     deletes nothing.
 
+    An s3:// address that ends with / gets a folder for each cluster, named after its id. AWS_ENDPOINT_URL, AWS_REGION,
+    AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY say how to reach the storage.
+
     Examples:
         falconq cluster backup cluster.backup
         falconq cluster backup /var/backups/falconq --keep 7
+        falconq cluster backup s3://acme-backups/falconq/ --keep 7
     """
-    target = Path(name)
-    if name.endswith(("/", os.sep)):
+    target = bucket_path(name) or Path(name)
+    if isinstance(target, Path) and name.endswith(("/", os.sep)):
         with _disk_errors(target):
             target.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
     if keep and not target.is_dir():
         raise stop(f"--keep needs a directory, and {target} is not one; end its name with / to create it", EXIT_USAGE)
-    files = _Files(target, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}", keep, shard)
     with connection.client() as client:
         names = [] if shard else _shard_names(client)
         if target == STANDARD_STREAM and len(names) <= 1:
             with _disk_errors(target):
                 _write(sys.stdout.buffer, client, shard)
+                sys.stdout.buffer.flush()
             return
         if len(names) > 1 and not target.is_dir():
             text = f"the cluster has {len(names)} shards; name a directory, such as backups/"
             raise stop(f"{text}, or one shard with --shard", EXIT_USAGE)
+        if isinstance(target, BucketPath) and target.is_dir():
+            target /= f"{_cluster_id(client)}/"
+        files = _Files(target, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}", keep, shard)
         try:
             if len(names) > 1:
                 _back_up_shards(connection, client, files, names)
@@ -150,26 +161,35 @@ def _shard_names(client: Client) -> list[str]:
     return sorted(names, key=lambda name: (name == FIRST_SHARD, name))
 
 
+def _cluster_id(client: Client) -> str:
+    """Returns the id of the first shard. Every node knows it, also while that shard is down."""
+    first = client.shards().named(FIRST_SHARD)
+    if cluster_id := (first and first.cluster_id) or client.cluster().cluster_id:
+        return cluster_id
+    raise stop("the cluster has not formed yet, so it has no data to back up", EXIT_UNAVAILABLE)
+
+
 class _Files:
     """The files of one run of the command, and the earlier ones in the same directory."""
 
-    def __init__(self, target: Path, stamp: str, keep: int, only_shard: str | None) -> None:
+    def __init__(self, target: Path | BucketPath, stamp: str, keep: int, only_shard: str | None) -> None:
         self._target, self._stamp, self._keep, self._only_shard = target, stamp, keep, only_shard
-        self.written: dict[str | None, tuple[Path, int, Checked]] = {}
+        self.written: dict[str | None, tuple[Path | BucketPath, int, Checked]] = {}
         """The file of each shard, its size and its contents."""
         self._removed: dict[str | None, list[str]] = {}
         """The paths of the deleted old backups, by the shard under whose new backup they are reported."""
 
-    def _path(self, shard: str | None, *, is_marked: bool = False) -> Path:
+    def _path(self, shard: str | None, *, is_marked: bool = False) -> Path | BucketPath:
         is_named = not self._target.is_dir()
         return self._target if is_named else self._target / BackupFile(self._stamp, shard or "", is_marked).name
 
     def write(self, client: Client, shard: str | None) -> None:
-        if (final := self._path(shard)).exists():
-            raise stop(f"{final} already exists; choose another name", EXIT_USAGE)
+        with _disk_errors(final := self._path(shard)):
+            if shard not in self.written and final.exists():
+                raise stop(f"{final} already exists; choose another name", EXIT_USAGE)
         # In a run over several shards, each file is named as incomplete until `finish` renames it, because the process
-        # may be killed before all shards are written.
-        file = self._path(shard, is_marked=shard != self._only_shard)
+        # may be killed before all shards are written. A bucket can't rename, so there only the contents tell.
+        file = self._path(shard, is_marked=shard != self._only_shard and isinstance(final, Path))
         with _disk_errors(file):
             for part in files_in(self._target, PART) if self._keep else ():  # A killed process leaves such files.
                 if part.holds(shard or ""):
@@ -180,7 +200,7 @@ class _Files:
         """Once all shards are written, gives their files the final names, and then deletes the outdated backups."""
         with _disk_errors(self._target):
             for shard, (file, size, checked) in self.written.items():
-                if file != (final := self._path(shard)):
+                if isinstance(file, Path) and file != (final := Path(str(self._path(shard)))):
                     _rename(file, final)
                     self.written[shard] = final, size, checked
             for old in sorted(outdated(self._target, self._stamp, self._keep, self._only_shard)) if self._keep else ():
@@ -199,14 +219,14 @@ class _Files:
                 echo(text, *(f"deleted {name}" for name in removed))
 
 
-def save(file: Path, client: Client, shard: str | None) -> tuple[int, Checked]:
+def save(file: Path | BucketPath, client: Client, shard: str | None) -> tuple[int, Checked]:
     """Writes a verified backup to the file, and returns its size and contents. A failure ends the command."""
-    with _disk_errors(file), _complete(file) as output:
+    with _disk_errors(file), _complete(file) if isinstance(file, Path) else file.upload() as output:
         return _write(output, client, shard)
 
 
 @contextmanager
-def _disk_errors(file: Path) -> Iterator[None]:
+def _disk_errors(file: Path | BucketPath) -> Iterator[None]:
     try:
         yield
     except BrokenPipeError:  # The reader of stdout has exited.
@@ -217,15 +237,9 @@ def _disk_errors(file: Path) -> Iterator[None]:
 
 @app.command()
 def check(
-    file: Annotated[
-        Path,
-        typer.Argument(
-            metavar="FILE",
-            help="A file from 'falconq cluster backup', or - for stdin.",
-            callback=existing_or_stdin,
-            dir_okay=False,
-            allow_dash=True,
-        ),
+    name: Annotated[
+        str,
+        typer.Argument(metavar="FILE", help="A file or s3:// address from 'falconq cluster backup', or - for stdin."),
     ],
     *,
     as_json: AsJson = False,
@@ -235,6 +249,7 @@ def check(
     Examples:
         falconq cluster backup - | falconq backup check -
     """
+    file = STANDARD_STREAM if name == "-" else backup_source(name)
     with on_stored_data():
         from falconq_cluster.server.node import offline
 
@@ -250,7 +265,7 @@ def check(
     )
 
 
-def _write(output: IO[bytes], client: Client, shard: str | None) -> tuple[int, Checked]:
+def _write(output: IO[bytes] | Upload, client: Client, shard: str | None) -> tuple[int, Checked]:
     """Downloads a backup, and returns its size and contents. Raises OSError."""
     from falconq_cluster.server.raft.snapshots.backup import check_backup
 
@@ -264,7 +279,6 @@ def _write(output: IO[bytes], client: Client, shard: str | None) -> tuple[int, C
         raise stop(f"{error}; try again, or choose another node with --url", EXIT_UNAVAILABLE) from error
     finally:
         arriving.end()
-    output.flush()
     return arriving.size, checked
 
 
@@ -275,6 +289,7 @@ def _complete(file: Path) -> Iterator[IO[bytes]]:
     try:
         with open(part, "wb", opener=lambda path, flags: os.open(path, flags, MODE)) as output:
             yield output
+            output.flush()
             os.fsync(output.fileno())
         _rename(part, file)
     finally:

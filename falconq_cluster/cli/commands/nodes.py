@@ -11,6 +11,7 @@ import typer
 
 from falconq_cluster.cli.commands import verify
 from falconq_cluster.cli.help import App
+from falconq_cluster.cli.input_files import backup_source
 from falconq_cluster.cli.node_support import on_stored_data
 from falconq_cluster.cli.output import EXIT_NOTHING, echo, stop, warn
 from falconq_cluster.common.errors import EXIT_CONFIGURATION
@@ -25,10 +26,7 @@ DataDir = Annotated[Path, typer.Option("--data-dir", metavar="DIR", help="Data d
 
 @app.command()
 def restore(
-    file: Annotated[
-        Path,
-        typer.Argument(metavar="FILE", help="A file from 'falconq cluster backup'.", exists=True, dir_okay=False),
-    ],
+    name: Annotated[str, typer.Argument(metavar="FILE", help="A file or s3:// address from 'falconq cluster backup'.")],
     *,
     data_dir: Annotated[Path, typer.Option(metavar="DIR", help="An empty data directory.")] = DATA_DIR,
     standalone: Annotated[
@@ -44,6 +42,7 @@ def restore(
     Examples:
         falconq node restore cluster.backup --data-dir /var/lib/falconq/data
     """
+    file = backup_source(name)
     with on_stored_data():
         from falconq_cluster.server.node import nested_directories, offline
 

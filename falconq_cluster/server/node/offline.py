@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO, Literal, Protocol
 
 from falconq_cluster.common.errors import ConfigurationError, CorruptionError
 from falconq_cluster.server.node.damage import finding_of, salvage_journal
@@ -23,6 +24,15 @@ from falconq_cluster.server.storage.files import RealFileSystem
 from falconq_cluster.server.storage.leveldb import LevelStore
 from falconq_cluster.server.storage.lock import DirectoryLock
 from falconq_cluster.server.storage.store import StoreDamageError
+
+
+class StoredBackup(Protocol):
+    """A backup at a local path, or in a bucket."""
+
+    def is_file(self) -> bool:
+        """Whether it can be read more than once, unlike a pipe."""
+
+    def open(self, mode: Literal["rb"], /) -> IO[bytes]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,22 +82,24 @@ class StoppedNode:
         return report
 
 
-def restore_backup(source: Path, data_dir: Path, *, is_standalone: bool = False) -> Checked:
+def restore_backup(source: StoredBackup, data_dir: Path, *, is_standalone: bool = False) -> Checked:
     """Restores a backup as the data of a node that never ran. Raises: ConfigurationError, CorruptionError."""
     if not source.is_file():
         raise ConfigurationError(f"{source} can't be read twice, to check and to restore it: write it to a file first")
     _check_user(data_dir)
-    RealFileSystem().make_directory(str(data_dir))
-    with DirectoryLock(data_dir), source.open("rb") as opened:
+    files = RealFileSystem()
+    with source.open("rb") as opened:
 
         def again() -> Source:
             opened.seek(0)
             return opened
 
-        return backup.restore(RealFileSystem(), str(data_dir), LevelStore.open, again, is_standalone=is_standalone)
+        files.make_directory(str(data_dir))
+        with DirectoryLock(data_dir):
+            return backup.restore(files, str(data_dir), LevelStore.open, again, is_standalone=is_standalone)
 
 
-def check_backup(source: Path) -> Checked:
+def check_backup(source: StoredBackup) -> Checked:
     """Describes a backup that `restore_backup` would accept. Raises: ConfigurationError, CorruptionError."""
     with source.open("rb") as opened:
         return backup.check_restorable(opened)
