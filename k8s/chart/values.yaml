@@ -114,12 +114,30 @@ backup:
   enabled: false
   schedule: "17 3 * * *"
   timeZone: Etc/UTC
-  # This many whole sets stay. The volume also needs room for the next one, and for the files of failed runs.
+  # A folder in object storage, such as s3://acme-backups/falconq/. Without it, the backups go to a volume claim.
+  url: ""
+  # This many whole sets stay. A volume also needs room for the next one, and for the files of failed runs.
   keep: 14
   # The chart creates the claim once, unless existingClaim names your own.
   size: 20Gi
   storageClass: ""
   existingClaim: ""
+
+# A backup from which a new installation begins, such as s3://acme-backups/falconq/ID/falconq-20270109T031700Z.backup.
+# It never changes a volume that has data, or a cluster that exists.
+restoreFrom: ""
+
+# How the pods reach the addresses in backup.url and restoreFrom.
+objectStorage:
+  # The URL of a service that is compatible with S3. It defaults to Amazon's.
+  endpoint: ""
+  region: ""
+  # A secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Without it, the pods use their service accounts.
+  existingSecret: ""
+  # For example {eks.amazonaws.com/role-arn: ARN}. NAME-backup gets them, and so does NAME while restoreFrom is set.
+  serviceAccountAnnotations: {}
+  # The egress rules that lead to the storage. By default, they allow the endpoint's port at any address.
+  egress: []
 
 service:
   type: ClusterIP

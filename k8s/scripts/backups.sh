@@ -39,6 +39,7 @@ find_cluster
 volume='.spec.jobTemplate.spec.template.spec.volumes[?(@.name=="backups")]'
 claim=$(k get "cronjob/$name-backup" --ignore-not-found -o "jsonpath={$volume.persistentVolumeClaim.claimName}")
 [ -n "$claim" ] || fail "No CronJob $name-backup writes backups to a volume claim. Set the chart's value backup.enabled." \
+  "For backups in object storage, use 'falconq backup check s3://...' instead." \
   "To read a claim that earlier backups were written to, run: $(dirname "$0")/on-volume.sh CLAIM ls"
 say "reading the claim $claim"
 start_helper "$pod" "$claim"

@@ -210,6 +210,13 @@ OUTSIDE = (
         tools=("benthos", "node"),
     ),
     Stage(
+        name="buckets",
+        about="Backups in SeaweedFS, and a new cluster that begins from one",
+        tests=("tests/cluster/backups/test_buckets.py",),
+        packages=BASICS,
+        tools=("helm", "weed"),
+    ),
+    Stage(
         name="monitoring",
         about="Alerts and Grafana's boards, with Prometheus",
         tests=within("tests/deploy", "test_monitoring.py test_dashboard.py test_workers.py"),
@@ -379,6 +386,13 @@ LONG = (
         "Three full disks of 1 GiB are drained out of order, and a follower rejoins",
         f"{PYTEST} -s tests/large_disks.py",
         packages=BASICS,
+    ),
+    long(
+        "large-backup",
+        "A backup of 2 GB goes to SeaweedFS and back in bounded memory",
+        f"{PYTEST} -s tests/large_backup.py",
+        packages=BASICS,
+        tools=("weed",),
     ),
     long(
         "arm",

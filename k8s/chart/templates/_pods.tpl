@@ -27,6 +27,11 @@ securityContext:
     drop: [ALL]
 {{- end -}}
 
+{{- define "falconq.nodeResources" -}}
+{{- $defaults := dict "requests" (dict "cpu" (ternary "50m" "500m" .Values.placement.oneMachine)) -}}
+{{- mergeOverwrite $defaults (deepCopy (.Values.resources | default dict)) | toYaml -}}
+{{- end -}}
+
 {{- define "falconq.tokenVolume" -}}
 - name: admin-token
   secret:
@@ -53,8 +58,8 @@ securityContext:
 
 {{/*
 The spec of a job's pod, which is an admin client of the cluster. It takes a dict: root, the container's own fields
-(container), its own variables (env), and the one volume that it mounts at mountPath. It may also have the declared
-tokens to mount (tokens), isRetried, and isEarly for a pod that runs before the release's other objects exist.
+(container), and its own variables (env). It may also have one volume that it mounts at mountPath, the declared tokens
+to mount (tokens), a serviceAccount, isRetried, and isEarly for a pod that runs before the release's other objects exist.
 */}}
 {{- define "falconq.clientPod" -}}
 {{- $root := .root -}}
@@ -62,7 +67,7 @@ tokens to mount (tokens), isRetried, and isEarly for a pod that runs before the 
 {{- $name := include "falconq.name" $root -}}
 restartPolicy: {{ if .isRetried }}OnFailure{{ else }}Never{{ end }}
 {{- if or (not .isEarly) (lookup "v1" "ServiceAccount" $root.Release.Namespace $name) }}
-serviceAccountName: {{ quote $name }}
+serviceAccountName: {{ .serviceAccount | default $name | quote }}
 {{- end }}
 {{- /* These variables tell whether the Service exists. Asking DNS would have its absence cached while the nodes start. */}}
 enableServiceLinks: {{ not (not .isEarly) }}
@@ -95,8 +100,10 @@ containers:
     {{- if regexMatch `^([0-9]{1,2}m|0?\.0[0-9]*)$` (toString $limit) }}{{ $_ := set $resources.requests "cpu" $limit }}{{ end }}
     resources: {{ mergeOverwrite $resources $own | toJson }}
     volumeMounts:
+      {{- if .volume }}
       - name: {{ .volume.name }}
         mountPath: {{ .mountPath }}
+      {{- end }}
       {{- include "falconq.credentialMounts" $root | indent 6 }}
       {{- if .tokens }}
       - name: tokens
@@ -104,7 +111,9 @@ containers:
         readOnly: true
       {{- end }}
 volumes:
-  - {{- toYaml .volume | nindent 4 }}
+  {{- with .volume }}
+  - {{- toYaml . | nindent 4 }}
+  {{- end }}
   {{- if $values.tokens.enabled }}
   {{- include "falconq.tokenVolume" $root | nindent 2 }}
       {{- if .isEarly }}

@@ -3,8 +3,16 @@
 {{- $name := print (include "falconq.name" .) "-backup" }}
 {{- $labels := dict "app.kubernetes.io/name" $name }}
 {{- $backup := .Values.backup }}
+{{- if $backup.url }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "falconq.metadata" (list $ $name $labels) | nindent 2 }}
+  {{- include "falconq.storageAnnotations" $ | nindent 2 }}
+automountServiceAccountToken: false
+{{- end }}
 {{- /* Like the secrets, the claim is a hook that is created once, so that Helm never deletes the backups. */}}
-{{- if and (not $backup.existingClaim) (include "falconq.isOnline" .) (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name)) }}
+{{- if and (not $backup.url) (not $backup.existingClaim) (include "falconq.isOnline" .) (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $name)) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -38,10 +46,15 @@ spec:
       template:
         metadata:
           labels: {{- merge (dict "falconq.io/client" "true") $labels | toYaml | nindent 12 }}
-        {{- $container := dict "name" "backup" "args" (list "cluster" "backup" "/backups" "--keep" "$(KEEP)") }}
+        {{- $target := ternary "/backups" (print (trimSuffix "/" (toString $backup.url)) "/") (empty $backup.url) }}
+        {{- $container := dict "name" "backup" "args" (list "cluster" "backup" $target "--keep" "$(KEEP)") }}
         {{- $env := list (dict "name" "KEEP" "value" (toString (int $backup.keep))) }}
         {{- $volume := dict "name" "backups" "persistentVolumeClaim" (dict "claimName" (include "falconq.backupClaim" .)) }}
-        spec: {{- include "falconq.clientPod" (dict "root" . "container" $container "env" $env "volume" $volume "mountPath" "/backups") | nindent 10 }}
+        {{- $options := dict "env" $env "volume" $volume "mountPath" $target }}
+        {{- if $backup.url }}
+        {{- $options = dict "env" (concat $env (include "falconq.storageEnv" . | fromJsonArray)) "serviceAccount" $name }}
+        {{- end }}
+        spec: {{- include "falconq.clientPod" (set (set $options "root" .) "container" $container) | nindent 10 }}
 {{- end }}
 {{- end }}
 {{- include "falconq.render" (list $ "falconq.objects.backup") }}

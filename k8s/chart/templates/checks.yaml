@@ -10,6 +10,13 @@
 {{- if not $values.tokens.enabled }}{{ fail "tokens.declared needs tokens.enabled=true." }}{{ end }}
 {{- if eq $declared.secret (include "falconq.tokenSecret" $) }}{{ fail (printf "The token %s would have the admin token's secret, %s. Give it another name or another secret." $token $declared.secret) }}{{ end }}
 {{- end }}
+{{- with $values.backup }}
+{{- if and .url (not .enabled) }}{{ fail "backup.url has no effect without backup.enabled=true." }}{{ end }}
+{{- if and .url .existingClaim }}{{ fail "Set either backup.url or backup.existingClaim, not both." }}{{ end }}
+{{- end }}
+{{- if and $values.restoreFrom (gt (int $values.shards.count) 1) }}
+{{- fail "restoreFrom begins a cluster of one shard. Remove it before you add shards. To restore several shards, use k8s/scripts/restore.sh." }}
+{{- end }}
 {{- if gt (int $values.heldPods) (int $values.members) }}{{ fail "heldPods can't be more than members." }}{{ end }}
 
 {{- with $values.patches }}

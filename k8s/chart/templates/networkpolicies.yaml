@@ -46,6 +46,10 @@ spec:
               falconq.io/operator: "true"
       ports: [{port: admin, protocol: TCP}]
     {{- end }}
+    {{- if $.Values.restoreFrom }}
+    - from: [podSelector: {{ $members }}]
+      ports: [{port: http, protocol: TCP}]
+    {{- end }}
     {{- if $.Values.monitoring.enabled }}
     - from:
         - namespaceSelector: {}
@@ -60,6 +64,12 @@ spec:
     - to: [podSelector: {{ $nodes }}]
       ports: [{port: shard, protocol: TCP}]
     - {{ $dns }}
+    {{- if $.Values.restoreFrom }}
+    {{- /* Before it restores anything, the first member asks the others whether the cluster exists. */}}
+    - to: [podSelector: {{ $members }}]
+      ports: [{port: http, protocol: TCP}]
+    {{- include "falconq.storageEgress" $ | fromJsonArray | toYaml | nindent 4 }}
+    {{- end }}
     {{- with $.Values.networkPolicy.extraEgress }}{{ toYaml . | nindent 4 }}{{ end }}
 {{- end }}
 ---
@@ -74,6 +84,18 @@ spec:
     - to: [podSelector: {{ $nodes }}]
       ports: [{port: {{ $managing }}, protocol: TCP}]
     - {{ $dns }}
+{{- if and .Values.backup.enabled .Values.backup.url }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "falconq.metadata" (list $ (print $name "-backup")) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: {{ $name }}-backup
+  policyTypes: [Egress]
+  egress: {{ include "falconq.storageEgress" . }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- include "falconq.render" (list $ "falconq.objects.networkpolicies") }}
