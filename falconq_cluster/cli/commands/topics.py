@@ -147,11 +147,18 @@ def _show_topics(found: list[TopicAnswer]) -> None:
         "SQS queue": [_kind_of_queue(each.sqs_queue) for each in found],
         "lost dead letters": [each.lost_dead_letter_count or None for each in found],
         "fill": [fill_text(each.fill) for each in found],
+        "overflow": [_dropping(each) for each in found],
         "work queue": ["yes" if each.settings.get("workQueue") else None for each in found],
     }
     shown = {name: cells for name, cells in rare.items() if any(cells)}
     rows = [[*row, *(cells[number] for cells in shown.values())] for number, row in enumerate(rows)]
     table([*usual, *shown], rows, shorten=("topic", "levels"))
+
+
+def _dropping(topic: TopicAnswer) -> str | None:
+    """Returns the topic's `overflow` if that removes unfinished messages."""
+    overflow: str | None = topic.settings.get("overflow")
+    return None if overflow == "reject" else overflow
 
 
 def _room_of(topic: TopicAnswer) -> dict[str, object]:
