@@ -84,7 +84,7 @@ def run(
     from chaos.comparison import run as comparisons  # noqa: PLC0415
     from chaos.experiment import ROLES, load_all  # noqa: PLC0415
     from chaos.failover import run as failovers  # noqa: PLC0415
-    from chaos.pipeline import run as pipelines  # noqa: PLC0415 (The judge's image lacks its dependencies.)
+    from chaos.pipeline import run as pipelines  # noqa: PLC0415 (The image lacks its dependencies.)
     from chaos.run import run as run_files  # noqa: PLC0415
 
     if sum(map(bool, (clients, pipeline, failover, against))) > 1:
@@ -189,18 +189,20 @@ def judge(history: Path, faults_min: Annotated[int, typer.Option(min=0, help=FAU
 
 @app.command()
 def label(
-    service: Annotated[str, typer.Option(help="The clients' Service.")], credentials: CredentialsOption = None
+    service: Annotated[str, typer.Option(help="The clients' Service.")],
+    credentials: CredentialsOption = None,
+    ready_file: Annotated[Path | None, typer.Option(help="A file to create once the leaders are labelled.")] = None,
 ) -> None:
     """Keep the pods labelled as leaders and followers. This runs in a pod."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     access = Credentials.from_directory(credentials)
-    asyncio.run(label_forever(access.url(service), access, console.print))
+    asyncio.run(label_forever(access.url(service), access, console.print, ready_file))
 
 
 @app.command()
 def summary(runs: Annotated[list[Path], typer.Argument(help="Directories of runs.")]) -> None:
     """Summarise several runs as Markdown."""
-    from chaos import summary as summaries  # noqa: PLC0415 (The judge's image lacks its dependencies.)
+    from chaos import summary as summaries  # noqa: PLC0415 (The image lacks its dependencies.)
 
     for line in summaries.summary(runs):
         console.print(line)

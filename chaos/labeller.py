@@ -69,6 +69,12 @@ class Labeller:
         else:
             self._problems.pop(service, None)
 
+    @property
+    def has_labelled_leaders(self) -> bool:
+        """Whether each shard has a pod that is labelled as its leader."""
+        leaders = {pod for pod, (role, _) in self._labelled.items() if role == "leader"}
+        return bool(self.shards) and all(leaders & members.keys() for members in self.shards.values())
+
     async def update(self) -> None:
         """Labels the leader of each shard, and its followers."""
         await asyncio.gather(*map(self._update_shard, self.shards.values()))
@@ -102,8 +108,10 @@ class Labeller:
             self._log(problem)
 
 
-async def label_forever(service: str, credentials: Credentials, log: Callable[[str], None]) -> NoReturn:
-    """Runs in a pod, with that pod's service account."""
+async def label_forever(
+    service: str, credentials: Credentials, log: Callable[[str], None], ready_file: Path | None
+) -> NoReturn:
+    """Runs in a pod, with that pod's service account. It creates `ready_file` once the leaders are labelled."""
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
     host = f"[{host}]" if ":" in host else host
     namespace_url = f"https://{host}:{port}/api/v1/namespaces/{(SERVICE_ACCOUNT / 'namespace').read_text()}"
@@ -120,4 +128,7 @@ async def label_forever(service: str, credentials: Credentials, log: Callable[[s
             group.create_task(keep_discovering())
             while True:
                 await labeller.update()
+                if ready_file is not None and labeller.has_labelled_leaders:
+                    await asyncio.to_thread(ready_file.touch)
+                    ready_file = None
                 await asyncio.sleep(PERIOD_SECONDS)

@@ -28,6 +28,7 @@ INSTRUCTIONS = """\
 # "kubectl delete -f" keeps the data. Write your image's name below, and run:
 #
 #   kubectl create namespace falconq
+#   kubectl label namespace falconq pod-security.kubernetes.io/enforce=restricted
 #   kubectl -n falconq create secret generic falconq-cluster-secret --from-literal=secret="$(openssl rand -hex 32)"
 #   kubectl -n falconq create secret generic falconq-admin-token --from-literal=token="$(openssl rand -hex 32)"
 #   kubectl apply -f falconq.yaml

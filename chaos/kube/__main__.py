@@ -19,9 +19,10 @@ from falconq_cluster.common.units import SECOND_MS, parse_duration_ms
 KILLS = ("container-kill-leader", "pod-kill-leader", "container-kill", "pod-kill")
 STOPPING_ACTIONS = ("container-kill", *WITHOUT_DAEMON)
 SIGSEGV_EXIT = 139
-NO_DAEMON = """\
+GUIDE = "docs/operate/kubernetes-walkthrough.md"
+NO_DAEMON = f"""\
 Chaos Mesh can't kill a container, so no experiment was run. Is its controller running? Its chart assumes Docker; for
-another runtime, set chaosDaemon.runtime and chaosDaemon.socketPath as docs/internals/chaos.md shows."""
+another runtime, set chaosDaemon.runtime and chaosDaemon.socketPath as {GUIDE} shows."""
 
 
 class Experiment:
@@ -78,13 +79,13 @@ def parse_options() -> argparse.Namespace:
 
 def check_all_can_run(experiments: list[Experiment], target: Target) -> None:
     if not target.kubectl.attempt("api-resources", f"--api-group={GROUP}", "-o", "name").stdout:
-        raise RunError("Chaos Mesh is not installed. docs/internals/chaos.md shows how to install it.")
+        raise RunError(f"Chaos Mesh is not installed. {GUIDE} shows how to install it.")
     has_room = any(mount["mountPath"] == "/var/lib" for mount in target.container["volumeMounts"])
     for each in experiments:
         if each.has_checks and target.has_tls:
             raise RunError(f"{each.file} checks readiness over plain HTTP, but this cluster has TLS.")
         if each.has_disk_fault and not has_room:
-            raise RunError(f"{each.file} needs a writable /var/lib in the nodes' pods; see docs/internals/chaos.md.")
+            raise RunError(f"{each.file} needs a writable /var/lib in the nodes' pods; see {GUIDE}.")
         if "mistake" in each.actions and each is not experiments[-1]:
             raise RunError(f"{each.file} damages a member's disk for good, so it must be the last experiment.")
 

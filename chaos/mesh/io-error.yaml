@@ -1,4 +1,5 @@
 # One sync in ten fails on a follower (EIO). The node exits rather than trust its disk.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: IOChaos
 metadata:

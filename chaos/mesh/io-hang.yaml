@@ -1,4 +1,5 @@
 # The leader's disk hangs, so it steps down.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: IOChaos
 metadata:

@@ -1,4 +1,5 @@
 # A follower's disk replaces part of some writes with zeros. That disk must be replaced afterwards.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: IOChaos
 metadata:

@@ -1,4 +1,5 @@
 # The leader is killed while the network is slow, and every member is ready afterwards.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

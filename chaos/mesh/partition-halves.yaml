@@ -1,4 +1,5 @@
 # Cuts one follower off from the leader and the other follower.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

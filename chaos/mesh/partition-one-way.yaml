@@ -1,4 +1,5 @@
 # Drops the leader's packets to the other nodes. It still receives theirs.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: NetworkChaos
 metadata:

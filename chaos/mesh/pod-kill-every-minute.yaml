@@ -1,4 +1,4 @@
-# Deletes one pod every minute, for as long as this is applied. Each node stops cleanly.
+# Deletes one pod every minute, for as long as this is applied. Each node still gets SIGTERM first.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Schedule
 metadata:

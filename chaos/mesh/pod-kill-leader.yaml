@@ -1,4 +1,5 @@
-# Deletes the leader's pod. The node still gets SIGTERM, and hands its leadership over.
+# Deletes the leader's pod. The node still gets SIGTERM, so it can usually hand its leadership over.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: PodChaos
 metadata:

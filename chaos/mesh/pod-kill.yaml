@@ -1,4 +1,4 @@
-# Deletes one pod. The node still gets SIGTERM and stops cleanly; container-kill.yaml crashes it.
+# Deletes one pod. The node still gets SIGTERM first; container-kill.yaml crashes it.
 apiVersion: chaos-mesh.org/v1alpha1
 kind: PodChaos
 metadata:

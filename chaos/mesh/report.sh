@@ -9,10 +9,10 @@ manifest=$(dirname "$0")/judge/report.yaml
 
 k() { kubectl -n "${NAMESPACE:-falconq}" "$@"; }
 
-# The pod gets the image and the pull secrets of the labeller, which you have set in judge/kustomization.yaml.
-labeller() { k get deployment/falconq-labeller -o "jsonpath={.spec.template.spec.$1}"; }
-image=$(labeller 'containers[0].image')
-secrets=$(labeller imagePullSecrets)
+# The pod gets the image and the pull secrets of the judge's job.
+judge() { k get job/falconq-judge -o "jsonpath={.spec.template.spec.$1}"; }
+image=$(judge 'containers[0].image')
+secrets=$(judge imagePullSecrets)
 
 trap 'k delete pod/falconq-report --ignore-not-found' EXIT
 sed -e '/^  namespace: /d' -e "s|image: .*|image: $image|" -e "s|imagePullSecrets: .*|imagePullSecrets: ${secrets:-[]}|" "$manifest" |

@@ -1,4 +1,5 @@
 # Runs faults one after the other. Each begins when every member is ready again.
+# It selects by role, so it hits nothing until you have run: kubectl apply -f chaos/mesh/judge/labeller.yaml
 apiVersion: chaos-mesh.org/v1alpha1
 kind: Workflow
 metadata:

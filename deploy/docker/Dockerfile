@@ -44,6 +44,10 @@ RUN rm -r /usr/local/bin/pip* /usr/local/lib/python3.14/site-packages/pip* /usr/
 COPY --from=build /opt/falconq /opt/falconq
 COPY --chmod=0555 deploy/docker/healthcheck.py /opt/falconq/healthcheck.py
 COPY --chmod=0555 deploy/docker/falconq /opt/falconq/bin/falconq
+# The judge and the labeller of the chaos experiments. The product never imports them, so they are not among its libraries.
+COPY --chmod=0555 chaos /opt/judge/chaos
+COPY deploy/docker/bytecode.py /opt/falconq/bytecode.py
+RUN PYTHONPATH=/opt/judge /opt/falconq/bin/python /opt/falconq/bytecode.py
 ENV PATH=/opt/falconq/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
     PYTHONUNBUFFERED=1 \

@@ -25,7 +25,6 @@ from tests.deploy.tools import ROOT, need, run, running, tool
 
 BASE = "localhost/python:3.14-slim-trixie"
 IMAGE = "localhost/falconq-cluster:test"
-JUDGE = "localhost/falconq-judge:test"
 KUBE_STORAGE = Path(os.environ.get("KUBE_DIR", ROOT / "build/kube")).resolve() / "build"
 """If `make kube-test` has built its images, the base and all unchanged layers are read from here."""
 BUILD_SECONDS = 1200
@@ -119,11 +118,6 @@ class Podman:
             *("-f", "deploy/docker/Dockerfile", "-t", IMAGE, "."),
             timeout=BUILD_SECONDS,
         )
-
-    def build_judge(self) -> None:
-        """Load and judge, on the image of the nodes."""
-        words = ("build", "--format", "docker", "--pull-never", "--build-arg", f"NODE={IMAGE}")
-        self(*words, "-f", "deploy/docker/judge.Dockerfile", "-t", JUDGE, ".", timeout=BUILD_SECONDS)
 
     def close(self) -> None:
         """Remove containers, networks and storage."""

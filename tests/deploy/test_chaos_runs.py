@@ -17,7 +17,7 @@ from tests.deploy.tools import ROOT, only, render
 from tests.kube.guides import block
 
 MESH = ROOT / "chaos/mesh"
-DISK_FAULTS = yaml.safe_load(block("internals/chaos.md", "extraVolumes"))
+DISK_FAULTS = yaml.safe_load(block("operate/kubernetes-walkthrough.md", "extraVolumes"))
 
 
 class Installed:

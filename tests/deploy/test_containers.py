@@ -3,6 +3,7 @@
 import time
 from asyncio import to_thread
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -13,8 +14,8 @@ from tests.deploy.containers import BASE, IMAGE, Container, Podman, cluster_of, 
 
 TOPIC = "t"
 PAGE = 1000
-IMAGE_BYTES_MAX = 105_000_000
-"""Beyond its base; 18 MB are the cryptography that tokens of other issuers need, 10 MB what sends traces."""
+IMAGE_BYTES_MAX = 125_000_000
+"""Beyond its base. 18 MB are cryptography, 15 MB object storage, 10 MB traces, and 5 MB the base's bytecode."""
 GRACE_SECONDS = 10
 
 
@@ -89,6 +90,11 @@ def test_the_image_is_small_and_holds_nothing_to_install_with(podman: Podman) ->
     names = "'pip', 'ensurepip', 'setuptools', 'wheel'"
     find = f"from importlib.util import find_spec; print(*filter(find_spec, ({names})))"
     assert podman("run", "--rm", "--entrypoint", "/usr/local/bin/python", IMAGE, "-c", find) == ""
+
+
+def test_the_image_has_bytecode_for_all_that_its_programs_import(podman: Podman) -> None:
+    script = Path(__file__).with_name("image_programs.sh").read_text()
+    assert podman("run", "--rm", "--network=none", "--entrypoint", "sh", IMAGE, "-ec", script, timeout=600) == ""
 
 
 async def test_three_containers_lose_nothing_when_one_is_killed_paused_cut_off_or_moved(

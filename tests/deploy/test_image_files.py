@@ -39,7 +39,7 @@ def test_the_image_has_the_versions_of_the_lock_file(file: str, processor: str) 
 @pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
 def test_the_image_has_each_dependency_of_a_node(processor: str) -> None:
     extras, machine = PROJECT["optional-dependencies"], image_on(processor)
-    wanted = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["jwt"], *extras["otel"])]
+    wanted = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["jwt"], *extras["otel"], *extras["s3"])]
     needed = {canonicalize_name(each.name) for each in wanted if each.marker is None or each.marker.evaluate(machine)}
     assert not needed - pins(DOCKER / "requirements.txt", machine).keys(), "run: make lock ARGS=--no-upgrade"
 
@@ -49,7 +49,7 @@ def image_on(processor: str) -> dict[str, str]:
 
 
 def test_hadolint_finds_nothing() -> None:
-    run(tool("hadolint"), DOCKER / "Dockerfile", DOCKER / "judge.Dockerfile")
+    run(tool("hadolint"), DOCKER / "Dockerfile")
 
 
 def test_the_image_has_the_python_that_its_parts_are_pinned_for() -> None:
@@ -61,6 +61,5 @@ def test_the_image_and_the_manifests_name_this_version() -> None:
     assert f"ARG VERSION={__version__}\n" in (DOCKER / "Dockerfile").read_text()
     (container,) = only(render("k8s"), "StatefulSet")["spec"]["template"]["spec"]["containers"]
     assert container["image"] == f"falconq-cluster:{__version__}"
-    assert f"ARG NODE=falconq-cluster:{__version__}\n" in (DOCKER / "judge.Dockerfile").read_text()
-    (judge,) = only(render("chaos/mesh/judge"), "Job", "falconq-judge")["spec"]["template"]["spec"]["containers"]
-    assert judge["image"] == f"falconq-judge:{__version__}"
+    for file in ("k8s/worker.yaml", "chaos/mesh/judge/job.yaml", "chaos/mesh/judge/labeller.yaml"):
+        assert set(re.findall(r" image: (\S+)", (ROOT / file).read_text())) == {container["image"]}, file

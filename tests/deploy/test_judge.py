@@ -12,7 +12,7 @@ from chaos.judge.history import read_history
 from chaos.judge.judge import judge
 from tests.cluster.support.clients import Http
 from tests.cluster.support.waiting import until
-from tests.deploy.containers import HARDENED, JUDGE, Container, Podman, wait_ready
+from tests.deploy.containers import HARDENED, IMAGE, Container, Podman, wait_ready
 from tests.deploy.pods import ADMIN_TOKEN, SECRETS
 from tests.deploy.podspec import VARIABLE, pod_spec
 from tests.deploy.tools import only, render, shipped
@@ -55,17 +55,17 @@ def pods(podman: Podman, tmp_path: Path) -> Iterator[list[Container]]:
 
 
 def job_words(resources: list[dict[str, Any]], **settings: str) -> list[str]:
-    """The Job's arguments with these values of its environment."""
+    """Podman's words for the Job's image and command, with these values of its environment."""
     (container,) = only(resources, "Job", "falconq-judge")["spec"]["template"]["spec"]["containers"]
-    assert container["command"] == ["python", "-m", "chaos"], "as the image does"
     environment = {one["name"]: one["value"] for one in container["env"]} | settings
-    return [VARIABLE.sub(lambda found: environment[found[1]], word) for word in container["args"]]
+    arguments = [VARIABLE.sub(lambda found: environment[found[1]], word) for word in container["args"]]
+    variables = [f"--env={name}={value}" for name, value in environment.items()]
+    return ["--no-healthcheck", *variables, f"--entrypoint={json.dumps(container['command'])}", IMAGE, *arguments]
 
 
 async def test_the_job_judges_pods_that_are_killed_and_its_exit_code_is_the_verdict(
     podman: Podman, pods: list[Container], http: Http, tmp_path: Path
 ) -> None:
-    await to_thread(podman.build_judge)
     runs = tmp_path / "runs"
     runs.mkdir()
     runs.chmod(0o777)
@@ -76,7 +76,7 @@ async def test_the_job_judges_pods_that_are_killed_and_its_exit_code_is_the_verd
     token.write_text(ADMIN_TOKEN)
     volumes = ("--volume", f"{runs}:/runs", "--volume", f"{token}:/run/secrets/falconq/token:ro")
     place = ("--network", podman.network, *volumes)
-    await to_thread(podman, "run", "--detach", "--name", "judge", *place, *HARDENED, JUDGE, *words)
+    await to_thread(podman, "run", "--detach", "--name", "judge", *place, *HARDENED, *words)
 
     job = only(render("chaos/mesh/judge"), "Job", "falconq-judge")
     probe = job["spec"]["template"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]

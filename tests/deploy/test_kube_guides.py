@@ -19,6 +19,8 @@ from tests.kube.guides import block
         "test_installing",
         "test_procedures",
         "test_production",
+        "test_storage",
+        "test_walkthrough",
     ],
 )
 def test_each_wanted_block_occurs_once_in_its_guide(name):

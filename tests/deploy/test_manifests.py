@@ -48,8 +48,8 @@ def installed(name: str) -> list[dict[str, Any]]:
 
 def helpers() -> list[dict[str, Any]]:
     """The objects that the scripts and the experiments add to a cluster."""
-    files = [*(ROOT / "k8s/restore").iterdir(), ROOT / "chaos/mesh/judge/report.yaml"]
-    return [*render("chaos/mesh/judge"), *(yaml.safe_load(file.read_text()) for file in files)]
+    files = [*(ROOT / "k8s/restore").iterdir(), ROOT / "chaos/mesh/judge/report.yaml", ROOT / "k8s/worker.yaml"]
+    return [*render("chaos/mesh/judge"), *(one for file in files for one in yaml.safe_load_all(file.read_text()))]
 
 
 def validate(resources: list[dict[str, Any]], directory: Path) -> None:
@@ -66,7 +66,9 @@ def test_the_generated_file_equals_the_chart() -> None:
 
 def test_the_generated_file_begins_with_the_commands_of_the_guide() -> None:
     commands = re.findall(r"^#   (kubectl .*\n)", kubernetes_files.MANIFESTS.read_text(), re.MULTILINE)
-    assert "".join(commands) == block(GUIDE, "kubectl create namespace").replace("k8s/", "")
+    assert "".join(commands) == block("operate/kubernetes-walkthrough.md", "kubectl create namespace falconq").replace(
+        "k8s/", ""
+    )
 
 
 def test_every_installation_fits_the_schema_of_kubernetes_strictly(tmp_path: Path) -> None:

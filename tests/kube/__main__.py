@@ -21,7 +21,6 @@ GROUP_COUNT = 3
 """The tests mostly wait for pods, so this many of their groups run side by side."""
 OWN_IMAGES = {
     "image": "localhost/falconq-cluster:test",
-    "judge_image": "localhost/falconq-judge:test",
     "app_image": "localhost/falconq-app:test",
     "old_image": "localhost/falconq-cluster:last",
 }
@@ -39,7 +38,6 @@ def build(*, is_short: bool) -> None:
     subprocess.run([SCRIPTS / "prepare.sh"], check=True)
     subprocess.run([SCRIPTS / "build.sh", "node", "test"], check=True)
     if not is_short:
-        subprocess.run([SCRIPTS / "build.sh", "judge", "test"], check=True)
         with tempfile.TemporaryDirectory() as source:
             Path(source, "builder.py").write_text(dict(FENCED.findall((ROOT / "README.md").read_text()))["python"])
             subprocess.run([SCRIPTS / "build.sh", "app", "test", source], check=True)
@@ -57,11 +55,11 @@ def run_tests(prefix: list[str | Path], arguments: list[str], images: dict[str, 
 
 def on_own_cluster(arguments: list[str]) -> int:
     if subprocess.run([CLUSTER, "run", "true"], capture_output=True, check=False).returncode == 0:
-        return run_tests([CLUSTER, "run"], arguments, OWN_IMAGES)
+        return run_tests([CLUSTER, "run"], arguments, OWN_IMAGES, KUBE_TEST_IS_OWN="1")
     subprocess.run([CLUSTER, "down"], check=True)  # A run that was killed leaves its state behind.
     try:
         subprocess.run([CLUSTER, "up"], check=True)
-        return run_tests([CLUSTER, "run"], arguments, OWN_IMAGES)
+        return run_tests([CLUSTER, "run"], arguments, OWN_IMAGES, KUBE_TEST_IS_OWN="1")
     finally:
         subprocess.run([CLUSTER, "down"], check=True)
 
@@ -79,7 +77,6 @@ def main() -> int:
     parser.add_argument("--short", action="store_true", help="only install, and kill pods and containers under load")
     parser.add_argument("--context", help="a disposable cluster, in which the tests create and delete namespaces")
     parser.add_argument("--image", help="with --context: this source's image, with a tag")
-    parser.add_argument("--judge-image", help="with --context: the judge's image, with a tag")
     parser.add_argument("--app-image", help="with --context: the image of cluster/app.Dockerfile, with a tag")
     parser.add_argument("--old-image", help="with --context: the image of the last release, with a tag")
     options, arguments = parser.parse_known_args()

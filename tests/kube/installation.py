@@ -51,7 +51,7 @@ class Installation:
         name, _, tag = image().rpartition(":")
         text = text.replace(EXAMPLE_IMAGE, name).replace(__version__, tag).replace("~/", f"{self.directory}/")
         text = re.sub(r"(-n |namespace:? |NAMESPACE=)falconq\b", rf"\g<1>{self.namespace}", text)
-        return re.sub(r"(-n|namespace) shop\b", rf"\1 {self.clients}", text)
+        return re.sub(r"(-n|namespace:?) shop\b", rf"\1 {self.clients}", text)
 
     @contextmanager
     def shell(self, commands: str, **variables: str) -> Iterator[subprocess.Popen]:

@@ -13,6 +13,7 @@ from tests.kube.kubectl import kubectl, start_idle_pod, until
 
 pytestmark = pytest.mark.xdist_group("chaos")
 
+GUIDE = "operate/kubernetes-walkthrough.md"
 NAME = "queue"
 IN_TURN = "chaos/mesh/in-turn.sh"
 KILLS = ["container-kill-leader", "pod-kill-leader", "container-kill", "pod-kill"]
@@ -55,7 +56,7 @@ def changed(installation, name, change):
 
 
 def test_one_command_runs_the_kills_under_the_judge_and_names_them_in_the_report(installation, controller):
-    output = run(installation, block("internals/chaos.md", "make kube-chaos NAME=").replace("shop-falconq", NAME))
+    output = run(installation, block(GUIDE, "make kube-chaos NAME=").replace("shop-falconq", NAME))
     assert controller.injected == [f"{NAME}-chaos-probe", *KILLS]
     assert re.search(r"^valid: ", output, re.MULTILINE)
     (report,) = installation.directory.glob("build/chaos/*/report.html")

@@ -45,7 +45,7 @@ def installation(tmp_path_factory):
     text = file.read_text().replace("kubernetes.io/hostname", "example.com/no-label").replace("cpu: 500m", "cpu: 50m")
     with reserved(made.namespace, made.clients):
         file.write_text(made.adapted(text.replace("image: falconq-cluster", "image: localhost/mistyped")))
-        made.run(block(GUIDE, "kubectl create namespace"))
+        made.run(block("operate/kubernetes-walkthrough.md", "kubectl create namespace falconq"))
         until("no pod finds its image", lambda: made.k("get", "pods").count("ImagePull") == 3)
         file.write_text(made.adapted(text.replace("image: falconq-cluster", f"image: {EXAMPLE_IMAGE}")))
         made.run(f"kubectl apply -f k8s/falconq.yaml\n{block(GUIDE, 'delete pod -l')}")

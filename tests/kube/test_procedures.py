@@ -12,6 +12,7 @@ from tests.kube.chaos_mesh import chaos_mesh
 from tests.kube.guides import block
 from tests.kube.kubectl import image, kubectl, until
 
+WALKTHROUGH = "operate/kubernetes-walkthrough.md"
 GUIDE = "operate/kubernetes.md"
 UPGRADE = "helm upgrade falconq k8s/chart -n falconq --reuse-values"
 COUNT_RELAYED = """\
@@ -148,16 +149,16 @@ def test_the_job_judges_both_kinds_of_kill_and_the_guide_removes_it(cluster):
         return set(cluster.k("get", "all,networkpolicy,role,rolebinding,sa,cm,pvc", "-o", "name").split())
 
     before, file = objects(), cluster.directory / "chaos/mesh/judge/kustomization.yaml"
-    name, _, tag = image("JUDGE_IMAGE").rpartition(":")
+    name, _, tag = image().rpartition(":")
     written = yaml.safe_load(cluster.adapted(file.read_text()))
     written["images"][0] |= {"newName": name, "newTag": tag}
     file.write_text(yaml.safe_dump(written))
     with chaos_mesh(cluster) as controller:
         shard = f"shard-{int(cluster.has_shards)}"
-        output = cluster.run(block("internals/chaos.md", "job/falconq-judge", "in-turn.sh"), HOLD="5", SHARD=shard)
+        output = cluster.run(block(WALKTHROUGH, "job/falconq-judge", "in-turn.sh"), HOLD="5", SHARD=shard)
     assert controller.injected == ["falconq-chaos-probe", "container-kill-leader", "pod-kill-leader"]
     assert re.search(r"^valid: ", output, re.MULTILINE)
-    cluster.run(block("internals/chaos.md", "report.sh"))
+    cluster.run(block(WALKTHROUGH, "report.sh"))
     assert "pod-kill-leader" in next(cluster.directory.glob("build/chaos/**/report.html")).read_text()
     until("the labeller's pod is gone", lambda: objects() <= before)
 

@@ -1,9 +1,11 @@
-# Loads the pods and the Service while experiments run, and then judges the history. The job succeeds only if the
-# verdict is valid. The history and the report stay on the volume.
+# Loads the pods and the Service while experiments run, and then prints the verdict in its log. The job succeeds only if
+# the verdict is valid. The history and the report stay on the volume. Write the nodes' image below, and apply this to a
+# test cluster. To judge another run, delete it first.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: falconq-judge
+  namespace: falconq
   labels:
     app.kubernetes.io/name: falconq-judge
 spec:
@@ -29,7 +31,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: judge
-          image: falconq-judge:0.10.0.dev0
+          image: falconq-cluster:0.10.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["python", "-m", "chaos"]
           args:
@@ -43,6 +45,8 @@ spec:
             - --out=/runs
             - --load-file=/tmp/load
           env:
+            - name: PYTHONPATH
+              value: /opt/judge
             - name: SECONDS
               value: "600"
             # Use 0 for experiments that only slow nodes down, which the judge can't see.
@@ -97,6 +101,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: falconq-judge
+  namespace: falconq
   labels:
     app.kubernetes.io/name: falconq-judge
 spec:
@@ -104,3 +109,48 @@ spec:
   resources:
     requests:
       storage: 5Gi
+---
+# The judge connects to the nodes, and accepts no connections.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: falconq-judge
+  namespace: falconq
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: falconq-judge
+  policyTypes: [Ingress, Egress]
+  egress:
+    - to:
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
+      ports:
+        - port: http
+          protocol: TCP
+    - ports:
+        - port: 53
+          protocol: UDP
+        - port: 53
+          protocol: TCP
+---
+# The nodes admit the judge.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: falconq-admit-judge
+  namespace: falconq
+spec:
+  podSelector:
+    matchExpressions:
+      - {key: app.kubernetes.io/name, operator: In, values: [falconq, falconq-shard]}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: falconq-judge
+      ports:
+        - port: http
+          protocol: TCP

@@ -1,12 +1,10 @@
-# The judge as a job, and a labeller that lets experiments select the leader; see docs/internals/chaos.md. Use them only on
-# a test cluster. Both find the members themselves, and use the admin token and the CA if those secrets exist.
+# Applies the judge and the labeller together, with your namespace and image. Use them only on a test cluster.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: falconq
 resources:
   - job.yaml
   - labeller.yaml
-  - networkpolicy.yaml
 images:
-  - name: falconq-judge
-    newName: falconq-judge # Name your image here, such as registry.example/team/falconq-judge.
+  - name: falconq-cluster
+    newName: falconq-cluster # Name the nodes' image here, such as registry.example/team/falconq-cluster.

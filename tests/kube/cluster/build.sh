@@ -2,7 +2,6 @@
 # Builds an image from an unchanged Dockerfile, and loads it into the running cluster. Run prepare.sh first.
 #
 #   build.sh node TAG [SOURCE]      builds localhost/falconq-cluster:TAG from the directory SOURCE, or from this repository
-#   build.sh judge TAG [SOURCE]     builds localhost/falconq-judge:TAG on the node image with that tag
 #   build.sh app TAG SOURCE         builds localhost/falconq-app:TAG on the production files' image, with the builder.py in SOURCE
 #
 # If no cluster runs, the next one loads the image when it starts.
@@ -33,10 +32,6 @@ case $1 in
     # pip trusts the authorities that this machine trusts.
     build_image "$image" --layers -v "$certificates:$certificates:ro" -f "$source/deploy/docker/Dockerfile" "$source"
     ;;
-  judge)
-    image=localhost/falconq-judge:$tag
-    build_image "$image" --build-arg "NODE=$node" -f "$source/deploy/docker/judge.Dockerfile" "$source"
-    ;;
   app)
     image=localhost/falconq-app:$tag
     worker=localhost/falconq-worker:$tag
@@ -45,7 +40,7 @@ case $1 in
       --build-context "client=$repository/clients/python" --build-context "package=$repository/falconq_cluster" "$source"
     build_image "$image" -v "$certificates:$certificates:ro" --build-arg "WORKER=$worker" -f "$here/app.Dockerfile" "$source"
     ;;
-  *) sed -n '2,8p' "$0" >&2; exit 2 ;;
+  *) sed -n '2,7p' "$0" >&2; exit 2 ;;
 esac
 archive=$KUBE_DIR/images/$1-$tag.tar
 id=$(builder images --no-trunc --format '{{.ID}}' "$image")

@@ -70,6 +70,12 @@ async def test_one_update_labels_a_new_leader(world, labeller):
     assert PERIOD_SECONDS + STATUS_SECONDS < 1
 
 
+async def test_it_is_ready_only_once_the_leader_is_labelled(labeller):
+    assert not labeller.has_labelled_leaders
+    await labeller.update()
+    assert labeller.has_labelled_leaders
+
+
 async def test_each_shard_has_its_own_leader(world, labeller):
     labeller.shards["shard-1"] = {"falconq-2": labeller.shards["shard-0"].pop("falconq-2")}
     world.views["falconq-2"] = (7, "falconq-2")

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 import yaml
 
+from chaos import ROLE
 from chaos.durations import duration
 from chaos.experiment import Fault, load, paced
 from tests.deploy.crds import DEFINITIONS, mistakes
+from tests.deploy.tools import shipped
 
 ROOT = Path(__file__).parents[3]
 MESH = ROOT / "chaos" / "mesh"
@@ -96,6 +98,22 @@ def test_the_labeller_may_only_patch_the_pods_of_members() -> None:
     assert (rule["apiGroups"], rule["resources"], rule["verbs"]) == ([""], ["pods"], ["patch"])
     assert {"falconq-0", "falconq-4", "falconq-shard-2-2"} <= set(rule["resourceNames"])
     assert all(re.fullmatch(r"falconq(-shard-\d)?-\d", name) for name in rule["resourceNames"])
+
+
+@by_file
+def test_each_selector_matches_a_member_of_the_generated_file_and_a_file_names_what_it_needs(path: Path) -> None:
+    (members,) = [each for each in shipped() if each["kind"] == "StatefulSet"]
+    comment = path.read_text().partition("apiVersion:")[0]
+    is_labelled = "kubectl apply -f chaos/mesh/judge/labeller.yaml" in comment
+    assert is_labelled == (ROLE in path.read_text())
+    labels = members["spec"]["template"]["metadata"]["labels"]
+    pods = [labels | {ROLE: role} for role in ("leader", "follower")] if is_labelled else [labels]
+    selectors = [part["selector"] for part in parts(yaml.safe_load(path.read_text())) if "selector" in part]
+    assert selectors
+    for selector in selectors:
+        assert selector.keys() == {"namespaces", "labelSelectors"}
+        assert selector["namespaces"] == [members["metadata"]["namespace"]]
+        assert any(selector["labelSelectors"].items() <= pod.items() for pod in pods), selector
 
 
 def test_the_guide_says_of_each_experiment_what_it_costs() -> None:
