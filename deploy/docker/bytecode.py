@@ -5,6 +5,7 @@ The base image has no bytecode for the standard library. Compiling all of that w
 
 import importlib
 import pkgutil
+from contextlib import suppress
 
 PACKAGES = ("falconq_cluster.cli", "falconq_cluster.client", "falconq_cluster.server", "falconq_cluster.supervisor")
 OTHERS = (
@@ -19,6 +20,8 @@ OTHERS = (
 
 for package in PACKAGES:
     for module in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
-        importlib.import_module(module.name)
+        # The adapters for libraries that the image lacks, such as SQLAlchemy, can't be imported.
+        with suppress(ModuleNotFoundError):
+            importlib.import_module(module.name)
 for name in OTHERS:
     importlib.import_module(name)

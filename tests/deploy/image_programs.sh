@@ -8,9 +8,13 @@ handlers = Handlers()
 def double(job: Job[int]) -> int:
     return 2 * job.message
 END
-export PYTHONVERBOSE=1
-falconq serve > /dev/null 2> serve.log &
-until falconq ready > /dev/null 2>> commands.log; do sleep 1; done
+export PYTHONVERBOSE=1 FALCONQ_URL=http://127.0.0.1:8080
+falconq serve --http-address 127.0.0.1:8080 > serve.log 2>&1 &
+node=$!
+until falconq ready > /dev/null 2>> commands.log; do
+  kill -0 "$node" || { grep -v "^#\|^import " serve.log; exit 1; }
+  sleep 1
+done
 falconq worker work:handlers --health-address 127.0.0.1:8000 > /dev/null 2> worker.log &
 {
   falconq publish apps 1 --wait --timeout 2m

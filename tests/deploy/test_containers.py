@@ -14,8 +14,8 @@ from tests.deploy.containers import BASE, IMAGE, Container, Podman, cluster_of, 
 
 TOPIC = "t"
 PAGE = 1000
-IMAGE_BYTES_MAX = 125_000_000
-"""Beyond its base. 18 MB are cryptography, 15 MB object storage, 10 MB traces, and 5 MB the base's bytecode."""
+IMAGE_BYTES_MAX = 135_000_000
+"""Beyond its base. 18 MB are cryptography, 15 MB object storage, 10 MB traces, and 7 MB the base's bytecode."""
 GRACE_SECONDS = 10
 
 
