@@ -23,7 +23,7 @@ from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.ledger import Ledger
 from tests.cluster.support.processes import Node, free_ports, node_environment
 from tests.cluster.support.proxies import Proxies
-from tests.cluster.support.waiting import until
+from tests.cluster.support.waiting import until, wait_for
 
 PAGE = 1000
 CLI_SECONDS = 120.0
@@ -231,6 +231,7 @@ class Cluster:
         for node in nodes:
             node.pause()
         try:
+            wait_for("every thread of the members has stopped", lambda: all(node.has_stopped() for node in nodes))
             yield
         finally:
             for node in nodes:

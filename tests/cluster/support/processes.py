@@ -190,6 +190,15 @@ class Node:
         self.send(signal.SIGSTOP)
         self.is_paused = True
 
+    def has_stopped(self) -> bool:
+        """Tells whether every thread has obeyed `pause`. Until then, a compaction may still delete files."""
+        assert self.process is not None
+        for thread in Path(f"/proc/{self.process.pid}/task").glob("*/stat"):
+            with suppress(FileNotFoundError, ProcessLookupError):  # The thread has just ended.
+                if thread.read_text().rpartition(") ")[2][0] not in "TtZ":
+                    return False
+        return True
+
     def resume(self) -> None:
         self.send(signal.SIGCONT)
         self.is_paused = False
