@@ -215,7 +215,7 @@ class Cluster:
         async def probe() -> bool:
             await self.converge()
             running = self.running
-            with self._paused(running):
+            with paused(running):
                 dumps = await asyncio.to_thread(lambda: [store_dump(node) for node in running])
             if len({applied_index(dump) for dump in dumps}) > 1:
                 return False
@@ -226,16 +226,19 @@ class Cluster:
 
         await until("the members have applied the same entry", probe)
 
-    @contextmanager
-    def _paused(self, nodes: list[Node]) -> Iterator[None]:
-        for node in nodes:
-            node.pause()
-        try:
-            wait_for("every thread of the members has stopped", lambda: all(node.has_stopped() for node in nodes))
-            yield
-        finally:
-            for node in nodes:
-                node.resume()
+
+@contextmanager
+def paused(nodes: list[Node]) -> Iterator[None]:
+    """Keeps the nodes from changing their files, and lets those that were running go on afterwards."""
+    active = [node for node in nodes if node.is_running and not node.is_paused]
+    for node in active:
+        node.pause()
+    try:
+        wait_for("every thread of the nodes has stopped", lambda: all(node.has_stopped() for node in active))
+        yield
+    finally:
+        for node in active:
+            node.resume()
 
 
 def applied_index(dump: dict[bytes, bytes]) -> int:
@@ -244,10 +247,11 @@ def applied_index(dump: dict[bytes, bytes]) -> int:
 
 
 def store_dump(node: Node) -> dict[bytes, bytes]:
-    """Returns all key-value pairs of a stopped or paused node, from a copy with LevelDB's own log replayed."""
+    """Returns all key-value pairs of a node, from a copy with LevelDB's own log replayed."""
     with tempfile.TemporaryDirectory(dir=node.directory) as directory:
         copy = Path(directory) / "store"
-        shutil.copytree(node.store, copy)
+        with paused([node]):
+            shutil.copytree(node.store, copy)
         (copy / "LOCK").unlink(missing_ok=True)
         database = plyvel.DB(str(copy))
         try:
