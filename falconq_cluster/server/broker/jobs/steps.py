@@ -81,7 +81,7 @@ class StepLookups:
         return job_id if job is None or job.keep_ms else MessageId.of(job.together.id)
 
     def flow_key(self, first: JobRef | None) -> str | None:
-        return flow_key_of(self._views(None), first)
+        return flow_key_of(self.views(None), first)
 
     async def look_up(self, request: StepsRequest) -> JobSteps:
         """Returns steps once all have ended, or else when the wait is over."""
