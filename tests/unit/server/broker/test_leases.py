@@ -162,14 +162,14 @@ def test_pulls_and_acks_of_one_moment_are_cut_into_commands_within_the_bound_of_
     node = rig.cluster["n1"]
     first = rig.pull(count=400)
     sizes: list[int] = []
-    apply = node.machine.apply
+    finish = node.machine.finish
 
-    def measured(index: int, term: int, entry: bytes):
-        applied = apply(index, term, entry)
+    def measured(decided):
+        applied = finish(decided)
         sizes.append(len(applied.changes))
         return applied
 
-    node.machine.apply = measured  # type: ignore[method-assign]
+    node.machine.finish = measured  # type: ignore[method-assign]
     operations = [LeasePull(0, "t", f"c{number}", 400, 1 << 20, 1_000, 0, bytes(16), 400) for number in range(5)]
     asks = [node.submit(operation) for operation in operations]
     asks.append(node.submit(Settle(0, "t", "c", first.items(SettleKind.ACK))))

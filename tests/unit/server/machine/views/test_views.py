@@ -130,6 +130,7 @@ def test_lost_record_batch_is_corruption_not_an_endless_wait(node: Node):
     node.store.write([(batches[1], None)])
     with pytest.raises(CorruptionError, match="holds 2 messages, not 3"):
         node.pull(partition=0)
+    node.reload()  # A process stops at such an error.
     node.store.write([(key, None) for key in batches])
     with pytest.raises(CorruptionError, match="holds 0 messages, not 3"):
         node.pull(consumer="other")
