@@ -172,8 +172,11 @@ def bucket_path(address: str) -> BucketPath | None:
     bucket, key = found[1], (found[2] + found[3]).removeprefix("/")
     endpoint = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES)), None)
     if endpoint is not None and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./-]*)?", endpoint, re.ASCII):
-        text = f"the storage's endpoint is {endpoint!r}; set AWS_ENDPOINT_URL to a URL such as https://s3.example"
+        text = "the storage's endpoint is malformed; set AWS_ENDPOINT_URL to a URL such as https://s3.example"
         raise stop(text, EXIT_CONFIGURATION)
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        if not os.environ.get(name, "").isprintable():
+            raise stop(f"{name} contains a line break or another control character; remove it", EXIT_CONFIGURATION)
     try:
         with _explained():
             # Plain HTTP is used only if the endpoint asks for it.
@@ -200,5 +203,6 @@ def _explained(prefix: str = "") -> Iterator[None]:
         if code and code[1] in _ADVICE:
             text = _ADVICE[code[1]]
         elif failed := re.search(r"Error performing \w+ (https?://[^/ ]+).*HTTP error", text):
-            text = f"the connection to {failed[1]} failed; check AWS_ENDPOINT_URL, the credentials and the network"
+            advice = "check AWS_ENDPOINT_URL, the credentials, the network, and SSL_CERT_FILE for a private authority"
+            text = f"the connection to {failed[1]} failed; {advice}"
         raise BucketError(prefix + text) from error

@@ -57,7 +57,7 @@ metadata:
   labels:
     app.kubernetes.io/name: falconq-labeller
   annotations:
-    checkov.io/skip1: CKV_K8S_38=It labels the members' pods, which is all that its token allows.
+    checkov.io/skip1: CKV_K8S_38=It needs the token to label the members' pods.
     checkov.io/skip2: CKV_K8S_8=It serves no requests, and the labels stay while it restarts.
 spec:
   replicas: 1

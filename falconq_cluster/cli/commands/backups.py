@@ -163,7 +163,10 @@ def _shard_names(client: Client) -> list[str]:
 
 def _cluster_id(client: Client) -> str:
     """Returns the id of the first shard. Every node knows it, also while that shard is down."""
-    first = client.shards().named(FIRST_SHARD)
+    shards = client.shards()
+    if shards.unavailable:  # A restored shard still has the id of its original, whose backups it must not delete.
+        raise stop(f"the cluster's own folder is not known yet, because {shards.unavailable}", EXIT_UNAVAILABLE)
+    first = shards.named(FIRST_SHARD)
     if cluster_id := (first and first.cluster_id) or client.cluster().cluster_id:
         return cluster_id
     raise stop("the cluster has not formed yet, so it has no data to back up", EXIT_UNAVAILABLE)

@@ -27,10 +27,12 @@ def has_cluster(url: str) -> bool | None:
         with Client(
             url, token=Path(token) if token else None, ca_file=ca_file, timeout_s=REQUEST_SECONDS, direct=False
         ) as client:
-            return bool(client.cluster().cluster_id)
+            status = client.cluster()
     except (OSError, ProblemError) as error:
         print(f"Waiting for {url}: {error}")
         return None
+    # After `falconq node recover`, a survivor has data, but no id until the cluster has formed again.
+    return bool(status.cluster_id or status.applied_index)
 
 
 def is_first_installation(others: list[str]) -> bool:

@@ -23,7 +23,7 @@ from tests.cluster.support.object_storage import object_storage
 from tests.cluster.support.operated_shards import sharded
 from tests.cluster.support.processes import node_environment
 from tests.cluster.support.single import single_node
-from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 from tests.deploy.chart import template
 from tests.deploy.tools import only
 
@@ -133,6 +133,17 @@ async def test_a_new_installation_has_what_the_backup_covered_and_never_restores
     await cluster.wait_ready()
     assert await cluster.verify(ledger, "t") >= 350
 
+    cluster.kill_all()
+    cluster["n1"].wipe()
+    cluster["n3"].wipe()
+    recovered = cli("node", "recover", "--sole-survivor", "--data-dir", str(cluster["n2"].data), typed="n2\n")
+    assert recovered.returncode == 0, recovered
+    cluster.start("n2", "n3")
+    assert "joins it" in await ended(await start_init_container(cluster, "n1", address))
+    cluster.start("n1")
+    await cluster.wait_ready()
+    assert await cluster.verify(ledger, "t") >= 350
+
 
 @pytest.mark.needs("helm")
 async def test_members_with_tokens_say_that_they_have_no_cluster_and_an_interrupted_restore_is_done_again(
@@ -207,6 +218,26 @@ async def test_a_run_that_misses_a_shard_counts_as_no_set(tmp_path, http, bucket
         assert storage.addresses(bucket) == sorted([*second, *third])
 
 
+async def test_a_restored_copy_leaves_the_backups_of_its_original_alone(tmp_path, http, bucket, storage):
+    with sharded(tmp_path, http) as cluster:
+        await cluster.form(1, 1)
+        await cluster.run("cluster", "backup", f"s3://{bucket}/")
+        await cluster.run("cluster", "backup", file := tmp_path / "first.backup", "--shard", "shard-0")
+        originals = storage.addresses(bucket)
+        await cluster.restore("shard-0", file)
+
+        async def awaits_adoption():
+            shards = await http.ask(cluster["shard-0"]["n1"], "/v1/shards")
+            return shards is not None and "shard adopt" in (shards.body.get("unavailable") or "")
+
+        await until("the restored shard says that it must be adopted", awaits_adoption)
+        refused = await cluster.run(
+            "cluster", "backup", f"s3://{bucket}/", "--shard", "shard-0", "--keep", "1", code=69
+        )
+        assert "falconq shard adopt" in refused.stderr
+        assert storage.addresses(bucket) == originals
+
+
 @pytest.mark.parametrize(
     ("variables", "wrong_bucket", "reason"),
     [
@@ -230,6 +261,16 @@ def test_a_wrong_bucket_and_wrong_credentials_each_give_one_error(
         assert (address in line, reason in line) == (True, True), line
     assert (storage.addresses(bucket), data.exists()) == ([], False)
     assert "mistyped" not in [each["Name"] for each in storage.client.list_buckets()["Buckets"]]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("AWS_ENDPOINT_URL", "http://key:hidden@127.0.0.1:1"), ("AWS_ACCESS_KEY_ID", "hidden\n")]
+)
+def test_a_malformed_variable_is_named_and_not_shown(bucket, monkeypatch, name, value):
+    monkeypatch.setenv(name, value)
+    line = error_of(cli("backup", "check", f"s3://{bucket}/one.backup"), 78)
+    assert name in line
+    assert "hidden" not in line
 
 
 @contextmanager
