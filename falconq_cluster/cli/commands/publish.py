@@ -38,8 +38,6 @@ SHOWN_FAILURES_MAX = 10
 SHOWN_CHARS_MAX = 80
 KEEP_OUTCOME_S = 3600.0
 """How long --wait keeps the outcome, so that `falconq wait` can go on after a timeout."""
-FIRST_WAIT_MS = 500
-"""How long the publish of --wait waits itself. It is short, because the id of a slow job is shown only afterwards."""
 _TIMES_OF_EXPORTS = frozenset({"timestamp", "diedAt"})
 _IMPORTED = frozenset({"priority", "partitionKey", "headers"})
 """Importing a message that was printed with `--json` keeps these fields. The others describe where it was stored."""
@@ -321,6 +319,7 @@ def _publish_one(
     """Publishes a message. With `looks_up`, the same request briefly waits for its job, and returns that too."""
     from falconq_cluster.client.calls.jobs import publish_and_look_up
     from falconq_cluster.client.calls.messages import new_message
+    from falconq_cluster.client.waiting import FIRST_WAIT_MS
 
     if not looks_up:
         return client.publish(topic, value, **options, idempotency_key=idempotency_key), None

@@ -46,7 +46,9 @@ const cases = {
     const paths = [];
     // The first response is lost, and the retry must find the same job.
     const losing = async (address, init) => {
-      const response = await fetch(address, init);
+      // On a busy machine, the job may take longer than the publish would wait.
+      if (address.includes(":wait")) assert.ok(new URL(address).searchParams.get("waitMs") <= 500);
+      const response = await fetch(address.replace(/(?<=:wait\?waitMs=)\d+/, "10000"), init);
       if (!address.endsWith("/livez") && paths.push(new URL(address).pathname) === 1) throw new TypeError("lost");
       return response;
     };

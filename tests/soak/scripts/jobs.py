@@ -136,6 +136,7 @@ async def reopening(client: Client) -> None:
         for each in pulled.body["deliveries"] if pulled.body else ():
             lease, answer = each["lease"]["id"], (each.get("headers") or {}).get("falconq-answer")
             seen.add(answer)
+            client.equal("a step keeps its message", each["message"], "draft" if answer is None else 0)
             body: dict[str, Any] = {"ack": [lease]}
             if answer is None:
                 action = "forward"

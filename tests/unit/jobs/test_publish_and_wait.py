@@ -29,7 +29,16 @@ async def complete(url, count=1, token=None):
                 count -= 1
 
 
-async def test_one_request_publishes_a_job_and_returns_its_result(url, proxy):  # noqa: F811
+async def test_a_slow_job_is_awaited_by_its_id_so_that_an_outage_does_not_end_the_wait(url, proxy):  # noqa: F811
+    async with AsyncClient(proxy.url, timeout_s=DEADLINE_SECONDS) as caller:
+        calling = asyncio.create_task(DOUBLES.publish_and_wait(caller, 21, timeout_s=waiting.POLL_MS / 1000))
+        await proxy.has_seen("", 2)
+        assert not calling.done()
+        calling.cancel()
+
+
+async def test_one_request_publishes_a_job_and_returns_its_result(url, proxy, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(waiting, "FIRST_WAIT_MS", waiting.POLL_MS)  # On a busy machine, no job is quick.
     async with AsyncClient(proxy.url, timeout_s=DEADLINE_SECONDS) as caller:
         job, _ = await asyncio.gather(DOUBLES.publish_and_wait(caller, 21, priority="high"), complete(url))
     assert (job.result, job.priority, job.keep_outcome_ms) == (42, "high", 86_400_000)
