@@ -1,6 +1,6 @@
 """A gateway on which each request finds what the examples of the OpenAPI document name."""
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -49,6 +49,9 @@ async def _prepare(rig: Rig, target: str, headers: dict[str, str]) -> None:
     broker.add_topic("urgent")
     await send("PUT", BILLING, {"start": "latest"})
     await send("PUT", f"{ORDERS}/schedules/nightly", {"cron": "@daily", "message": 1})
+    if target.endswith("/reopen"):
+        await _lease_answered_question(send)
+        return
     await send("POST", f"{ORDERS}/messages:batch", [{"message": 1}] * 9)
     if target.endswith("/consume"):
         return  # A consumer with messages in flight can't consume.
@@ -70,3 +73,14 @@ async def _prepare(rig: Rig, target: str, headers: dict[str, str]) -> None:
             for ask in (steps.look_up, steps.progress, steps.cancel, steps.dead, steps.answer)
         )
     broker.end_waits()  # An event stream then ends after its first messages.
+
+
+async def _lease_answered_question(send: Callable[..., Awaitable[Any]]) -> None:
+    """The question's step gets offset 5, which the example's lease names."""
+    first = await send("POST", f"{ORDERS}/messages", {"message": 1, "keepOutcomeMs": 60_000})
+    (job,) = (await send("POST", f"{BILLING}/pull", {"max": 1}))["deliveries"]
+    await send("POST", f"{ORDERS}/messages:batch", [{"message": 1}] * 4)
+    question = {"topic": "orders", "messages": [{"message": 1, "delayMs": 60_000}], "questions": [""]}
+    await send("POST", f"{BILLING}/forward", {"ack": [job["lease"]["id"]], **question})
+    await send("POST", f"{ORDERS}/messages/{first['id']}/steps/answer", {"topic": "orders", "answer": True})
+    await send("POST", f"{BILLING}/pull", {"max": 5})

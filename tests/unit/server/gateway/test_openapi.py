@@ -252,7 +252,6 @@ async def _ask_all(rig: Rig, told: dict[str, Any]) -> None:
                 data=body if isinstance(body, str) else json.dumps(body),
             ) as response:
                 lacks_shard = operation["tags"] == ["Shards"] and response.status in (404, 412)  # The rig has one.
-                lacks_question = operation["operationId"] == "reopenQuestion" and response.status == 412
-                assert response.status < 300 or lacks_shard or lacks_question, (
+                assert response.status < 300 or lacks_shard, (
                     f"{method} {path}: {await response.text()}; an `example` of its HttpOperation does not work"
                 )
