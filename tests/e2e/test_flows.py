@@ -166,6 +166,7 @@ async def test_an_operator_sees_what_a_flow_waits_for_and_answers_its_questions(
         statuses = page.locator("[data-label=Status]")
         await expect(statuses).to_have_text(["Succeeded", "Waits for answer", "Waits for answer", "Waits for steps"])
         await expect(page.locator("tbody tr").nth(1)).to_contain_text(re.compile("<b>legal</b> Asked .*, times out in"))
+        await expect(page.locator(".bar").filter(has_text="Waits for")).to_contain_text(", ")
         await expect(page.get_by_role("button", name="Run now")).to_have_count(0)
         await page.screenshot(path=tmp_path / "flow.png")
         assert await findings(page) == []

@@ -45,7 +45,7 @@ export const stepLink = ({ topic, id }) => (topic ? link(jobHref({ topic }, id),
 export function questionLinks(questions) {
   const named = ({ topic, id, name }) => (topic ? link(jobHref({ topic }, id), name ? userText(name) : `Question ${id}`) : muted("A question in another topic"));
   const moreCount = questions.length - QUESTIONS_SHOWN;
-  return [questions.slice(0, QUESTIONS_SHOWN).map((each) => [named(each), " "]), moreCount > 0 && muted(`and ${exact(moreCount)} more`)];
+  return [questions.slice(0, QUESTIONS_SHOWN).map((each, index) => [index > 0 && ", ", named(each)]), moreCount > 0 && muted(` and ${exact(moreCount)} more`)];
 }
 
 export const causeText = (cause) =>
@@ -63,7 +63,7 @@ function waitText({ question, publishedAt, nextTryAt }) {
 function outcome(step, progress) {
   const { name, answer } = step.asked ?? {};
   const answered = answer !== undefined && make("div", {}, name && [userText(name), " "], muted("Answer"), shortened(answer));
-  return [answered, ownOutcome(step, progress)];
+  return [answered, answered && "result" in step && muted("Result"), ownOutcome(step, progress)];
 }
 
 function ownOutcome(step, progress) {
@@ -100,7 +100,7 @@ export function flowCard({ progress, listed }, job) {
     "Flow",
     [`${exact(progress.succeeded)} of ${exact(progress.total)} steps have succeeded`, retryFlowButton({ ...progress, dead }, job), mayCancel && actionButton("cancelFlow", { topic: job.topic, id: job.id })],
     progress.cause && causeRow(progress.cause, listed, !progress.cancellation),
-    progress.openQuestions.length > 0 && make("p", { class: "bar" }, make("b", {}, "Waits for"), questionLinks(progress.openQuestions)),
+    progress.openQuestions.length > 0 && make("p", { class: "bar" }, make("b", {}, "Waits for"), make("span", {}, questionLinks(progress.openQuestions))),
     make("ol", { class: "stages" }, progress.stages.map((stage) => stageRow(stage, progress.cancellation))),
     "result" in progress && make("p", { class: "bar" }, make("b", {}, "Result"), shortened(progress.result)),
     progress.result?.length > RESULT_CHARS && wholeResult(progress.result),
