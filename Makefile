@@ -90,6 +90,7 @@ lint: $(VENV)/.installed ## Check style and types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	$(BIN)/python -m tools.plain_lines
 
 format: $(VENV)/.installed ## Lay out the code
 	$(BIN)/ruff check --fix .
