@@ -1,12 +1,11 @@
-"""Writes all boards as Grafana reads them, and their copies in the Helm chart: python -m deploy.grafana."""
+"""Writes all boards as Grafana reads them, into the Helm chart: python -m deploy.grafana."""
 
 from pathlib import Path
 
 from deploy.grafana.board import as_json, runbook_as_json
 from deploy.grafana.boards import node, overview, raft, requests, shards, topics
 
-TARGET = Path(__file__).parent / "dashboards"
-CHART_COPY = Path(__file__).parents[2] / "k8s/chart/files/dashboards"
+TARGET = Path(__file__).parents[2] / "k8s/chart/files/dashboards"
 """A chart can read only its own files."""
 BOARDS = (overview.BOARD, topics.BOARD, requests.BOARD, raft.BOARD, node.BOARD, shards.BOARD)
 
@@ -18,5 +17,4 @@ def files() -> dict[str, str]:
 
 if __name__ == "__main__":
     for name, content in files().items():
-        for folder in (TARGET, CHART_COPY):
-            (folder / name).write_text(content)
+        (TARGET / name).write_text(content)

@@ -130,7 +130,7 @@ def dashboards(resources):
 
 def test_grafanas_sidecar_finds_every_current_dashboard_but_only_on_request(everything, installed):
     found = dashboards(everything)
-    wanted = {f"falconq-{path.name}": path.read_text() for path in (ROOT / "deploy/grafana/dashboards").iterdir()}
+    wanted = {f"falconq-{path.name}": path.read_text() for path in (ROOT / "k8s/chart/files/dashboards").iterdir()}
     assert {name: board for each in found for name, board in each["data"].items()} == wanted
     for each in found:
         assert (each["metadata"]["namespace"], each["metadata"]["labels"]["grafana_dashboard"]) == ("falconq", "1")

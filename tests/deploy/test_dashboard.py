@@ -59,9 +59,8 @@ def expressions() -> dict[str, str]:
     }
 
 
-@pytest.mark.parametrize("folder", [boards.TARGET, boards.CHART_COPY], ids=["deploy", "chart"])
-def test_the_boards_are_as_their_sources_build_them(folder: Path) -> None:
-    written = {path.name: path.read_text() for path in folder.iterdir()}
+def test_the_boards_are_as_their_sources_build_them() -> None:
+    written = {path.name: path.read_text() for path in boards.TARGET.iterdir()}
     assert written == boards.files(), "run: python -m deploy.grafana"
 
 
@@ -106,7 +105,7 @@ def test_grafana_finds_the_boards_and_their_data_source_where_they_are_provision
     (source,) = yaml.safe_load((provisioning / "datasources/prometheus.yaml").read_text())["datasources"]
     compose = yaml.safe_load((ROOT / "deploy/compose/compose.yaml").read_text())["services"]
     mounts = dict(mount.split(":")[:2] for mount in compose["grafana"]["volumes"])
-    assert mounts["../grafana/dashboards"] == provider["options"]["path"]
+    assert mounts["../../k8s/chart/files/dashboards"] == provider["options"]["path"]
     assert mounts["../grafana/provisioning"] == "/etc/grafana/provisioning"
     assert compose["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"] == (
         f"{provider['options']['path']}/overview.json"

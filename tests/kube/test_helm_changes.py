@@ -116,7 +116,7 @@ def test_the_dashboards_go_to_grafanas_namespace_and_leave_with_the_release(read
     reader.run(UPGRADE)
     selected = ("configmaps", "-l", "grafana_dashboard=1")
     found = {name: board for each in items(reader.clients, *selected) for name, board in each["data"].items()}
-    assert found == {f"falconq-{path.name}": path.read_text() for path in ROOT.glob("deploy/grafana/dashboards/*")}
+    assert found == {f"falconq-{path.name}": path.read_text() for path in ROOT.glob("k8s/chart/files/dashboards/*")}
     reader.run(block(GUIDE, "helm uninstall"))
     assert not items(reader.clients, *selected)
 
