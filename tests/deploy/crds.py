@@ -3,6 +3,7 @@
 Rules: a field that the definition does not name is a mistake; a kind without a definition here is one too.
 """
 
+import gzip
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -23,12 +24,17 @@ def mistakes(resource: dict[str, Any], definitions: Path = DEFINITIONS) -> list[
     return [f"{'/'.join(map(str, error.absolute_path))}: {error.message[:200]}" for error in found]
 
 
+def documents(definitions: Path) -> list[str]:
+    """Returns the YAML of each definition in the folder."""
+    return [gzip.decompress(path.read_bytes()).decode() for path in definitions.glob("*.yaml.gz")]
+
+
 @cache
 def schemas(definitions: Path = DEFINITIONS) -> dict[tuple[str, str], dict[str, Any]]:
     """By apiVersion and kind."""
     found = {}
-    for path in definitions.glob("*.yaml"):
-        spec = yaml.load(path.read_text(), getattr(yaml, "CSafeLoader", yaml.SafeLoader))["spec"]
+    for document in documents(definitions):
+        spec = yaml.load(document, getattr(yaml, "CSafeLoader", yaml.SafeLoader))["spec"]
         for version in spec["versions"]:
             schema = _strict(version["schema"]["openAPIV3Schema"])
             schema["properties"]["metadata"] = {"type": "object"}

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from chaos.durations import duration
+from tests.deploy.crds import documents
 from tests.history import ROOT
 from tests.kube import faults
 from tests.kube.kubectl import items, kubectl, until
@@ -162,9 +163,9 @@ class Controller:
 @contextmanager
 def chaos_mesh(cluster) -> Iterator[Controller]:
     """Installs the definitions, and runs the controller for the installation's namespace."""
-    files = [word for path in DEFINITIONS.glob("*.yaml") for word in ("-f", str(path))]
-    cluster.k("apply", "--server-side", *files)
-    cluster.k("wait", "--for=condition=Established", *files, "--timeout=5m")
+    definitions = "\n---\n".join(documents(DEFINITIONS))
+    cluster.k("apply", "--server-side", "-f", "-", stdin=definitions)
+    cluster.k("wait", "--for=condition=Established", "-f", "-", "--timeout=5m", stdin=definitions)
     faults.prepare_killer(items(cluster.namespace, "pods", "-l", "falconq.io/members")[0], cluster.clients)
     with ThreadPoolExecutor(16) as threads:
         controller = Controller(cluster, threads)
