@@ -55,14 +55,16 @@ $(VENV)/.runtime: pyproject.toml falconq_cluster/__init__.py $(VENV)/.build
 	@test -e $@
 
 # uv is a minute faster than pip, but ignores its settings. So pip does the work if those name an index, or if uv fails.
-$(VENV)/.installed: WANTED := --quiet --no-build-isolation --editable '.[dev]'
-$(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py $(VENV)/.build
-	@echo "Installing FalconQ Cluster and all tools for its tests into $(VENV) ..."
+$(VENV)/.tested: EXTRA := test
+$(VENV)/.installed: EXTRA := dev
+WANTED = --quiet --no-build-isolation --editable '.[$(EXTRA)]'
+$(VENV)/.tested $(VENV)/.installed: pyproject.toml falconq_cluster/__init__.py $(VENV)/.build
+	@echo "Installing FalconQ Cluster and the tools of its extra '$(EXTRA)' into $(VENV) ..."
 	@$(PIP_INSTALL) --quiet uv
 	@{ ! $(BIN)/python -m pip config list | grep -q 'index[-_a-z]*=' && \
 	  $(BIN)/uv pip install --system-certs --python $(VENV) --constraint $(LOCK) $(WANTED); } || \
 	  $(PIP_INSTALL) --no-compile --use-pep517 $(WANTED)
-	@touch $(VENV)/.runtime $@
+	@touch $(VENV)/.runtime $(VENV)/.tested $@
 
 .venv-lowest/.installed: tests/lowest.py $(VENV)/.installed
 	@$(BIN)/python -m tests.lowest $(@D)
@@ -80,7 +82,7 @@ test: JOBS ?= $(shell expr $$(nproc) + 1)
 test-all: SUITE := all
 test-all: JOBS ?= $(shell expr 2 \* $$(nproc) + 1)
 
-test: $(VENV)/.installed $(TESTED)/.installed ## Check style and types, and run the short suite
+test: $(VENV)/.tested $(if $(LOWEST),$(TESTED)/.installed) ## Check style and types, and run the short suite
 	$(lint-and-test)
 
 test-all: $(VENV)/.installed $(TESTED)/.installed ## The same with all tests whose tools are installed

@@ -17,7 +17,7 @@ from tests.deploy.tools import ROOT, run, tool
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 LOCK = ROOT / "requirements.lock"
-PRODUCT_EXTRAS = [name for name in PROJECT["optional-dependencies"] if name not in {"dev", "site"}]
+PRODUCT_EXTRAS = [name for name in PROJECT["optional-dependencies"] if name not in {"dev", "site", "test"}]
 
 
 def product_requirements() -> list[Requirement]:

@@ -1,6 +1,7 @@
 """Which tests `make test` and each stage of `.ci/run` run. `make test-all` runs every test.
 
-A test belongs to the short suite if it lies in one of the `SHORT` paths and has none of these marks:
+A test belongs to the short suite if it lies in one of the `SHORT` paths, does not test one of the project's own
+`TOOLS`, and has none of these marks:
 
 - `@pytest.mark.slow`: it takes more than a second of CPU time, or ten seconds with real nodes. A few tests that
   cover much, such as the kills of a leader, stay without the mark.
@@ -36,6 +37,7 @@ SHORT = [
         "cluster/messages/test_publishing.py",
     )
 ]
+TOOLS = [ROOT / "unit" / name for name in ("bench", "chaos", "ci", "soak", "stress")]
 MARKS = ("slow", "needs", "root")
 ADVICE = "`make test` needs only Python and skips nothing. tests/suites.py says how to mark a test that needs more."
 
@@ -57,9 +59,13 @@ def stage_of_file(path: Path) -> str:
     return stage_of(path.relative_to(ROOT.parent).as_posix())
 
 
+def is_short_path(path: Path) -> bool:
+    return any(map(path.is_relative_to, SHORT)) and not any(map(path.is_relative_to, TOOLS))
+
+
 def home_of(item: pytest.Item) -> str:
     """Returns the one suite that runs this test."""
-    is_short = any(map(item.path.is_relative_to, SHORT)) and not any(map(item.get_closest_marker, MARKS))
+    is_short = is_short_path(item.path) and not any(map(item.get_closest_marker, MARKS))
     return "short" if is_short else stage_of_file(item.path)
 
 
@@ -71,7 +77,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """A suite does not import the tests of the others, which would take seconds in each worker."""
     if (suite := suite_of(config)) == "short":
-        is_wanted = any(collection_path.is_relative_to(path) or path.is_relative_to(collection_path) for path in SHORT)
+        is_wanted = is_short_path(collection_path) or any(path.is_relative_to(collection_path) for path in SHORT)
     else:
         is_wanted = suite == "all" or collection_path.is_dir() or stage_of_file(collection_path) == suite
     return None if is_wanted else True

@@ -289,7 +289,7 @@ OWN = (
     Stage(
         name="unit",
         about="The unit tests that are slow, or need a program or root",
-        tests=("tests/unit",),
+        tests=("tests/unit", "tests/unit/bench/test_response_counts.py", "tests/unit/soak/test_routes.py"),
         slots=HALF,
         packages=(*BASICS, *COMPILER, "strace", "openssl"),
     ),
@@ -315,7 +315,11 @@ OWN = (
     ),
     real("jobs", "Flows, outcomes and room", cluster("jobs")),
     real("disks", "Full and damaged disks, and their repair", cluster("disks")),
-    real("judges", "Parts of the soak, the chaos judge and the benchmarks", cluster("long_checks")),
+    real(
+        "judges",
+        "Parts of the soak, the chaos judge and the benchmarks",
+        (*cluster("long_checks"), "tests/unit/bench", "tests/unit/chaos", "tests/unit/soak", "tests/unit/stress"),
+    ),
     real("sqs", "The SQS endpoint", cluster("sqs")),
     real("messages", "Topics, publishing, retention and schedules", cluster("messages")),
     real("operations", "Members, upgrades, metrics and traces", cluster("operations")),

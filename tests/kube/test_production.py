@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from falconq_cluster import outbox
+from tests.deploy.crds import DEFINITIONS, documents
 from tests.history import LAST_RELEASE, ROOT, export
 from tests.kube.chaos_mesh import chaos_mesh
 from tests.kube.guides import block
@@ -41,9 +42,9 @@ def move_to_production(reader, **values):
     reader.write_values(
         "falconq-production/values.yaml", **yaml.safe_load((files / "values.yaml").read_text()), **values
     )
-    definitions = [f"--filename={path}" for path in ROOT.glob("tests/deploy/schemas/monitoring.*.yaml")]
-    kubectl("apply", "--server-side", *definitions)
-    kubectl("wait", "--for=condition=Established", *definitions)
+    definitions = "\n---\n".join(documents(DEFINITIONS))
+    kubectl("apply", "--server-side", "-f", "-", stdin=definitions)
+    kubectl("wait", "--for=condition=Established", "-f", "-", stdin=definitions)
     reader.run(f"{IN_COPY}{block(PAGE, 'helm upgrade --install').strip()} --wait --timeout=10m")
     settings = json.loads(reader.falconq("topic", "show", "apps", "--json"))
     settings = settings.get("settings", settings)
