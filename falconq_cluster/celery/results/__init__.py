@@ -1,1 +1,1 @@
-"""Celery's result backend for `result_backend = "falconq://…"`; see docs/clients/celery-results.md."""
+"""Celery's result backend for `result_backend = "falconq://…"`; see docs/clients/celery.md."""

@@ -31,8 +31,6 @@ TESTED_ELSEWHERE = (
     "clients/django.md",
     "clients/applications.md",
     "clients/celery.md",
-    "clients/celery-results.md",
-    "clients/celery-beat.md",
     "guides/outbox.md",
 )
 """`.ci/run tutorial` runs the first two with pytest, and tests/clients/workers the third. `.ci/run django` and
