@@ -45,7 +45,7 @@ GUIDES = {
     "getFlowProgress": "../guides/flows.md",
     "retryFlow": "../guides/flows.md",
     "answerFlow": "../guides/approvals.md",
-    "cancelFlow": "../guides/cancel.md",
+    "cancelFlow": "../guides/retries.md#cancel-a-flow",
     "getUniqueJob": "../guides/unique-jobs.md",
     "lookUpUniqueKeys": "../guides/unique-jobs.md",
     "putTopic": "../guides/topics.md",

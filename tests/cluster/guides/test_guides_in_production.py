@@ -9,8 +9,7 @@ from tests.cluster.support.harness import Cluster
 from tests.cluster.support.pages import production_topic_defaults
 
 ABOUT_JOBS = (
-    "publishing workers results flows approvals retries cancel topics tenants schedules unique-jobs exactly-once "
-    "event-log"
+    "publishing workers results flows approvals retries topics tenants schedules unique-jobs exactly-once event-log"
 )
 
 pytestmark = pytest.mark.needs("curl", "jq")
