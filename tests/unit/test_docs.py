@@ -164,7 +164,9 @@ def test_every_make_target_that_a_document_names_has_a_recipe() -> None:
 
 def test_the_index_leads_to_every_page() -> None:
     linked = set(LINK.findall((DOCS / "README.md").read_text()))
-    linked |= {f"internals/{page}" for page in LINK.findall((DOCS / "internals/README.md").read_text())}
+    assert not [page for page in linked if page.startswith("internals/")]
+    assert "docs/internals/README.md" in LINK.findall((ROOT / "CONTRIBUTING.md").read_text())
+    linked |= {f"internals/{page}" for page in ("README.md", *LINK.findall((DOCS / "internals/README.md").read_text()))}
     assert {page.relative_to(DOCS).as_posix() for page in DOCS.glob("*/*.md")} <= linked
 
 
