@@ -191,7 +191,7 @@ async def test_the_same_queue_works_with_the_production_files_tokens_and_a_proxy
         walk = Walk(folder, cluster, Monitoring(url, urls, folder), has_tokens=True)
         await walk.readme()
         async with walk.readme_worker():
-            text = (folder / "builder.py").read_text() + block(page, "BUILDS.wait")
+            text = (folder / "builder.py").read_text() + block(page, "BUILDS.publish_and_wait")
             with program() as module:
                 await asyncio.to_thread(execute, text, module, walk.variables("web"))
         with walk.client("deploy") as client:
