@@ -17,6 +17,7 @@ FEW = 10
 WORKER = {"Worker-Info": "id=stalls; host=bench; pid=1"}
 PROGRESS = "x" * 1000
 STEPS = 2000
+DECLARED = {"topics": {f"declared-{each}": {"partitions": 256, "consumers": {"c": {}}} for each in range(100)}}
 SWEEP_S = 0.3
 """A deletion of outcomes is taken as finished once their size has not changed for this long."""
 UNKNOWN_IDS = [f"{20 + 7 * each}.99999" for each in range(400)]
@@ -379,6 +380,7 @@ OF_ALL_TOPICS = (
 OF_THE_NODE = (
     *OF_ALL_TOPICS,
     Call("putTopic", body={"partitions": 256}, variables=_own("topic")),
+    Call("applyDeclaration", query="dryRun=true&waitMs=600000", body={"documents": [{"content": DECLARED}]}),
     Call("createMessages", "largest", body=[JOB] * 10_000, variables={"topic": "own-0"}),
     Call("createMessage", "largest", body={"message": ["job"] * 140_000}, variables={"topic": "own-0"}),
     Call("createMessage", "60 KB", body={"message": [[1]] * 12_000}, variables={"topic": "own-0"}),

@@ -26,8 +26,9 @@ from falconq_cluster.celery.names import name_of
 from falconq_cluster.celery.runs import DURATION_HEADERS, SCHEDULE_OPTION
 from falconq_cluster.celery.timings import timing_of
 from falconq_cluster.client import Client, ProblemError, Schedule
-from falconq_cluster.client.schedule_sets import SET_HEADER, all_schedules, dropped_from, set_of
+from falconq_cluster.client.schedule_sets import all_schedules
 from falconq_cluster.client.values import Duration, milliseconds
+from falconq_cluster.common.schedule_sets import SET_HEADER, dropped_from, set_of
 from falconq_cluster.tasks.queues import KEY_OPTION
 
 log = logging.getLogger(__name__)

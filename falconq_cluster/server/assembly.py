@@ -17,6 +17,7 @@ from falconq_cluster.server.config.jwt import WebTokenSettings
 from falconq_cluster.server.config.settings import Settings
 from falconq_cluster.server.gateway.http.access import WebTokenVerifier
 from falconq_cluster.server.gateway.http.origins import PageRules
+from falconq_cluster.server.gateway.parsing.topic_defaults import read_topic_defaults
 from falconq_cluster.server.gateway.routes.operating.overview import REFRESH_MS
 from falconq_cluster.server.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.server.machine.commands.capacity import Capacity, capacity_of
@@ -32,7 +33,6 @@ from falconq_cluster.server.shards.transport.pool import RelayLimits
 from falconq_cluster.server.storage.leveldb import TABLE_BYTES, WRITE_BUFFER_BYTES, LevelStore
 from falconq_cluster.server.telemetry import Metrics
 from falconq_cluster.server.tls import Tls, TlsFiles
-from falconq_cluster.server.topic_defaults import read_topic_defaults
 
 MISSED_HEARTBEATS = 3
 """An event stream that is relayed from another shard ends after this many heartbeat intervals of silence.

@@ -18,8 +18,9 @@ import yaml
 from cryptography import x509
 
 from falconq_cluster import __version__
+from falconq_cluster.cli.offline_validation import validate
 from falconq_cluster.client import Client
-from falconq_cluster.declarations.topic_file import read_topic_file
+from falconq_cluster.client.topic_files import read_topic_file
 from falconq_cluster.server.config.settings import Settings
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
@@ -627,7 +628,8 @@ def test_no_job_requests_more_cpu_time_than_the_limit_that_it_inherits(limit, re
 
 def test_a_set_of_schedules_is_declared_even_without_topics():
     files = only(template({"scheduleSet": "shop"}), "ConfigMap", "falconq-setup")["data"]
-    assert read_topic_file(files["topics.json"], "values", pytest.fail)[0].schedule_set == "shop"
+    documents = read_topic_file(files["topics.json"], "values", pytest.fail)
+    assert validate(documents, pytest.fail).schedule_sets == ("shop",)
 
 
 def test_a_revision_that_declares_nothing_has_a_job_so_that_a_rollback_to_it_ends_what_was_declared():

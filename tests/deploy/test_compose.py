@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from falconq_cluster.declarations.topic_file import read_topic_file
+from falconq_cluster.cli.offline_validation import validate
+from falconq_cluster.client.topic_files import read_topic_file
 from falconq_cluster.server.config.peers import parse_peers
 from tests.cluster.support.clients import Http
 from tests.cluster.support.processes import free_ports
@@ -66,8 +67,9 @@ def test_nodes_name_each_other_and_prometheus_scrapes_them_all() -> None:
 
 def test_the_default_file_is_valid_and_so_are_its_examples() -> None:
     text = (COMPOSE.parent / "topics.yaml").read_text()
-    assert read_topic_file(text, "topics.yaml", pytest.fail)[0].wanted == []
-    assert len(read_topic_file(text.replace("#  ", "  "), "topics.yaml", pytest.fail)[0].wanted) == 4
+    for typed, count in ((text, 0), (text.replace("#  ", "  "), 4)):
+        declared = validate(read_topic_file(typed, "topics.yaml", pytest.fail), pytest.fail)
+        assert len(declared.queues) + len(declared.others) == count
 
 
 def test_what_is_mounted_is_there() -> None:

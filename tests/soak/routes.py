@@ -11,6 +11,7 @@ SCRIPT_ROUTES = {
     "POST /v1/topics/{topic}/messages",
     "GET /topic/{topic}/peek",
     "GET /v1/topics/{topic}/stream",
+    "POST /v1/apply",
     "PUT /v1/topics/{topic}",
     "PATCH /v1/topics/{topic}",
     "DELETE /v1/topics/{topic}",

@@ -54,13 +54,15 @@ LAYERS = (
     "server/broker",
     "server/shards",
     "server/auth",
+    "server/sqs/protocol",
+    "server/sqs/errors",
+    "server/sqs/names",
+    "server/sqs/queue_settings",
     "server/gateway",
     "server/sqs",
-    "server/topic_defaults",
     "server/node",
     "server/assembly",
     "server/process",
-    "declarations",
     "cli",
     "__main__",
 )
@@ -68,8 +70,6 @@ PEERS = {"server/machine/room": "server/machine/operations"}
 """Packages that share another one's layer. Operations ask for room, and the answer depends on retention."""
 IN_APPLICATIONS = ("client", "tasks", "celery", "supervisor", "outbox", "testing")
 """These packages run in a user's program."""
-LOADED_ON_USE = {("client/declaring", "declarations/applying")}
-"""`Client.apply` validates with a node's own code, which it loads on use."""
 ONLY_IN: dict[str, tuple[str, ...]] = {
     # Library -> the parts that may import it.
     "aiohttp": ("server/gateway",),
@@ -83,7 +83,7 @@ ONLY_IN: dict[str, tuple[str, ...]] = {
     "pydantic": ("server/config", "cli/commands/serve", "client/typed/decoders", "client/typed/records"),
     "pydantic_settings": ("server/config",),
     "uvloop": ("server/process", "cli/bench/load"),
-    "yaml": ("declarations/yaml_documents",),
+    "yaml": ("client/yaml_documents",),
     "psycopg": ("outbox/address", "outbox/table"),
     "sqlalchemy": ("client/outbox_rows", "client/outbox_statement", "client/queue"),
     "watchfiles": ("supervisor/supervisor",),
@@ -239,7 +239,7 @@ def test_imports_go_down_only(path: Path) -> None:
     for name in imports_of(path):
         if name.startswith(f"{PACKAGE}."):
             other = name.removeprefix(f"{PACKAGE}.").replace(".", "/")
-            if other == "__version__" or (part, other) in LOADED_ON_USE:
+            if other == "__version__":
                 continue
             assert LAYERS.index(layer_of(other)) <= LAYERS.index(layer_of(part)), (
                 f"{part} imports {other}, a layer above it"
@@ -248,18 +248,18 @@ def test_imports_go_down_only(path: Path) -> None:
 
 def test_the_top_of_the_package_has_only_the_two_products_and_what_they_share() -> None:
     tops = {part_of(path).partition("/")[0] for path in MODULES}
-    assert tops == {*IN_APPLICATIONS, "server", "common", "declarations", "cli", "__main__"}
+    assert tops == {*IN_APPLICATIONS, "server", "common", "cli", "__main__"}
 
 
 @by_part
 def test_a_node_and_an_application_share_only_common_which_imports_neither(path: Path) -> None:
     top = part_of(path).partition("/")[0]
-    if top in ("declarations", "cli", "__main__"):
+    if top in ("cli", "__main__"):
         return
     own = IN_APPLICATIONS if top in IN_APPLICATIONS else (top,)
     for name in imports_of(path):
         library, _, module = name.partition(".")
-        if library == PACKAGE and (part_of(path), module.replace(".", "/")) not in LOADED_ON_USE:
+        if library == PACKAGE:
             assert module.partition(".")[0] in (*own, "common", "__version__"), f"{part_of(path)} imports {name}"
 
 

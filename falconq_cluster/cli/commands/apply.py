@@ -1,11 +1,13 @@
 """`falconq apply` makes topics, consumers, schedules and SQS queues match a file, and asks for confirmation."""
 
+import json
 import sys
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import msgspec
 import typer
 
 from falconq_cluster.cli.connection import Connection, with_connection
@@ -15,7 +17,7 @@ from falconq_cluster.cli.output import EXIT_NOTHING, EXIT_USAGE, confirm, counte
 from falconq_cluster.common.text import decode
 
 if TYPE_CHECKING:
-    from falconq_cluster.declarations.topic_file import Declaration
+    from falconq_cluster.client.calls.declarations import Declaration
 
 
 @with_connection
@@ -73,27 +75,32 @@ def apply(
 
 
 def read_wanted(files: Sequence[Path], defaults_from: Path | None = None) -> Declaration:
-    """Reads, validates and merges the files, or exits with an error."""
-    from falconq_cluster.declarations.own_defaults import defaults_of_config
-    from falconq_cluster.declarations.topic_file import merged, read_topic_file
+    """Reads the files, or exits with an error."""
+    from falconq_cluster.client.calls.declarations import Declaration, Document
+    from falconq_cluster.client.topic_files import read_topic_file
 
     documents = []
     try:
         for file in dict.fromkeys(files):
             is_stdin = file == STANDARD_STREAM
             source = "stdin" if is_stdin else str(file)
-            text = decode(sys.stdin.buffer.read() if is_stdin else file.read_bytes(), source)
-            documents += read_topic_file(text, source, warn)
-        wanted = merged(documents, warn)
-        if defaults_from is None:
-            return wanted
-        try:
-            defaults = defaults_of_config(decode(defaults_from.read_bytes(), str(defaults_from)))
-        except ValueError as error:
-            raise ValueError(f"{defaults_from}: {error}") from error
-        return replace(wanted, has_own_defaults=True, defaults=defaults)
+            data = sys.stdin.buffer.read() if is_stdin else file.read_bytes()
+            documents += read_topic_file(decode(data, source), source, warn)
+        defaults = None if defaults_from is None else Document(_read_defaults(defaults_from), str(defaults_from))
     except (OSError, ValueError) as error:
         raise stop(str(error), EXIT_USAGE) from error
+    return Declaration(documents, defaults)
+
+
+def _read_defaults(file: Path) -> str:
+    """Returns the setting `topic_defaults` of a node's TOML file. Raises: OSError, ValueError."""
+    import tomllib
+
+    try:
+        value = tomllib.loads(decode(file.read_bytes(), str(file))).get("topic_defaults", "")
+    except ValueError as error:
+        raise ValueError(f"{file}: {error}") from error
+    return value if isinstance(value, str) else json.dumps(value, default=str)
 
 
 def apply_wanted(
@@ -106,26 +113,35 @@ def apply_wanted(
     as_json: bool = False,
 ) -> None:
     """Shows the changes and applies them, or exits with an error."""
-    from falconq_cluster.declarations.applying import make, plan, to_make
+    from falconq_cluster.client.declaring import Applier, names_to_make
 
-    has_token = connection.target.token is not None
     with connection.client() as client:
-        try:
-            changes = plan(client.ask, wanted, warn, dry_run=dry_run, allow_drop=allow_drop, has_token=has_token)
-        except ValueError as error:
-            *reasons, last = str(error).split("\n")
-            for reason in reasons:
-                warn(reason)
-            raise stop(last, EXIT_USAGE) from error
+        applier = Applier(client.ask, wanted, warn, allow_drop=allow_drop)
+        with exiting_at_mistakes():
+            changes = applier.plan(dry_run=dry_run)
         if as_json:
-            print_json([each.as_json() for each in changes])
+            print_json([msgspec.Raw(each.as_json()) for each in changes])
         else:
-            echo(*[line for each in changes for line in each.lines()] or ["no changes"])
+            echo(*[line for each in changes for line in each.lines] or ["no changes"])
         if changes and dry_run:
             raise typer.Exit(EXIT_NOTHING)
-        if not (made := to_make(changes)):
+        names = names_to_make(changes)
+        if not names:
             return
         confirm("Apply these changes?", yes=yes)
-        make(client.ask, made, warn)
+        with exiting_at_mistakes():
+            made_count = applier.make(names)
     if not as_json:
-        echo(f"applied {counted(len(made), 'change')}")
+        echo(f"applied {counted(made_count, 'change')}")
+
+
+@contextmanager
+def exiting_at_mistakes() -> Iterator[None]:
+    """Prints each line of a declaration's ValueError, and exits."""
+    try:
+        yield
+    except ValueError as error:
+        *reasons, last = str(error).split("\n")
+        for reason in reasons:
+            warn(reason)
+        raise stop(last, EXIT_USAGE) from error

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import msgspec
 import typer
 
+from falconq_cluster.cli.commands.apply import exiting_at_mistakes
 from falconq_cluster.cli.connection import Connection, with_connection
 from falconq_cluster.cli.node_support import require_node
 from falconq_cluster.cli.options import AsJson, Yes, duration_option, size_option
@@ -97,8 +98,9 @@ def bench(
         confirm(f"Put load on the cluster at {without_passwords(connection.located.url)}?", yes=yes)
     from falconq_cluster.cli.bench.load import Load, run
     from falconq_cluster.cli.bench.workloads import READING, Plan
+    from falconq_cluster.client.calls.declarations import Declaration, Document
     from falconq_cluster.client.connections.credentials import Credentials
-    from falconq_cluster.declarations.own_defaults import with_own_defaults
+    from falconq_cluster.client.declaring import Applier
 
     plan = Plan(
         workload=workload.value, topic=f"{TOPIC}{secrets.token_hex(4)}", message_bytes=size, batch=batch
@@ -116,7 +118,10 @@ def bench(
         client.cluster()  # If no node responds, fail before there is a topic to delete.
         with _removed(client, plan.topic):
             # A work queue would refuse the load once it is full, and would delete what the readers read again.
-            client.put_topic(plan.topic, with_own_defaults(client.ask, {"partitions": partitions}, None))
+            log_topic = Document({"topics": {plan.topic: {"partitions": partitions}}})
+            declaration = Declaration([log_topic], topic_defaults=Document(""))
+            with exiting_at_mistakes():
+                Applier(client.ask, declaration, warn, allow_drop=False).make([f"topic {plan.topic}"])
             if workload in READING:
                 _fill(client, plan.topic, size)
             with _watching(load, local if workload == Workload.FAILOVER else None) as look:

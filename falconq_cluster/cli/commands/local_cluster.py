@@ -73,10 +73,13 @@ def up(
 def _applier(files: list[Path], url: str) -> Callable[[], None]:
     """Validates the files before any node starts, and returns the function that applies them."""
     from falconq_cluster.cli import targets
-    from falconq_cluster.cli.commands.apply import apply_wanted, read_wanted
+    from falconq_cluster.cli.commands.apply import apply_wanted, exiting_at_mistakes, read_wanted
     from falconq_cluster.cli.connection import TIMEOUT_S, Connection
+    from falconq_cluster.cli.offline_validation import validate
 
     wanted = read_wanted(files)
+    with exiting_at_mistakes():
+        validate(wanted.documents, lambda _: None)  # The node repeats the warnings.
 
     def apply() -> None:
         echo("", f"Applying {', '.join(map(str, files))}:")

@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -16,6 +15,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.common.only_consumer import DEFAULT
 from falconq_cluster.server.broker.api.consumers import ConsumerInfo, ConsumerRequest
 from falconq_cluster.server.broker.delivery.results import known_topic
+from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.broker.settings_operations import consumer_operation
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, SetConsumer, Start, StartKind
@@ -24,9 +24,6 @@ from falconq_cluster.server.machine.stored_settings import LATEST
 from falconq_cluster.server.machine.views.consumers import ConsumerView
 from falconq_cluster.server.machine.views.leases import EXAMINED_MAX
 from falconq_cluster.server.machine.views.topics import Views
-
-if TYPE_CHECKING:  # The client's `apply` imports this module without the packages that a node needs.
-    from falconq_cluster.server.broker.engine import BrokerEngine
 
 PARTITIONS_READ_MAX = 16
 ERROR_JOBS_MAX = 20

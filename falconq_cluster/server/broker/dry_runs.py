@@ -11,13 +11,15 @@ from heapq import merge
 from itertools import chain, islice
 from math import ceil
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from falconq_cluster.server.broker.api.consumers import SeekRequest
 from falconq_cluster.server.broker.api.topics import Removal
+from falconq_cluster.server.broker.async_engine import AsyncEngine
 from falconq_cluster.server.broker.consumers import known_consumer, offsets_at
+from falconq_cluster.server.broker.engine import BrokerEngine
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.consumers import Start, StartKind
 from falconq_cluster.server.machine.commands.topics import SetTopic, TopicSet
@@ -32,10 +34,6 @@ from falconq_cluster.server.machine.state.state import ConsumerState, State, Top
 from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, DROP_LOWEST
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.storage.store import Reader
-
-if TYPE_CHECKING:  # The client's `apply` imports this module without the packages that a node needs.
-    from falconq_cluster.server.broker.async_engine import AsyncEngine
-    from falconq_cluster.server.broker.engine import BrokerEngine
 
 _CONSUMERS_READ_MAX = 16
 """The positions of this many consumers are read. With more, any message of the topic may be unfinished."""

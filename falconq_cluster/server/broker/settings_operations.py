@@ -1,4 +1,4 @@
-"""Builds and checks the operations that set a topic or a consumer, for a node and for `falconq apply`.
+"""Builds and checks the operations that set a topic or a consumer.
 
 During an upgrade, a request may give a setting of the next cluster version its default value, because the cluster
 already behaves that way. Any other value of such a setting leads to an operation that the cluster refuses.

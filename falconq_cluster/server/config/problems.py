@@ -7,7 +7,7 @@ import socket
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
-if TYPE_CHECKING:  # `Client.apply` uses this module where Pydantic is not installed.
+if TYPE_CHECKING:  # Commands use this module, and importing Pydantic would delay their start.
     from pydantic import ValidationError
     from pydantic.fields import FieldInfo
 

@@ -12,6 +12,7 @@ from falconq_cluster.server.broker.api.wait import Wait
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.broker.homes import Target
 from falconq_cluster.server.broker.reads.shared_reads import SharedReads
+from falconq_cluster.server.broker.settings_copies import SettingsCopy
 from falconq_cluster.server.machine.commands.directory import Member, Shard, ShardState
 from falconq_cluster.server.machine.operations.homes import is_foreign, is_foreign_family
 from falconq_cluster.server.machine.state.sqs_queues import topic_of
@@ -62,6 +63,7 @@ class RpcServer:
             calls.GetTarget: self._target,
             calls.Match: self._match,
             calls.GetQueues: self._queues,
+            calls.GetSettings: self._settings,
         }
         """The handler of each type of call. `Shards` (service.py) adds those of moves and of reported waits."""
         self.heard_ms: dict[str, int] = {}
@@ -103,6 +105,11 @@ class RpcServer:
         await self._catch_up()
         self._local.check_home(call.topic)
         return target_of(self._local.state, call.topic)
+
+    async def _settings(self, call: calls.GetSettings) -> SettingsCopy:
+        await self._catch_up()
+        self._local.check_home(call.topic)
+        return self._service.copy_settings(call.topic, call.consumer)
 
     async def foreign_families(self) -> list[FamilySize]:
         """Returns the families that were left here by a move, or came with a backup.

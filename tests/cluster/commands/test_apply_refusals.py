@@ -1,12 +1,17 @@
 """`falconq apply` finds what the cluster would refuse before it changes anything, and so does its dry run."""
 
+import msgspec
 import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
+from falconq_cluster.cli.offline_validation import validate
 from falconq_cluster.client import Client
-from falconq_cluster.client.errors import TopicNotFound
-from falconq_cluster.declarations import applying
+from falconq_cluster.client.calls import sqs_queues
+from falconq_cluster.client.calls.building import JSON, nothing
+from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.errors import ProblemError, TopicNotFound
+from falconq_cluster.client.topic_files import read_topic_file
 from tests.cluster.support.single import single_node
 
 ADMIN = "the-admin-token-of-this-test"
@@ -99,22 +104,29 @@ def apply(node, text, flag, token=ADMIN):
     return CliRunner().invoke(app, ["apply", "-f", "-", flag, "--url", node.url], text, {"FALCONQ_TOKEN": token})
 
 
+def put_each(client, text):
+    declared = validate(read_topic_file(text, "file", pytest.fail), pytest.fail)
+    for each in declared.queues:
+        client.ask(sqs_queues.put_queue(each.topic, each.settings, None))
+    for each in declared.others:
+        body = each.schedule_settings(client.topic(each.topic).settings["levels"]) if each.schedule else each.settings
+        client.ask(Call("PUT", each.path, nothing, msgspec.json.encode(body), JSON))
+
+
 def versions(client):
     return {topic.name: (topic.version, len(client.schedules(topic.name))) for topic in client.topics(fresh=True)}
 
 
 @pytest.mark.parametrize(("text", "reason"), REFUSED.items(), ids=range(len(REFUSED)))
-def test_what_the_cluster_refuses_is_found_before_any_change(node, client, monkeypatch, text, reason):
+def test_what_the_cluster_refuses_is_found_before_any_change(node, client, text, reason):
     text, before = text.replace(": {", ": {first: {}, ", 1), versions(client)
     for flag in ("--dry-run", "--yes"):
         done = apply(node, text, flag)
         assert (done.exit_code, done.stdout, reason in done.stderr) == (2, "", True), done.stderr
     assert versions(client) == before
-    # Without the checks, the node itself refuses the same file half way.
-    for owner, check in ((applying.Rehearsal, "refusal"), (applying, "denial")):
-        monkeypatch.setattr(owner, check, lambda *_, **__: None)
-    done = apply(node, text, "--yes")
-    assert (done.exit_code, reason in done.stderr) == (65, True), done.stderr
+    # Without the checks, the routes of its parts refuse the same file half way.
+    with pytest.raises(ProblemError, match=reason):
+        put_each(client, text)
 
 
 @pytest.mark.parametrize("text", ACCEPTED, ids=range(len(ACCEPTED)))

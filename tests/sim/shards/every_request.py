@@ -111,6 +111,7 @@ _OWN_WAYS = (
 """Requests that wait in other places than the examples of their routes."""
 _DEAD_LETTER_ROUTES = "redriveDeadLetter", "deleteDeadLetter", "deleteDeadLetters"
 _BODIES = {
+    "applyDeclaration": {"documents": [{"content": {"topics": {"orders": {"consumers": {"declared": {}}}}}}]},
     "putConsumer": {"leaseMs": 60_000},
     "createToken": {"name": "<new token>", "roles": ["metrics"]},
     "giveUpJobs": {"ids": ["<running>"], "reason": "none"},

@@ -109,8 +109,21 @@ async def quota(client: Client) -> None:
     client.equal("a topic with room accepts", outcome.status, CREATED)
 
 
+async def declaring(client: Client) -> None:
+    """A declaration creates a topic with its limit, and a dry run then finds no difference."""
+    body = {"documents": [{"content": {"topics": {client.topic: {"retention": {"messages": ROOM}}}}}]}
+    what = "request of a script"
+    applied = await client.world.retry("POST", "/v1/apply", what, headers=client.world.admin, json=body)
+    if not applied.is_ok:
+        return
+    again = await client.world.retry("POST", "/v1/apply?dryRun=true", what, headers=client.world.admin, json=body)
+    if again.is_ok:
+        client.equal("an applied declaration has no changes", again.body["changes"], [])
+
+
 SCRIPTS: dict[str, Script] = {
     "topic quota": quota,
+    "declaration": declaring,
     "overflow reject": rejecting,
     "overflow drop-oldest": dropping_oldest,
     "overflow drop-lowest": dropping_lowest,

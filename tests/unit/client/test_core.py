@@ -36,8 +36,9 @@ def test_importing_the_client_pulls_in_no_module_of_the_server() -> None:
     assert not loaded & NOT_IN_THE_CLIENTS_PACKAGE
 
 
-def test_applying_a_topic_file_needs_no_library_of_the_server() -> None:
-    assert not loaded_by("falconq_cluster.declarations.applying") & NOT_IN_THE_CLIENTS_PACKAGE
+def test_reading_a_topic_file_needs_nothing_of_the_server() -> None:
+    loaded = loaded_by("falconq_cluster.client.yaml_documents")
+    assert not loaded & {"falconq_cluster.server", *NOT_IN_THE_CLIENTS_PACKAGE}
 
 
 def methods_of(client: type) -> dict[str, inspect.Signature]:

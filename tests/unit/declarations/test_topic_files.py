@@ -5,7 +5,8 @@ import json
 import msgspec
 import pytest
 
-from falconq_cluster.declarations.topic_file import merged, read_topic_file
+from falconq_cluster.cli.offline_validation import validate
+from falconq_cluster.client.topic_files import read_topic_file
 
 
 def read(*texts):
@@ -13,12 +14,12 @@ def read(*texts):
     documents = [
         each for n, text in enumerate(texts, 1) for each in read_topic_file(text, f"{n}.yaml", warnings.append)
     ]
-    return merged(documents, warnings.append), warnings
+    return validate(documents, warnings.append), warnings
 
 
 def message(typed):
     found, warnings = read(f"topics:\n  t:\n    schedules:\n      s:\n        everyMs: 1h\n        message: {typed}\n")
-    return msgspec.json.encode(found.wanted[1].settings["message"]).decode(), warnings
+    return msgspec.json.encode(found.others[1].settings["message"]).decode(), warnings
 
 
 @pytest.mark.parametrize(
@@ -71,7 +72,7 @@ def test_files_and_documents_are_merged_by_setting_and_a_replaced_value_is_named
         "---\nqueues: {q: {RedrivePolicy: {deadLetterTargetArn: d, maxReceiveCount: 1}}}",
         "topics: {t: {partitions: 3, leaseMs: 60s, consumers: {c: {leaseMs: 1s}}}}\nqueues: {d: }",
     )
-    settings = {each.name: each.settings for each in found.wanted}
+    settings = {each.name: each.settings for each in (*found.queues, *found.others)}
     assert list(settings) == ["queue d", "queue q", "topic t", "consumer t/c"]
     assert settings["topic t"] == {"partitions": 3, "leaseMs": 60_000}
     assert settings["consumer t/c"].keys() == {"rate", "leaseMs"}
@@ -83,7 +84,7 @@ def test_files_and_documents_are_merged_by_setting_and_a_replaced_value_is_named
 def test_a_later_schedule_replaces_an_earlier_one_whole():
     text = "topics: {t: {schedules: {s: {message: 1, %s}}}}"
     found, warnings = read(text % "cron: '@daily'", text % "everyMs: 1h")
-    assert found.wanted[1].settings.keys() == {"message", "everyMs"}
+    assert found.others[1].settings.keys() == {"message", "everyMs"}
     assert warnings == ["the schedule t/s in 2.yaml replaces another one in 1.yaml"]
 
 
@@ -102,7 +103,7 @@ def test_json_means_what_it_says_with_tabs_and_any_characters():
     sent = ["a\x85b", "a \u2028 b", "\x7f\ufeff", "a\tb", "{\xa0"]
     document = {"topics": {"t": {"schedules": {"s": {"everyMs": "1h", "message": sent}}}}}
     found, warnings = read(json.dumps(document, indent="\t", ensure_ascii=False))
-    assert (found.wanted[1].settings["message"], warnings) == (sent, [])
+    assert (msgspec.json.decode(found.others[1].settings["message"]), warnings) == (sent, [])
 
 
 @pytest.mark.parametrize(

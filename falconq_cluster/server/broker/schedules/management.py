@@ -137,6 +137,14 @@ class Schedules:
                 break
         return found
 
+    def check_size(self, settings: ScheduleSettings) -> None:
+        """Raises: body_too_large."""
+        size = len(msgspec.msgpack.encode(astuple(settings.message)[:-1]))
+        size_max = self._engine.limits.schedule_bytes_max
+        if size > size_max:
+            text = f"the message has {size} bytes, and schedule_bytes_max is {size_max}"
+            raise FalconQError("body_too_large", f"{text}; schedule a reference to the data instead")
+
     async def put(
         self,
         topic: str,
@@ -148,10 +156,8 @@ class Schedules:
         deadline_ms: int,
     ) -> ScheduleInfo:
         """Creates or replaces the schedule, which `account` then owns. Its next run changes only if its timing does."""
-        limits, size = self._engine.limits, len(msgspec.msgpack.encode(astuple(settings.message)[:-1]))
-        if size > limits.schedule_bytes_max:
-            text = f"the message has {size} bytes, and schedule_bytes_max is {limits.schedule_bytes_max}"
-            raise FalconQError("body_too_large", f"{text}; schedule a reference to the data instead")
+        self.check_size(settings)
+        limits = self._engine.limits
         while True:
             now_ms = await self._confirmed_now_ms(deadline_ms)
             if self._engine.would_create(topic) and misplaced(self._engine.views().state, topic) is None:

@@ -8,6 +8,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.auth.caller import Caller
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.gateway.http.access import forbidden
+from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX
 
 
 def check_may_move(caller: Caller, source: str, destination: str, *, is_shared: bool = False) -> None:
@@ -22,6 +23,16 @@ def check_may_move(caller: Caller, source: str, destination: str, *, is_shared: 
         raise forbidden(caller, Role.PUBLISH, destination)
     _require(caller, Role.CONSUME, source, because_of=None if is_shared else destination)
     _require(caller, Role.PUBLISH, destination, because_of=None if is_shared else source)
+
+
+def check_may_send_dead_letters(caller: Caller, topic: str, name: str) -> None:
+    """Checks that the caller may make `name` the topic's dead-letter topic.
+
+    Both directions are checked, because a redrive moves messages back.
+    """
+    if name != topic + DEAD_SUFFIX:
+        check_may_move(caller, name, topic, is_shared=True)
+        check_may_move(caller, topic, name, is_shared=True)
 
 
 def check_may_return(caller: Caller, dead_letters: str, origin: str) -> None:

@@ -7,19 +7,16 @@ headers `contentType` and `encoding` record the original type and the encoding.
 from base64 import b64encode
 from codecs import BOM_UTF8
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from falconq_cluster.common.errors import FalconQError, bad_field
 from falconq_cluster.server.gateway.declarations import Number, Text
+from falconq_cluster.server.gateway.http.routing import Request
 from falconq_cluster.server.gateway.parsing.fields import CURL_SAYS_FORM, FORM, media_type
 from falconq_cluster.server.gateway.parsing.query import read_number, read_time_ms
 from falconq_cluster.server.machine.operations.delayed.waiting import DELAY_MS_MAX
 from falconq_cluster.server.machine.stored_settings import KEEP_MS_MAX
-
-if TYPE_CHECKING:  # `Client.apply` uses this module where aiohttp is not installed.
-    from falconq_cluster.server.gateway.http.routing import Request
 
 PRIORITY_DIGITS_MAX = 5
 """The number of digits in the largest priority number that a JSON body accepts."""

@@ -15,12 +15,13 @@ from urllib.parse import urlencode
 import msgspec
 
 from falconq_cluster.common.errors import FalconQError, bad_field
+from falconq_cluster.server.broker.api.response import Response
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.clock import Clock
 from falconq_cluster.server.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD, Choice, Parameter
 from falconq_cluster.server.gateway.http.audit import acts_on
 from falconq_cluster.server.gateway.http.gate import LoadGate, units_of_read
-from falconq_cluster.server.gateway.http.routing import Request, Route
+from falconq_cluster.server.gateway.http.routing import Request, Route, Router
 from falconq_cluster.server.gateway.limits import GatewayLimits
 from falconq_cluster.server.gateway.parsing.bodies import read_body
 from falconq_cluster.server.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH, read_condition
@@ -53,6 +54,9 @@ class Backend:
     advice_to_probes: Callable[[], dict[str, str]]
     stay_awake: Callable[[], Awaitable[None]]
     """Holds the response to a probe back if the process has just woken from a stall."""
+    router: Callable[[], Router]
+    serve_inner: Callable[[Request], Awaitable[Response]]
+    """Serves a request that a handler makes in the name of its caller (`http/inner_requests.py`)."""
 
 
 class Routes(ABC):

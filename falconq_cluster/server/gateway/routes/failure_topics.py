@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 from falconq_cluster.common.errors import FalconQError, bad_field
+from falconq_cluster.server.auth.caller import Caller
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.publish import PublishBatch
 from falconq_cluster.server.broker.broker import Broker
@@ -30,13 +31,17 @@ async def admit_notices(service: Broker, request: Request, batch: PublishBatch) 
 async def admit_failure_topics(
     service: Broker, request: Request, topics: Collection[str], *, wants_work_queue: bool | None
 ) -> None:
-    """Raises: FalconQError. A notice has its job's error, so a token may not send itself one that it could not read."""
-    caller = request.caller
+    """Authorises and prepares the topics of `onFailure`. Raises: FalconQError."""
     for topic in topics:
-        if not caller.may(Role.PUBLISH, topic):
-            raise forbidden(caller, Role.PUBLISH, topic)
-        if caller.may(Role.CONSUME, topic) and not caller.may(Role.CONSUME, request.topic):
-            refusal = forbidden(caller, Role.CONSUME, request.topic)
-            text = f"{refusal.message}, whose errors it would read in the topic of 'onFailure'"
-            raise FalconQError("forbidden", text, details=refusal.details)
+        check_may_notify(request.caller, request.topic, topic)
     await service.prepare_failure_topics(request.topic, topics, request.deadline_ms, wants_work_queue=wants_work_queue)
+
+
+def check_may_notify(caller: Caller, topic: str, target: str) -> None:
+    """Raises: forbidden. A notice has its job's error, so a token may not send itself one that it could not read."""
+    if not caller.may(Role.PUBLISH, target):
+        raise forbidden(caller, Role.PUBLISH, target)
+    if caller.may(Role.CONSUME, target) and not caller.may(Role.CONSUME, topic):
+        refusal = forbidden(caller, Role.CONSUME, topic)
+        text = f"{refusal.message}, whose errors it would read in the topic of 'onFailure'"
+        raise FalconQError("forbidden", text, details=refusal.details)

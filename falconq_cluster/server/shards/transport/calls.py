@@ -208,6 +208,13 @@ class Match(_Call, frozen=True, kw_only=True):
     prefixes: tuple[str, ...]
 
 
+class GetSettings(_Call, frozen=True, kw_only=True):
+    """The result is a `SettingsCopy` of a topic whose home the receiver is, and of its consumer if one is named."""
+
+    topic: str
+    consumer: str = ""
+
+
 class GetQueues(_Call, frozen=True, kw_only=True):
     """The result is `Queues`: the receiver's SQS queues that have the prefix and come after a name."""
 
@@ -279,5 +286,6 @@ Call = (
     | GetTarget
     | Match
     | GetQueues
+    | GetSettings
     | AwaitMessages
 ) | (GetRows | Fence | EndMove | FailMove | GetMoves | Join | ReportWaits)

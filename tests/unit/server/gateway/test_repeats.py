@@ -22,6 +22,7 @@ REPEATS = [
     (Sent("PUT", "/v1/topics/new", {}, {"If-None-Match": "*"}), "precondition_failed"),
     (Sent("DELETE", TOPIC), "topic_not_found"),
     (Sent("PUT", "/v1/topics/new/sqs-queue", {"attributes": {"DelaySeconds": "5"}}), SAME),
+    (Sent("POST", "/v1/apply", {"documents": [{"content": {"topics": {"new": {"consumer": {}}}}}]}), "changes"),
     (Sent("POST", f"{TOPIC}/purge"), "count"),
     (Sent("PATCH", f"{TOPIC}/messages/MESSAGE", {"priority": "high"}), SAME),
     (Sent("PATCH", f"{TOPIC}/messages/MESSAGE", {"dueAt": rfc3339(START_MS + 3_600_000)}), SAME),
@@ -141,6 +142,8 @@ async def test_a_repeat_through_another_node_changes_nothing_and_is_answered_as_
     if repeated == "count":
         assert answer["count"] > 0
         assert again == answer | {"count": 0}
+    elif repeated == "changes":
+        assert (len(answer["changes"]), again["changes"]) == (2, [])
     elif repeated == "moves":
         assert again == answer | {"moves": [each | {"before": each["after"]} for each in answer["moves"]]}
     elif repeated == "failed":

@@ -13,6 +13,7 @@ import msgspec
 import yaml
 
 from falconq_cluster.common.errors import quoted
+from falconq_cluster.common.mappings import as_mapping, is_in_message
 
 Path = tuple[str, ...]
 Warn = Callable[[str], object]
@@ -78,19 +79,6 @@ def read_documents(text: str, source: str, warn: Warn) -> list[tuple[int, Any]]:
 def json_as_yaml(text: str) -> str:
     """Returns valid JSON, line for line, without the tabs and the other characters that PyYAML refuses or folds."""
     return _NOT_FOR_YAML.sub(lambda found: f"\\u{ord(found[0]):04x}", text).replace("\t", " ")
-
-
-def is_in_message(path: Path) -> bool:
-    """Returns whether these keys lead to a schedule's message, or into it."""
-    return path[2:3] == ("schedules",) and path[4:5] == ("message",)
-
-
-def as_mapping(value: object, what: str, example: str = "{name: value}") -> dict[str, Any]:
-    """Returns a copy of a mapping, which may be empty. Raises: ValueError for any other value."""
-    if value is None or isinstance(value, dict):
-        return dict(value or {})
-    found = quoted(value) if isinstance(value, str) else "a list" if isinstance(value, list) else "a single value"
-    raise ValueError(f"{what} must be a mapping such as {example}, not {found}")
 
 
 def _is_json(text: str) -> bool:

@@ -4,6 +4,7 @@ Attributes have Amazon's names. Durations and sizes may have units, policies may
 and a queue's name may stand for its ARN.
 """
 
+import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -12,7 +13,7 @@ from typing import Any
 
 from falconq_cluster.common.errors import quoted
 from falconq_cluster.common.units import SECOND_MS, parse_duration_ms, parse_size
-from falconq_cluster.declarations.yaml_documents import Warn
+from falconq_cluster.server.gateway.topic_files.wanted import Warn
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.server.sqs import queue_settings as rules
 from falconq_cluster.server.sqs.names import DEFAULT_REGION, arn_of, check_queue_name, name_in_arn
@@ -63,9 +64,13 @@ def dead_letter_queue(settings: Mapping[str, Any]) -> str | None:
     return name_in_arn(json.loads(policy)[_TARGET]) if policy else None
 
 
-def in_order(queues: Mapping[str, Mapping[str, Any]]) -> list[str]:
+async def in_order(queues: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """Returns the names with each dead-letter queue before its sources. Raises ValueError."""
-    graph = {name: {dead_letter_queue(settings) or ""} & queues.keys() for name, settings in queues.items()}
+    graph = {}
+    for name, settings in queues.items():
+        target = dead_letter_queue(settings) or ""
+        graph[name] = [target] if target in queues else []
+        await asyncio.sleep(0)
     try:
         return list(TopologicalSorter(graph).static_order())
     except CycleError as error:
