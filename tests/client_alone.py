@@ -4,6 +4,7 @@ import json
 import shutil
 import subprocess
 import sys
+import zipfile
 
 import pytest
 
@@ -112,6 +113,14 @@ def test_it_has_two_dependencies_and_runs_the_worker_of_the_readme(source, url, 
     with running(["env", f"--chdir={tmp_path}", f"FALCONQ_URL={url}", *command]), Client(url) as client:
         published = client.publish("apps", {"build": 17}, keep_outcome_ms=60_000)
         assert client.wait("apps", published.id, timeout_s=DEADLINE_SECONDS).result == "app-17.tar.gz"
+
+
+def test_its_wheel_has_nothing_of_the_server(tmp_path):
+    wheel(tmp_path)
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as built:
+        names = built.namelist()
+    assert "falconq_cluster/client/declaring.py" in names
+    assert not [name for name in names if name.startswith("falconq_cluster/server/")]
 
 
 def test_its_extras_are_enough(url, tmp_path):

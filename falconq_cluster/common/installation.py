@@ -1,6 +1,6 @@
 """Which of the two distributions is installed, and where the whole `falconq` command is if only the client is.
 
-Both have the same files, and neither can depend on the other by name, because the project is not on a package index.
+Both have the client's files, and neither can depend on the other by name, as the project is not on a package index.
 So an application's environment has one of them. A node for its tests comes from a separate installation.
 """
 
