@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
+import falconq_cluster.server.sqs.queue_settings as rules
 from falconq_cluster.common.errors import quoted
 from falconq_cluster.common.units import SECOND_MS, parse_duration_ms, parse_size
 from falconq_cluster.server.gateway.topic_files.wanted import Warn
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name
-from falconq_cluster.server.sqs import queue_settings as rules
 from falconq_cluster.server.sqs.names import DEFAULT_REGION, arn_of, check_queue_name, name_in_arn
 
 TAGS = "tags"

@@ -38,7 +38,7 @@ from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, TopicConfig
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from falconq_cluster.server.sqs import queue_settings
+from falconq_cluster.server.sqs.queue_settings import changed, config_of, default_attributes, target_problem
 
 
 class _HiddenError(Exception):
@@ -144,20 +144,20 @@ class Trial:
 
     async def _set_queue(self, topic: TopicState | None, change: Change) -> str | None:
         name = change.wanted.topic
-        old = queue_settings.config_of(queue_settings.default_attributes(is_fifo=is_fifo(name)), {})
+        old = config_of(default_attributes(is_fifo=is_fifo(name)), {})
         version = NO_QUEUE
         if topic is not None and topic.sqs is not None:
             old = topic.sqs.config
             version = topic.sqs.version
         try:
-            config = queue_settings.changed(old, attributes_of(change.settings), change.settings.get(TAGS, {}))
+            config = changed(old, attributes_of(change.settings), change.settings.get(TAGS, {}))
         except FalconQError as error:
             return error.message
         is_new_target = config.dead_letter_topic not in ("", old.dead_letter_topic)
         if is_new_target and config.dead_letter_topic not in self._undecided:
             target = await self._topic(config.dead_letter_topic)
             attributes = target.sqs.config.attributes if target and target.sqs else None
-            if problem := queue_settings.target_problem(queue_name(name), config, attributes):
+            if problem := target_problem(queue_name(name), config, attributes):
                 return problem
         return _reason(manage_queue(self._tx, SetQueue(NO_DEADLINE, name, version, config)))
 
