@@ -107,6 +107,16 @@ def test_a_schedule_set_deletes_only_the_schedules_that_it_has_dropped(falconq_c
     assert places(falconq_client) == ["a/by-hand", "a/digest"]
 
 
+def test_new_topics_get_the_defaults_of_a_nodes_file_and_a_wrong_one_is_named(falconq_client, tmp_path):
+    config = tmp_path / "node.toml"
+    config.write_text("topic_defaults = {partitions = 0}")
+    done = falconq_apply("topics: {t: {}}", "--yes", "--defaults-from", str(config))
+    assert (done.exit_code, f"{config}: topic_defaults" in done.stderr) == (2, True)
+    config.write_text("topic_defaults = {partitions = 3}")
+    assert falconq_apply("topics: {t: {}}", "--yes", "--defaults-from", str(config)).exit_code == 0
+    assert falconq_client.topic("t").settings["partitions"] == 3
+
+
 class TestWithADeclaration:
     @pytest.fixture
     def falconq_declaration(self):

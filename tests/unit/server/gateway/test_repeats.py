@@ -13,6 +13,7 @@ SAME = "the same"
 """The repeat is answered as the first one was."""
 
 READING = ("GET", "HEAD", "OPTIONS")
+DECLARATION = {"documents": [{"content": {"topics": {"new": {"consumer": {}}}}}]}
 
 REPEATS = [
     (Sent("PUT", TOPIC, {"leaseMs": 5_000}), SAME),
@@ -22,7 +23,7 @@ REPEATS = [
     (Sent("PUT", "/v1/topics/new", {}, {"If-None-Match": "*"}), "precondition_failed"),
     (Sent("DELETE", TOPIC), "topic_not_found"),
     (Sent("PUT", "/v1/topics/new/sqs-queue", {"attributes": {"DelaySeconds": "5"}}), SAME),
-    (Sent("POST", "/v1/apply", {"documents": [{"content": {"topics": {"new": {"consumer": {}}}}}]}), "changes"),
+    (Sent("POST", "/v1/apply", DECLARATION, {"Authorization": "BEARER"}), "changes"),
     (Sent("POST", f"{TOPIC}/purge"), "count"),
     (Sent("PATCH", f"{TOPIC}/messages/MESSAGE", {"priority": "high"}), SAME),
     (Sent("PATCH", f"{TOPIC}/messages/MESSAGE", {"dueAt": rfc3339(START_MS + 3_600_000)}), SAME),
@@ -93,9 +94,11 @@ async def prepared() -> tuple[Http, dict[str, str]]:
     await http.ask(Sent("POST", f"{TOPIC}/messages", {"message": 4, "uniqueKey": "u"}))
     await http.ask(Sent("POST", "/v1/tokens", {"name": "known", "roles": ["consume:t"]}))
     await http.ask(Sent("PUT", f"{TOPIC}/schedules/s", {"cron": "@yearly", "message": 1}))
+    declarer = await http.ask(Sent("POST", "/v1/tokens", {"name": "declarer", "roles": ["manage", "consume"]}))
     version = (await http.ask(Sent("GET", TOPIC)))["version"]
     [letter] = (await http.ask(Sent("GET", f"{TOPIC}/dead-letters")))["deadLetters"]
     return http, {
+        "BEARER": f"Bearer {declarer['token']}",
         "DIED": first["id"],
         "RUNNING": second["id"],
         "MESSAGE": ids[3],
