@@ -110,7 +110,7 @@ async def quota(client: Client) -> None:
 
 
 async def declaring(client: Client) -> None:
-    """A declaration creates a topic with its limit, and a dry run then finds no difference."""
+    """A declaration creates a topic that works, and a dry run then finds no difference."""
     body = {"documents": [{"content": {"topics": {client.topic: {"retention": {"messages": ROOM}}}}}]}
     what = "request of a script"
     applied = await client.world.retry("POST", "/v1/apply", what, headers=client.world.admin, json=body)
@@ -119,6 +119,9 @@ async def declaring(client: Client) -> None:
     again = await client.world.retry("POST", "/v1/apply?dryRun=true", what, headers=client.world.admin, json=body)
     if again.is_ok:
         client.equal("an applied declaration has no changes", again.body["changes"], [])
+    if await client.publish([{"message": 1}]):
+        taken = await client.take_all("worker")
+        client.equal("a declared topic delivers", [each["message"] for each in taken], [1])
 
 
 SCRIPTS: dict[str, Script] = {
