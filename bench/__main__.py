@@ -10,29 +10,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench import (
-    check,
-    compare,
-    dashboard,
-    fairness,
-    flows,
-    followers,
-    growth,
-    moves,
-    outbox,
-    outcomes,
-    queues,
-    restarts,
-    shards,
-    small_flows,
-    timed,
-    typed,
-    unique,
-    workers,
-)
+from bench import compare, fairness, followers, queues, restarts, small_flows, workers
 from bench.cost import run as cost
 from bench.falconq import ROOT, FalconQ, export
-from bench.overload import run as overload
 from bench.peers.moto import Moto
 from bench.peers.nats import Nats, SyncingNats
 from bench.peers.rabbitmq import Rabbit
@@ -86,34 +66,16 @@ def instructions(options: argparse.Namespace) -> str:
     return report
 
 
-def cost_of_check(options: argparse.Namespace) -> str:
-    report, is_met = check.measure(options.rounds, options.seconds)
-    options.has_failed = not is_met
-    return report
-
-
 BENCHMARKS: dict[str, Callable[[argparse.Namespace], str]] = {
     "speed": speed,
     "queues": lambda options: "\n\n".join(queues.measure(options.trees, options.rounds, options.seconds, options.only)),
     "options": lambda options: of_options.measure(options.trees, options.rounds, options.seconds, options.only),
     "cost": instructions,
     "workers": of_workers,
-    "growth": lambda options: "\n".join(growth.measure(options.trees, options.rounds, options.seconds, options.only)),
-    "fairness": lambda options: "\n".join(fairness.measure(options.rounds, options.seconds, options.only)),
-    "outcomes": lambda options: "\n".join(outcomes.measure(options.rounds, options.seconds)),
-    "unique": lambda options: asyncio.run(unique.measure(options.scale)),
-    "typed": lambda options: typed.measure(options.rounds),
-    "flows": lambda options: asyncio.run(flows.measure(options.scale)),
+    "fairness": lambda _: "\n".join(fairness.measure()),
     "small-flows": lambda options: asyncio.run(small_flows.measure(options.trees, options.rounds, options.scale)),
     "restarts": lambda options: asyncio.run(restarts.measure(options.trees, options.rounds, options.scale)),
-    "outbox": lambda options: "\n".join(outbox.measure(options.rounds, options.seconds, options.scale)),
-    "moves": lambda options: "\n".join(moves.measure(options.trees, options.only)),
-    "shards": lambda options: "\n".join(shards.measure(options.trees, options.rounds, 2 * options.seconds)),
-    "timed": lambda options: asyncio.run(timed.measure(options.only)),
-    "dashboard": lambda _: asyncio.run(dashboard.measure()),
-    "overload": lambda options: "\n".join(overload.measure(4 * options.seconds)),
     "stalls": longest_steps,
-    "check": cost_of_check,
     "followers": lambda _: followers.measure(),
 }
 
@@ -138,7 +100,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, help=f"turns of each server; default {counts}, else 3")
     of_stalls = parser.add_argument_group("stalls")
     of_stalls.add_argument(
-        "--scale", type=float, default=1, help="share of the full size, also for unique, flows and outbox; default 1"
+        "--scale", type=float, default=1, help="share of the full size, also for small-flows and restarts; default 1"
     )
     of_stalls.add_argument(
         "--states", nargs="+", choices=stalls.STATES, default=list(stalls.STATES), help="default: all"
@@ -152,12 +114,12 @@ def main() -> None:
     options = parser.parse_args()
     rounds, seconds = TURNS.get(options.benchmark, (3, 2))
     options.rounds, options.seconds = options.rounds or rounds, options.seconds or seconds
-    has_turns = options.benchmark not in ("stalls", "cost", "flows", "small-flows", "typed", "restarts")
+    has_turns = options.benchmark not in ("stalls", "cost", "fairness", "small-flows", "restarts")
     if options.reason and not options.record:
         parser.error("--reason needs --record.")
     if options.benchmark == "cost" and shutil.which("valgrind") is None:
         parser.error("valgrind is needed to count instructions.")
-    if has_turns and options.benchmark not in ("outbox", "queues", "options") and shutil.which("wrk") is None:
+    if has_turns and options.benchmark not in ("queues", "options") and shutil.which("wrk") is None:
         parser.error("wrk is needed to generate the load.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     raise_limit()

@@ -37,9 +37,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import asyncpg
+from pgqueuer import AsyncpgDriver, Queries
+
 from bench.compare import running
 from bench.falconq import ROOT, FalconQ
-from bench.outbox import install_pgqueuer
 from bench.peers.postgres import Postgres
 from bench.peers.redis import SyncingRedis
 from bench.servers import Figures, Load, Servers, process_busy_s
@@ -95,6 +97,12 @@ class Side:
 
     def measure(self, work: Callable[[float], Load], seconds: float) -> Figures:
         return self.servers.measure(work, seconds, lambda: self.publisher.busy_s() + self.worker.busy_s())
+
+
+async def install_pgqueuer(url: str) -> None:
+    connection = await asyncpg.connect(url)
+    await Queries(AsyncpgDriver(connection)).install()
+    await connection.close()
 
 
 def name_of(tree: str, node_count: int) -> str:
