@@ -1,4 +1,4 @@
-# Values for a new installation on Amazon EKS. docs/operate/kubernetes.md explains them.
+# Values for a new installation on Amazon EKS. docs/operate/helm.md explains them.
 global:
   # With true, Auto Mode makes the volumes and the load balancer, instead of the EBS CSI driver and the AWS Load
   # Balancer Controller.

@@ -79,4 +79,4 @@ k rollout status statefulset/falconq "--timeout=${timeout}s" > /dev/null ||
   fail "$(k events --types=Warning | tail -n 5)" "The pods are not ready. Repair the cause, and run this again."
 # The last pod has the new image even if the first ones are held back.
 k exec falconq-2 -- sh -c "$(cat "$k8s/chart/files/test-message.sh")"
-say "FalconQ Cluster serves at http://falconq.$namespace:8080, and docs/operate/kubernetes.md shows how to connect"
+say "FalconQ Cluster serves at http://falconq.$namespace:8080, and docs/operate/helm.md shows how to connect"

@@ -10,7 +10,7 @@ from tests.deploy.test_manifests import validate
 from tests.deploy.tools import only
 from tests.kube.guides import block
 
-GUIDE = "operate/kubernetes.md"
+GUIDE = "operate/helm.md"
 BACKUPS = yaml.safe_load(block(GUIDE, "s3://", "objectStorage"))
 RESTORE = yaml.safe_load(block(GUIDE, "restoreFrom:"))
 ROLE = {"eks.amazonaws.com/role-arn": "arn:aws:iam::111122223333:role/backups"}

@@ -22,7 +22,7 @@ from tests.deploy.tools import ROOT, leave_out, only, peers_of, render, run, shi
 from tests.kube.guides import block
 from tools import kubernetes_files
 
-GUIDE = "operate/kubernetes.md"
+GUIDE = "operate/helm.md"
 NODE = only(shipped(), "StatefulSet")["spec"]["template"]["metadata"]["labels"]
 NOWHERE = {"matchLabels": {"no": "namespace"}}
 ON, OFF = {"enabled": True}, {"enabled": False}
@@ -262,7 +262,7 @@ def test_a_secured_cluster_is_valid_and_each_member_is_named_in_the_certificate(
 def patched(directory: Path, page: str) -> dict[str, Any]:
     """Returns the StatefulSet's spec, after the patches of this page are added to k8s/kustomization.yaml."""
     shutil.copy(kubernetes_files.MANIFESTS, directory)
-    text = (ROOT / "k8s/kustomization.yaml").read_text() + block(page, "patches:")
+    text = (ROOT / "k8s/kustomization.yaml").read_text() + block(page, "patches:", "op: add")
     (directory / "kustomization.yaml").write_text(text)
     return dict(only(render(directory), "StatefulSet")["spec"])
 
@@ -408,6 +408,6 @@ def test_the_command_of_backups_is_one_that_the_program_knows(tmp_path: Path) ->
 
 
 def test_the_guide_changes_when_and_how_many_backups_are_made() -> None:
-    resources = template(of_guide("keep: 30"))
+    resources = template(of_guide("17 */6"))
     assert only(resources, "CronJob", "falconq-backup")["spec"]["schedule"] == "17 */6 * * *"
     assert container_of_backups(resources)["env"]["KEEP"] == "30"

@@ -127,7 +127,7 @@ class Installation:
     def connect_client(self, token: str = "") -> None:
         """Starts a client's pod in another namespace, with the guide's label, and its token unless one is given."""
         kubectl("create", "namespace", self.clients)
-        commands = block("operate/kubernetes.md", "label namespace shop")
+        commands = block("operate/helm.md", "label namespace shop")
         self.run(commands.splitlines()[0] if token else commands)
         start_idle_pod(self.clients, "client")
         self.client_environment["FALCONQ_TOKEN"] = token or self.secret("falconq-token", "token", self.clients)

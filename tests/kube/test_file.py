@@ -15,7 +15,7 @@ from tests.kube.kubectl import DEADLINE_SECONDS, image, kubectl, until
 
 pytestmark = pytest.mark.xdist_group("file")
 
-GUIDE = "operate/kubernetes.md"
+GUIDE = "operate/helm.md"
 CHAOS = "make kube-chaos ARGS=chaos/mesh/pod-kill-leader.yaml"
 ASK_ROUTES = """\
 import json, sys, urllib.error, urllib.request

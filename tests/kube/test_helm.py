@@ -45,7 +45,7 @@ def secrets_of(reader):
 
 def test_one_command_gives_a_first_message_and_only_the_script_changes_the_members(reader):
     reader.write_values("values.yaml")
-    install = f"{block(GUIDE, 'helm upgrade --install').strip()} -f values.yaml"
+    install = f"{block(GUIDE, '--set image.repository').strip()} -f values.yaml"
     assert "Published and read a test message" in reader.run(install)
     output = reader.run(block(GUIDE, "falconq peek hello"))
     assert "world" in output
@@ -177,7 +177,7 @@ def test_a_parent_charts_worker_handles_a_message_with_its_own_token_after_one_i
 def test_with_an_admin_port_the_jobs_use_it_and_clients_cannot_manage(reader):
     reader.write_values("values.yaml", members=1, adminPort=True, topics={"orders": {}})
     assert "Published and read a test message" in reader.run(
-        f"{block(GUIDE, 'helm upgrade --install').strip()} -f values.yaml"
+        f"{block(GUIDE, '--set image.repository').strip()} -f values.yaml"
     )
     assert "orders" in reader.falconq("topic", "list")
     reader.connect_client(token=reader.secret("falconq-admin-token", "token"))

@@ -14,7 +14,7 @@ from tests.kube.kubectl import image, until
 
 pytestmark = pytest.mark.xdist_group("installing")
 
-GUIDE = "operate/kubernetes.md"
+GUIDE = "operate/helm.md"
 UPGRADE = "operate/upgrade.md"
 MISTYPED = "localhost/falconq-clustr:mistyped"
 

@@ -13,7 +13,7 @@ from tests.kube.guides import block
 from tests.kube.kubectl import image, kubectl, until
 
 WALKTHROUGH = "operate/kubernetes-walkthrough.md"
-GUIDE = "operate/kubernetes.md"
+GUIDE = "operate/helm.md"
 UPGRADE = "helm upgrade falconq k8s/chart -n falconq --reuse-values"
 COUNT_RELAYED = """\
 import os, re, ssl, sys, time, urllib.request
@@ -66,7 +66,7 @@ def secured(cluster):
             cluster.run(block(GUIDE, "--take-ownership"))
     assert "installed there in another way" in cluster.run(f"make deploy IMAGE={image()}", fails=True)
     tls = {"enabled": True, "existingSecret": "falconq-tls"}
-    cluster.write_values("secured.yaml", **yaml.safe_load(block(GUIDE, "keep: 30")), tls=tls, sqs={"enabled": True})
+    cluster.write_values("secured.yaml", **yaml.safe_load(block(GUIDE, "17 */6")), tls=tls, sqs={"enabled": True})
     cluster.run(block(GUIDE, "certificates.sh"))
     refusal = cluster.run(f"{UPGRADE} -f secured.yaml", fails=True)
     cluster.run(re.search(r"kubectl .* --cascade=foreground", refusal)[0])

@@ -11,7 +11,7 @@ from tests.kube.kubectl import items, kubectl, until
 
 pytestmark = pytest.mark.xdist_group("storage")
 
-GUIDE = "operate/kubernetes.md"
+GUIDE = "operate/helm.md"
 INSTALL = "helm install falconq k8s/chart -n falconq -f values.yaml --wait --timeout=15m"
 
 
