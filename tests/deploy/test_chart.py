@@ -18,8 +18,9 @@ import yaml
 from cryptography import x509
 
 from falconq_cluster import __version__
+from falconq_cluster.cli.offline_validation import validate
 from falconq_cluster.client import Client
-from falconq_cluster.declarations.topic_file import read_topic_file
+from falconq_cluster.client.topic_files import read_topic_file
 from falconq_cluster.server.config.settings import Settings
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node
@@ -130,7 +131,7 @@ def dashboards(resources):
 
 def test_grafanas_sidecar_finds_every_current_dashboard_but_only_on_request(everything, installed):
     found = dashboards(everything)
-    wanted = {f"falconq-{path.name}": path.read_text() for path in (ROOT / "deploy/grafana/dashboards").iterdir()}
+    wanted = {f"falconq-{path.name}": path.read_text() for path in (ROOT / "k8s/chart/files/dashboards").iterdir()}
     assert {name: board for each in found for name, board in each["data"].items()} == wanted
     for each in found:
         assert (each["metadata"]["namespace"], each["metadata"]["labels"]["grafana_dashboard"]) == ("falconq", "1")
@@ -627,7 +628,8 @@ def test_no_job_requests_more_cpu_time_than_the_limit_that_it_inherits(limit, re
 
 def test_a_set_of_schedules_is_declared_even_without_topics():
     files = only(template({"scheduleSet": "shop"}), "ConfigMap", "falconq-setup")["data"]
-    assert read_topic_file(files["topics.json"], "values", pytest.fail)[0].schedule_set == "shop"
+    documents = read_topic_file(files["topics.json"], "values", pytest.fail)
+    assert validate(documents, pytest.fail).schedule_sets == ("shop",)
 
 
 def test_a_revision_that_declares_nothing_has_a_job_so_that_a_rollback_to_it_ends_what_was_declared():
