@@ -29,6 +29,10 @@ ABSENCE_MS = 10_000
 """The workers were absent if no job has ended for this long, and for as long as three jobs take."""
 SLACK = 1.5
 """A pause belongs to a rhythm if it is at most this many times as long as another pause."""
+SPREADS = 3
+"""If the pauses differ, as between bursts at random times, one may also be longer by this many times their range."""
+PAUSES_FOR_SPREAD = 6
+"""With fewer pauses, a few bursts that happen to come close together would pass for a rhythm."""
 RISES_MAX = 32
 BURSTS_AVERAGED = 8
 """The rate of arrivals is a mean over up to this many of their longest pauses, or of windows if those are longer."""
@@ -167,7 +171,9 @@ def _has_rhythm(peaks: Sequence[_Rise], now_ms: int, allowed_ms: float) -> bool:
     """Whether no pause between the peaks or after them is unusual. A long one is usual once it has occurred twice."""
     pauses = sorted(later.first_ms - earlier.last_ms for earlier, later in pairwise(peaks))
     usual_ms = pauses[-2] if len(pauses) > 1 else 0
-    return max([*pauses, now_ms - peaks[-1].last_ms]) <= max(allowed_ms, SLACK * usual_ms)
+    spread_ms = usual_ms - pauses[0] if len(pauses) >= PAUSES_FOR_SPREAD else 0
+    longest_ms = max([*pauses, now_ms - peaks[-1].last_ms])
+    return longest_ms <= max(allowed_ms, SLACK * usual_ms, usual_ms + SPREADS * spread_ms)
 
 
 def _note(counts: _Counts, now_ms: int, count: int, window_ms: int) -> None:
