@@ -67,7 +67,6 @@ class Machine:
         source = self.root / "installed"
         command = f'PYTHONPATH=$(cat {source}) exec {sys.executable} -P -m falconq_cluster "$@"'
         put_program(self.root / "opt/falconq/bin/falconq", f"#!/bin/sh\n{command}\n")
-        put_program(self.root / "opt/falconq/bin/pip", f"#!/bin/sh\necho {ROOT} > {source}\n")
         source.write_text(str(ROOT))
 
     def localize(self, text):
@@ -118,7 +117,13 @@ class Installation:
             sh -c "$(printf %s "$2" | sed "s|/etc/falconq|$root&|")"
             sed -i "s|/etc/falconq|$root&|; s|0\\.0\\.0\\.0:|${{1#*@}}:|" $root/etc/falconq/falconq.*"""
         systemctl = f"exec curl -sSf http://127.0.0.1:{systemctl_port}/$MACHINE/$1"
-        for name, script in {"ssh": ssh, "systemctl": systemctl, "chgrp": "", "chown": ""}.items():
+        # A new environment gets a `pip`, which installs this source's command beside itself.
+        new = folder / "new-release"
+        put_program(new / "falconq", f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} -P -m falconq_cluster "$@"\n')
+        put_program(new / "pip", f'#!/bin/sh\ncp {new}/falconq "$(dirname "$0")"\n')
+        python = f'test "$1 $2" = "-m venv"; mkdir -p "$3/bin"; cp {new}/pip "$3/bin"'
+        scripts = {"ssh": ssh, "systemctl": systemctl, "python3.14": python, "chgrp": "", "chown": ""}
+        for name, script in scripts.items():
             put_program(folder / "bin" / name, f"#!/bin/sh -e\n{script}\n")
         # The installed script names this source's entry point, which the release on the PYTHONPATH may lack.
         put_program(folder / "bin/falconq", f'#!/bin/sh\nexec {sys.executable} -P -m falconq_cluster "$@"\n')

@@ -69,7 +69,7 @@ def upgrade(installation):
         return {json.loads(installation.get(each, "/v1/cluster"))["version"] for each in installation.machines}
 
     assert __version__ not in releases()
-    on_each_machine(installation, block(page("upgrade.md"), "pip install"))
+    on_each_machine(installation, block(page("upgrade.md"), "-m venv"))
     assert releases() == {__version__}
     with installation.client("admin-token") as admin:
         wait_for("the cluster version has risen", lambda: admin.cluster().cluster_version == LATEST_VERSION)
