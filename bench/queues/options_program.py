@@ -11,6 +11,7 @@ from program import BATCH, KEY_COUNT, obey
 
 from falconq_cluster.client import AsyncClient, Handlers, Job, Queue, RejectMessage
 
+BATCH_BYTES = 1 << 20
 NAME = "jobs"
 REJECTED_BATCH = 100
 
@@ -42,8 +43,9 @@ class Commands:
             for order in orders:
                 await self._queue.publish(self._client, order)
         else:
-            for first in range(0, count, BATCH):
-                await self._queue.publish_batch(self._client, orders[first : first + BATCH])
+            size = min(BATCH, BATCH_BYTES // job_bytes)
+            for first in range(0, count, size):
+                await self._queue.publish_batch(self._client, orders[first : first + size])
 
     async def drain(self) -> int:
         handlers, result = Handlers(), None if self._queue.result_type is None else 1

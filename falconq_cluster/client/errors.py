@@ -303,7 +303,8 @@ CLASSES: Mapping[str, type[ProblemError]] = {each.kind: each for each in Problem
 def problem_of(problem: Mapping[str, Any], *, status: int) -> ProblemError:
     """Returns the error that a problem document describes."""
     details = problem.get("details")
-    if isinstance(details, Mapping) and str(details.get("field")).lower() == min_release.HEADER.lower():
+    refuses_header = isinstance(details, Mapping) and str(details.get("field")).lower() == min_release.HEADER.lower()
+    if refuses_header or str(problem.get("detail")).startswith(min_release.UNKNOWN_ROUTE):
         return OperationUnknown(min_release.TOO_OLD)
     name = str(problem.get("code", "internal"))
     code = ErrorCode(name, status, str(problem.get("title", "")), is_retryable=bool(problem.get("retryable")))

@@ -115,7 +115,8 @@ function fieldsOf(thrown: object): string {
 export const MIN_RELEASE = { header: "FalconQ-Min-Release", value: "0.10" };
 
 export function errorOfProblem({ code, detail, status, retryable, details }: Problem): FalconQError {
-  if (String(details?.field).toLowerCase() === MIN_RELEASE.header.toLowerCase()) {
+  const refusesHeader = String(details?.field).toLowerCase() === MIN_RELEASE.header.toLowerCase();
+  if (refusesHeader || String(detail).startsWith("there is no route /v1/")) {
     const cause = `a node is older than this client, which needs release ${MIN_RELEASE.value} or later`;
     const remedy = "upgrade all nodes before their clients, and see their releases with 'falconq cluster status'";
     return new FalconQError("operation_unknown", `${cause}; ${remedy}`, { status: 501 });

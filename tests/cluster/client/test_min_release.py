@@ -27,6 +27,7 @@ CALLS = {
     "apply": lambda client: client.apply({"topics": {"t": {}}}),
     "pull": lambda client: client.pull("t", "c"),
     "wait": lambda client: client.wait("t", "0.0"),
+    "publish and wait": lambda client: client.publish_and_wait("t", 1),
     "stream": lambda client: next(iter(client.events("t", "c"))),
 }
 PROGRAM = """

@@ -76,8 +76,9 @@ def test_a_queue_shows_its_attributes_and_its_dead_letters_are_counted_listed_an
     shown = [line.split(None, 1) for line in falconq("topic show images").stdout.splitlines()]
     assert ["VisibilityTimeout", "120"] in shown
     assert ["dead-letter", "queue", "images-dlq,", "after", "1", "receive"] in [" ".join(row).split() for row in shown]
-    rows = {line.split()[0]: line.split()[-2:] for line in falconq("topic list").stdout.splitlines()}
-    assert (rows["images"], rows["images-dlq"]) == (["1", "standard"], ["dead", "letters"])
+    rows = {line.split()[0]: " ".join(line.split()) for line in falconq("topic list").stdout.splitlines()}
+    assert rows["images"].endswith(" 1 standard drop-oldest")
+    assert rows["images-dlq"].endswith(" standard, dead letters drop-oldest")
     assert "they follow its VisibilityTimeout" in falconq("topic set images leaseMs=5m").stderr
 
     letter = json.loads(falconq("dlq show images --json").stdout)

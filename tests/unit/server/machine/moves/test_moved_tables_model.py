@@ -1,21 +1,26 @@
 """The fixed seeds of the model would notice a move that leaves out any one table."""
 
+from itertools import chain
+
 import pytest
 
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.views.export import Export
 from tests.unit.server.machine.mixed.moved import MOVED_TABLES, MovedRun
+from tests.unit.server.machine.mixed.whole_flows import MovedWholeFlowRun
 
 MOVED_SEEDS = range(10, 301, 10)
 """These are the seeds with moves that `.ci/run whole-model` runs."""
+WHOLE_FLOWS_SEED = 36
+"""Only the runs of whole flows have notices of failures."""
 
 
 @pytest.mark.slow
 def test_the_fixed_seeds_move_rows_of_every_table():
     """A comparison of two empty tables proves nothing, so a new table needs operations that fill it in these runs."""
     never_moved = set(MOVED_TABLES)
-    for seed in sorted(MOVED_SEEDS, key=lambda seed: seed not in (10, 90)):  # These two are enough today.
-        run = MovedRun(seed)
+    plain_runs = map(MovedRun, sorted(MOVED_SEEDS, key=lambda seed: seed not in (10, 90)))  # Two are enough today.
+    for run in chain([MovedWholeFlowRun(WHOLE_FLOWS_SEED)], plain_runs):
         run.run()
         never_moved -= run.replicas.effects.keys()
         if not never_moved:
