@@ -94,7 +94,8 @@ def dead_jobs(side: Side, seconds: float) -> Figures:
     [node] = [psutil.Process(each.pid) for each in side.servers.processes.values()]
     side.worker.call("fill", count, DEAD_JOB_BYTES, asdict(DEAD_CASE))
     side.worker.call("reject")
-    side.servers.wait_until_quiet()
+    side.servers.wait_until_quiet()  # The node first moves the jobs to its dead letters.
+    side.worker.call("note_dead_ids")
     before_bytes = node.io_counters().write_chars
     figures = _timed(side, "retry", count)
     written_bytes = node.io_counters().write_chars - before_bytes

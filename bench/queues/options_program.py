@@ -63,10 +63,12 @@ class Commands:
         return await handlers.drain(self._client)
 
     async def reject(self) -> None:
-        """Makes all jobs dead, and notes their ids."""
+        """Makes all jobs dead."""
         handlers = Handlers()
         handlers.on(self._queue, batch=REJECTED_BATCH)(lambda jobs: [RejectMessage("refused") for _ in jobs])
         await handlers.drain(self._client)
+
+    async def note_dead_ids(self) -> None:
         self._dead_ids = [job.id async for job in self._queue.jobs(self._client, status="dead")]
 
     async def retry(self) -> int:
