@@ -140,7 +140,8 @@ def test_the_hooks_print_the_changes_that_the_job_beside_the_rollout_makes(tmp_p
 def test_an_upgrade_waits_for_the_rollout_and_adopts_what_is_still_declared(tmp_path, client_for_any_release):
     values = declaring(*SECRETS, schedules=["report"])
     with Release(tmp_path, **earlier_release(LAST_RELEASE, tmp_path).environment) as release:
-        release.admin.apply({"topics": values["topics"]})
+        release.admin.put_topic("apps")
+        release.admin.put_schedule("apps", "report", "report", every_ms="1h")
         release.admin.create_token("billing", ["consume"], secret=SECRETS["billing"])
         release.admin.create_token("own", ["publish"])
         assert "+ token mail" in release.run_job(values, "check")

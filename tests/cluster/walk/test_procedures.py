@@ -109,7 +109,7 @@ def rotate_admin_token(installation):
 
 def back_up_and_restore(installation):
     text, expected = page("backup.md"), stored(installation)
-    installation.run("export FALCONQ_TOKEN_FILE=backup.token\n" + block(text, "--keep 14"))
+    installation.run("export FALCONQ_TOKEN_FILE=backup.token\n" + block(text, "backup falconq.backup"))
     with installation.client("web.token") as web:
         web.publish("apps", -1)
     first = installation.machines[0]
