@@ -20,7 +20,7 @@ TOO_OLD = (
     "clients, and see their releases with 'falconq cluster status'"
 )
 UNKNOWN_ROUTE = "there is no route /v1/"
-"""A node says this before it looks at any header. A client knows only the routes of its release, so that node is old."""
+"""A node says this before it looks at any header. A client knows only its release's routes, so that node is old."""
 FOR_ANY_RELEASE = ("/v1/cluster", "/v1/shards", "/v1/families", "/v1/tokens", "/livez", "/readyz")
 """Requests to these paths go without the header, because an operator needs them during an upgrade."""
 _RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
