@@ -174,9 +174,6 @@ def bucket_path(address: str) -> BucketPath | None:
     if endpoint is not None and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w./-]*)?", endpoint, re.ASCII):
         text = "the storage's endpoint is malformed; set AWS_ENDPOINT_URL to a URL such as https://s3.example"
         raise stop(text, EXIT_CONFIGURATION)
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
-        if not os.environ.get(name, "").isprintable():
-            raise stop(f"{name} contains a line break or another control character; remove it", EXIT_CONFIGURATION)
     try:
         with _explained():
             # Plain HTTP is used only if the endpoint asks for it.

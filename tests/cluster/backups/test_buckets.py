@@ -263,13 +263,10 @@ def test_a_wrong_bucket_and_wrong_credentials_each_give_one_error(
     assert "mistyped" not in [each["Name"] for each in storage.client.list_buckets()["Buckets"]]
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("AWS_ENDPOINT_URL", "http://key:hidden@127.0.0.1:1"), ("AWS_ACCESS_KEY_ID", "hidden\n")]
-)
-def test_a_malformed_variable_is_named_and_not_shown(bucket, monkeypatch, name, value):
-    monkeypatch.setenv(name, value)
+def test_a_malformed_endpoint_is_named_and_not_shown(bucket, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://key:hidden@127.0.0.1:1")
     line = error_of(cli("backup", "check", f"s3://{bucket}/one.backup"), 78)
-    assert name in line
+    assert "AWS_ENDPOINT_URL" in line
     assert "hidden" not in line
 
 
