@@ -20,7 +20,7 @@ from bench.queues import options as of_options
 from bench.servers import Servers
 from bench.stalls import run as stalls
 from falconq_cluster.client.connections import wire
-from falconq_cluster.server.node.open_files import raise_limit
+from falconq_cluster.server.node.resources.open_files import raise_limit
 
 PEERS = {"NATS": Nats, "NATS-syncing": SyncingNats, "RabbitMQ": Rabbit, "moto": Moto}
 TURNS = {

@@ -119,7 +119,7 @@ def test_its_wheel_has_nothing_of_the_server(tmp_path):
     wheel(tmp_path)
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as built:
         names = built.namelist()
-    assert "falconq_cluster/client/declaring.py" in names
+    assert "falconq_cluster/client/declarations/declaring.py" in names
     assert not [name for name in names if name.startswith("falconq_cluster/server/")]
 
 

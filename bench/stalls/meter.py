@@ -80,7 +80,7 @@ def _names(frame: FrameType | None) -> list[str]:
     names = []
     while frame is not None:
         module = frame.f_code.co_filename.partition(PACKAGE)[2].removeprefix("server/").removesuffix(".py")
-        if module and module not in ("process", "app", "cli/entry", "entry", "cli/commands/serve"):
+        if module and module not in ("process", "app", "cli/entry", "entry", "cli/node/serve"):
             names.append(f"{module}:{frame.f_code.co_name}")
         frame = frame.f_back
     return names

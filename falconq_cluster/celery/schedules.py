@@ -22,12 +22,12 @@ from celery.schedules import crontab, maybe_schedule
 from kombu.exceptions import ChannelError, EncodeError
 
 from falconq_cluster.celery.acknowledgement import is_acknowledged_late
+from falconq_cluster.celery.beat.runs import DURATION_HEADERS, SCHEDULE_OPTION
+from falconq_cluster.celery.beat.timings import timing_of
 from falconq_cluster.celery.names import name_of
-from falconq_cluster.celery.runs import DURATION_HEADERS, SCHEDULE_OPTION
-from falconq_cluster.celery.timings import timing_of
 from falconq_cluster.client import Client, ProblemError, Schedule
-from falconq_cluster.client.schedule_sets import all_schedules
-from falconq_cluster.client.values import Duration, milliseconds
+from falconq_cluster.client.calls.schedule_sets import all_schedules
+from falconq_cluster.client.calls.values import Duration, milliseconds
 from falconq_cluster.common.schedule_sets import SET_HEADER, dropped_from, set_of
 from falconq_cluster.tasks.queues import KEY_OPTION
 

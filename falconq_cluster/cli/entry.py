@@ -35,7 +35,7 @@ def main() -> None:
         sys.exit(_run_with_client_alone(sys.argv[1:]))
     elif is_node:
         import_node()
-        importlib.import_module("falconq_cluster.cli.commands.serve").main()
+        importlib.import_module("falconq_cluster.cli.node.serve").main()
     else:
         if isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(errors="backslashreplace")  # A pipe on Windows can't encode every character.
@@ -79,7 +79,7 @@ def import_node() -> None:
     _import_with("aiohttp", "SSL_CERT_FILE", os.devnull)
     # pydantic opens the metadata of every installed package to find plugins.
     _import_with("falconq_cluster.server.process", "PYDANTIC_DISABLE_PLUGINS", "__all__")
-    importlib.import_module("falconq_cluster.cli.commands.serve")
+    importlib.import_module("falconq_cluster.cli.node.serve")
     gc.freeze()
     gc.enable()
 

@@ -19,6 +19,7 @@ from falconq_cluster.client.answers import (
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Progress, Reject
+from falconq_cluster.client.calls.topic_stream import StreamPage
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import BatchError, ProblemError, ProxyError, UnknownOutcome, Unreachable
 from falconq_cluster.client.handlers import Handlers
@@ -48,11 +49,10 @@ from falconq_cluster.client.producers.producer import Producer
 from falconq_cluster.client.question import Question
 from falconq_cluster.client.queue import Queue
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread, SpreadProducer
-from falconq_cluster.client.topic_stream import StreamPage
 from falconq_cluster.client.workers.async_worker import AsyncWorker
+from falconq_cluster.client.workers.handlers.watch import HandlersStuck
 from falconq_cluster.client.workers.job import Job
-from falconq_cluster.client.workers.outcomes import Cancelled, Postpone, RejectMessage, RetryLater
-from falconq_cluster.client.workers.watch import HandlersStuck
+from falconq_cluster.client.workers.leasing.outcomes import Cancelled, Postpone, RejectMessage, RetryLater
 from falconq_cluster.client.workers.worker import Worker
 
 __all__ = (

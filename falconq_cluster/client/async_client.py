@@ -11,7 +11,6 @@ from datetime import datetime
 from types import GenericAlias, TracebackType
 from typing import Any, Concatenate, Self
 
-from falconq_cluster.client import waiting as of_waits
 from falconq_cluster.client.answers import Consumed, Message
 from falconq_cluster.client.base_client import DELIVERY_S, LOCAL, BaseClient, with_shared_methods
 from falconq_cluster.client.calls import cluster as of_cluster
@@ -19,26 +18,27 @@ from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
 from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls import waiting as of_waits
 from falconq_cluster.client.calls.building import Calls
+from falconq_cluster.client.calls.event_stream import PAUSE_S, Following
 from falconq_cluster.client.calls.jobs import ListPage
 from falconq_cluster.client.calls.only_consumer import consumer_of_stream, default_consumer
+from falconq_cluster.client.calls.topic_stream import PAGE_COUNT, StreamPage, StreamReading
+from falconq_cluster.client.calls.values import Duration, milliseconds, seconds
+from falconq_cluster.client.calls.waiting import Waiting
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.driving import drive_async
 from falconq_cluster.client.connections.exchange import TIMEOUT_S, Call
 from falconq_cluster.client.connections.slots import MAX_CONNECTIONS
-from falconq_cluster.client.declaring import DeclarationSource, apply_declaration
+from falconq_cluster.client.declarations.declaring import DeclarationSource, apply_declaration
 from falconq_cluster.client.errors import BadRequest, ProblemError, TopicNotFound
-from falconq_cluster.client.event_stream import PAUSE_S, Following
 from falconq_cluster.client.job_info import ListedFlow, ListedJob
 from falconq_cluster.client.leased import AsyncLeasedMessage, leased
 from falconq_cluster.client.methods import described_as
 from falconq_cluster.client.producers.accumulator import OnDelivery, is_failure, log_failures
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.spread import AsyncSpreadProducer, Spread
-from falconq_cluster.client.topic_stream import PAGE_COUNT, StreamPage, StreamReading
-from falconq_cluster.client.values import Duration, milliseconds, seconds
-from falconq_cluster.client.waiting import Waiting
 from falconq_cluster.client.workers import options as of_workers
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.options import Assignment

@@ -26,8 +26,8 @@ from falconq_cluster.client.calls.queues import (
     keep_one,
     settle_one,
 )
+from falconq_cluster.client.calls.values import Duration
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.values import Duration
 
 EXTENSION_S_MIN = 30.0
 

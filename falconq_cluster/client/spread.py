@@ -14,10 +14,10 @@ from types import TracebackType
 from typing import Any, Self, Unpack
 
 from falconq_cluster.client.calls.messages import Beside, NewMessage, new_message
+from falconq_cluster.client.calls.values import Key
 from falconq_cluster.client.log import log
 from falconq_cluster.client.producers.async_producer import AsyncProducer
 from falconq_cluster.client.producers.producer import Producer
-from falconq_cluster.client.values import Key
 
 TOPICS_MAX = 100
 """One pull can wait on this many topics."""

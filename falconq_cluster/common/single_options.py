@@ -1,7 +1,7 @@
 """An option that takes one value may be given only once, in every command.
 
 Otherwise the last value would silently replace the others, and `--key acme --key birch` would leave acme's jobs out.
-Commands that use Typer get this rule from `cli/help.py`, and those that use argparse from `Once`.
+Commands that use Typer get this rule from `cli/shell/help.py`, and those that use argparse from `Once`.
 """
 
 import argparse

@@ -4,7 +4,7 @@ The application inserts a row, and `falconq outbox` publishes and deletes it aft
 application's side. It opens no connection, and so needs no driver.
 """
 
-from falconq_cluster.client.outbox_rows import SCHEMA, TABLE, insert, row
+from falconq_cluster.client.outbox.rows import SCHEMA, TABLE, insert, row
 
 __all__ = ("CREATE_SCHEMA", "CREATE_TABLE", "INSERT", "insert", "row")
 

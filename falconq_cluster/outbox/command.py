@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from falconq_cluster.client import AsyncClient
-from falconq_cluster.client.workers.signals import StopSignals, handling
+from falconq_cluster.client.workers.engine.signals import StopSignals, handling
 from falconq_cluster.common import environment, exit_codes
 from falconq_cluster.common.single_options import Once
 from falconq_cluster.supervisor.command import LEVELS, UsageError, check_log_level, probes_at

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import psycopg
 
-from falconq_cluster.client.outbox_rows import SCHEMA, TABLE
+from falconq_cluster.client.outbox.rows import SCHEMA, TABLE
 
 DatabaseError = psycopg.Error
 

@@ -23,8 +23,8 @@ from falconq_cluster.server.gateway.telemetry.requests import RequestTracing
 from falconq_cluster.server.machine.commands.capacity import Capacity, capacity_of
 from falconq_cluster.server.machine.commands.directory import Member
 from falconq_cluster.server.machine.limits import MachineLimits
-from falconq_cluster.server.node.disk_space import BUFFER_SHARE, JOURNAL_SHARE, TABLE_SHARE, Space, space_of
-from falconq_cluster.server.node.gossip import Bulletins
+from falconq_cluster.server.node.disk.disk_space import BUFFER_SHARE, JOURNAL_SHARE, TABLE_SHARE, Space, space_of
+from falconq_cluster.server.node.monitoring.gossip import Bulletins
 from falconq_cluster.server.node.node import Node
 from falconq_cluster.server.raft.ports import EventLog
 from falconq_cluster.server.shards.local import LocalShard

@@ -56,29 +56,29 @@ from falconq_cluster.server.gateway.http.endpoints import Endpoint
 from falconq_cluster.server.gateway.limits import GatewayLimits
 from falconq_cluster.server.gateway.relay.lists import queue_names
 from falconq_cluster.server.gateway.server import Gateway
-from falconq_cluster.server.node.activity import SAMPLED_EVENTS, Sampler
-from falconq_cluster.server.node.damage import RepairLimits, RestartProcess
-from falconq_cluster.server.node.data_check import CheckLimits
-from falconq_cluster.server.node.disk_space import space_of
-from falconq_cluster.server.node.garbage import GarbageCollection, time_collections
-from falconq_cluster.server.node.gossip import Bulletins
-from falconq_cluster.server.node.history import History
-from falconq_cluster.server.node.leaks import LeakCollector, ThisProcess
-from falconq_cluster.server.node.legacy import MakeTransport, convert_at_start
-from falconq_cluster.server.node.member_report import Vitals
-from falconq_cluster.server.node.merge_watch import MergeWatch
-from falconq_cluster.server.node.metrics import NodeMetrics
-from falconq_cluster.server.node.nested_directories import check_start
+from falconq_cluster.server.node.disk.damage import RepairLimits, RestartProcess
+from falconq_cluster.server.node.disk.data_check import CheckLimits
+from falconq_cluster.server.node.disk.disk_space import space_of
+from falconq_cluster.server.node.disk.legacy import MakeTransport, convert_at_start
+from falconq_cluster.server.node.disk.merge_watch import MergeWatch
+from falconq_cluster.server.node.disk.nested_directories import check_start
+from falconq_cluster.server.node.disk.token_requirement import TokenRequirement
+from falconq_cluster.server.node.monitoring.activity import SAMPLED_EVENTS, Sampler
+from falconq_cluster.server.node.monitoring.gossip import Bulletins
+from falconq_cluster.server.node.monitoring.history import History
+from falconq_cluster.server.node.monitoring.member_report import Vitals
+from falconq_cluster.server.node.monitoring.metrics import NodeMetrics
+from falconq_cluster.server.node.monitoring.timings import Timings
+from falconq_cluster.server.node.monitoring.topic_metrics import TopicMetrics
+from falconq_cluster.server.node.monitoring.workers import Workers
 from falconq_cluster.server.node.node import Node, NodeParts, NodeSettings
-from falconq_cluster.server.node.open_files import OpenFiles, raise_limit
 from falconq_cluster.server.node.quorum import reasons_to_stay
 from falconq_cluster.server.node.readiness import ReadinessLog
-from falconq_cluster.server.node.sockets import close_network_sockets
+from falconq_cluster.server.node.resources.garbage import GarbageCollection, time_collections
+from falconq_cluster.server.node.resources.leaks import LeakCollector, ThisProcess
+from falconq_cluster.server.node.resources.open_files import OpenFiles, raise_limit
+from falconq_cluster.server.node.resources.sockets import close_network_sockets
 from falconq_cluster.server.node.status import NodeReport
-from falconq_cluster.server.node.timings import Timings
-from falconq_cluster.server.node.token_requirement import TokenRequirement
-from falconq_cluster.server.node.topic_metrics import TopicMetrics
-from falconq_cluster.server.node.workers import Workers
 from falconq_cluster.server.raft.disk_worker import ThreadDiskWorker
 from falconq_cluster.server.raft.frames import Hello
 from falconq_cluster.server.raft.ports import PeerEvents

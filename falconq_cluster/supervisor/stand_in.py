@@ -16,8 +16,8 @@ from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.connections.nodes import Nodes
-from falconq_cluster.client.workers.leases import TIMEOUT_S_MIN
-from falconq_cluster.client.workers.outcomes import Outcomes, Released
+from falconq_cluster.client.workers.leasing.leases import TIMEOUT_S_MIN
+from falconq_cluster.client.workers.leasing.outcomes import Outcomes, Released
 from falconq_cluster.supervisor.shared import PULLING, Entry, Queue
 
 log = logging.getLogger("falconq.supervisor")

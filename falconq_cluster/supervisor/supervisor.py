@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from falconq_cluster.client.workers.signals import StopSignals, handling
+from falconq_cluster.client.workers.engine.signals import StopSignals, handling
 from falconq_cluster.supervisor import processes
 from falconq_cluster.supervisor.child import Child
 from falconq_cluster.supervisor.console import logging_in_thread

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from falconq_cluster.client.tracebacks import Frame
-from falconq_cluster.client.workers.outcomes import Crashed, Failed
-from falconq_cluster.client.workers.watch import CANCEL_S, time_limit_failure
+from falconq_cluster.client.workers.handlers.watch import CANCEL_S, time_limit_failure
+from falconq_cluster.client.workers.leasing.outcomes import Crashed, Failed
 from falconq_cluster.common import exit_codes
 from falconq_cluster.supervisor.shared import RUNNING, SUCCEEDED, Entry, Report
 

@@ -26,7 +26,7 @@ from contextvars import ContextVar, Token
 from falconq_cluster.client import AsyncClient, Client, ProblemError
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.reserve import headers_for, pass_reserve_on, published_topic, reserve_headers, use_reserve
-from falconq_cluster.client.workers.leases import is_transient
+from falconq_cluster.client.workers.leasing.leases import is_transient
 
 log = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from falconq_cluster.client import Client, Message, ProblemError
 from falconq_cluster.client.calls import consumers, topics
 from falconq_cluster.client.calls.queues import LEASES_MAX
-from falconq_cluster.client.workers.ahead import REFUSED_S, Ahead
-from falconq_cluster.client.workers.leases import Source, lease_of
-from falconq_cluster.client.workers.pulls import NO_ROOM
-from falconq_cluster.client.workers.settings import REFRESH_S, TIMEOUT_S, ahead_count_of
+from falconq_cluster.client.workers.leasing.ahead import REFUSED_S, Ahead
+from falconq_cluster.client.workers.leasing.leases import Source, lease_of
+from falconq_cluster.client.workers.leasing.pulls import NO_ROOM
+from falconq_cluster.client.workers.leasing.settings import REFRESH_S, TIMEOUT_S, ahead_count_of
 from falconq_cluster.tasks.leases import LeaseKeeper
 
 AHEAD_COUNT_MIN = 2

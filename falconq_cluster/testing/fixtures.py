@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client
-from falconq_cluster.client.declaring import DeclarationSource
+from falconq_cluster.client.declarations.declaring import DeclarationSource
 from falconq_cluster.common import environment
 from falconq_cluster.common.installation import double_installation
 from falconq_cluster.testing.node import NodeAddresses, NoNode, empty, running_node

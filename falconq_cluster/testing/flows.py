@@ -17,8 +17,8 @@ from falconq_cluster.client import (
     Queue,
     Worker,
 )
+from falconq_cluster.client.calls.values import Key
 from falconq_cluster.client.log import log
-from falconq_cluster.client.values import Key
 
 IDLE_S = 3.0
 _PAUSE_MS = 20

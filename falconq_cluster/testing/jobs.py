@@ -12,6 +12,9 @@ from msgspec.structs import force_setattr, replace
 
 from falconq_cluster.client import Job, Lease, Message, NewMessage, Progress, Question, Queue
 from falconq_cluster.client.calls.messages import encode_message, encode_value
+from falconq_cluster.client.calls.reading import messages_reader
+from falconq_cluster.client.calls.results import STORED_BYTES_MAX, check_storable, encode_result
+from falconq_cluster.client.calls.values import Key, rfc3339
 from falconq_cluster.client.job_info import (
     JobAddress,
     JobStep,
@@ -21,18 +24,15 @@ from falconq_cluster.client.job_info import (
     with_result_type,
 )
 from falconq_cluster.client.question import ANSWER_HEADER, queue_of
-from falconq_cluster.client.reading import messages_reader
-from falconq_cluster.client.results import STORED_BYTES_MAX, check_storable, encode_result
 from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.typed.decoders import own_decoder
 from falconq_cluster.client.typed.encoding import BINARY
 from falconq_cluster.client.typed.records import is_record
 from falconq_cluster.client.typed.round_trip import RoundTrip
-from falconq_cluster.client.values import Key, rfc3339
-from falconq_cluster.client.workers.decoding import job_decoder
+from falconq_cluster.client.workers.handlers.decoding import job_decoder
 from falconq_cluster.client.workers.job import CAUSE_HEADER, WorkerLink, job_of
+from falconq_cluster.client.workers.leasing.outcomes import RejectMessage
 from falconq_cluster.client.workers.options import LEASE_MS
-from falconq_cluster.client.workers.outcomes import RejectMessage
 
 _read_message = messages_reader(Message, None)
 

@@ -17,7 +17,7 @@ from typing import Any
 from typer.testing import CliRunner, Result
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.output import EXIT_UNAVAILABLE, EXIT_UNKNOWN
+from falconq_cluster.cli.shell.output import EXIT_UNAVAILABLE, EXIT_UNKNOWN
 from falconq_cluster.client import AsyncClient, Client, Message, RejectMessage, RetryLater
 from tests.clients.scenario import CONSUMER, REASON, Job, verdict
 from tests.cluster.support.processes import node_environment

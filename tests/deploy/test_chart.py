@@ -18,9 +18,9 @@ import yaml
 from cryptography import x509
 
 from falconq_cluster import __version__
-from falconq_cluster.cli.offline_validation import validate
+from falconq_cluster.cli.dev.offline_validation import validate
 from falconq_cluster.client import Client
-from falconq_cluster.client.topic_files import read_topic_file
+from falconq_cluster.client.declarations.topic_files import read_topic_file
 from falconq_cluster.server.config.settings import Settings
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.single import single_node

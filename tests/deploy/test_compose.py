@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from falconq_cluster.cli.offline_validation import validate
-from falconq_cluster.client.topic_files import read_topic_file
+from falconq_cluster.cli.dev.offline_validation import validate
+from falconq_cluster.client.declarations.topic_files import read_topic_file
 from falconq_cluster.server.config.peers import parse_peers
 from tests.cluster.support.clients import Http
 from tests.cluster.support.processes import free_ports

@@ -12,7 +12,7 @@ import pytest
 
 from falconq_cluster.client import Client
 from falconq_cluster.common.errors import EXIT_BUG, EXIT_CONFIGURATION, EXIT_DISK
-from falconq_cluster.server.node.offline import check_backup
+from falconq_cluster.server.node.disk.offline import check_backup
 from tests.certificates import Authority
 from tests.cluster.support.clients import Http
 from tests.cluster.support.processes import Node, free_ports

@@ -1,8 +1,8 @@
 """No request leaves garbage that only the collector could free, however it ends.
 
-A node freezes its old objects (`node/garbage.py`), and a request that waits becomes old. So a reference cycle that
-outlasts a request is a leak. These tests send every kind of request, to its shard and through another one, while the
-collector is off. They then look for unreachable objects, and for whatever else is still held for the request.
+A node freezes its old objects (`node/resources/garbage.py`), and a request that waits becomes old. So a reference cycle
+that outlasts a request is a leak. These tests send every kind of request, to its shard and through another one, while
+the collector is off. They then look for unreachable objects, and for whatever else is still held for the request.
 """
 
 import asyncio

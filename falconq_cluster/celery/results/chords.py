@@ -41,7 +41,7 @@ from celery.result import ResultSet
 
 from falconq_cluster.celery.differences import send_body
 from falconq_cluster.celery.results.store import WRITE_S, Entry, Store, map_concurrently
-from falconq_cluster.celery.writer import in_celerys_thread
+from falconq_cluster.celery.transport.writer import in_celerys_thread
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.errors import BodyTooLarge
 

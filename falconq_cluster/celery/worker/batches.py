@@ -12,7 +12,7 @@ from typing import Any
 
 from celery.concurrency.prefork import TaskPool as PreforkPool
 
-from falconq_cluster.celery.outages import keep_through_outages
+from falconq_cluster.celery.transport.outages import keep_through_outages
 
 
 def adapt_batches(consumer: Any) -> None:

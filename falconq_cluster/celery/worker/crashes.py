@@ -22,15 +22,15 @@ from celery.exceptions import WorkerLostError
 from celery.worker import state
 from kombu.utils.imports import symbol_by_name
 
-from falconq_cluster.celery.channel import FAILURE, OUTCOME, TopicMessage
-from falconq_cluster.celery.outages import briefly
+from falconq_cluster.celery.transport.channel import FAILURE, OUTCOME, TopicMessage
+from falconq_cluster.celery.transport.outages import briefly
+from falconq_cluster.celery.transport.writer import INLINE_S, handling
 from falconq_cluster.celery.worker.failures import lost_worker, record_failure, take_over_chord
-from falconq_cluster.celery.writer import INLINE_S, handling
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.queues import settle_groups
-from falconq_cluster.client.workers.isolation import ALONE_WAIT_S
-from falconq_cluster.client.workers.outcomes import Crashed, Failed, Rejected, Released
+from falconq_cluster.client.workers.engine.isolation import ALONE_WAIT_S
+from falconq_cluster.client.workers.leasing.outcomes import Crashed, Failed, Rejected, Released
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from celery.exceptions import WorkerLostError
 from celery.worker.request import Request
 from kombu.utils.encoding import safe_repr
 
-from falconq_cluster.celery.writer import write
+from falconq_cluster.celery.transport.writer import write
 
 log = logging.getLogger(__name__)
 

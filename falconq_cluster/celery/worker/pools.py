@@ -25,9 +25,9 @@ from celery.utils.log import current_process_index
 from celery.worker import state
 from kombu.asynchronous import get_event_loop
 
-from falconq_cluster.celery.outages import keep_through_outages
+from falconq_cluster.celery.transport.outages import keep_through_outages
 from falconq_cluster.celery.worker.failures import lost_worker
-from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.leasing.leases import Source
 from falconq_cluster.tasks.accepted import AcceptedTask, left_s, processing, running_task
 from falconq_cluster.tasks.leases import source_of_lease
 

@@ -9,14 +9,14 @@ from celery.exceptions import NotRegistered, Reject, Terminated, TimeLimitExceed
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
-from falconq_cluster.celery.channel import OUTCOME, TopicChannel, TopicMessage, note_failure
 from falconq_cluster.celery.differences import acks_on_failure, is_exit
-from falconq_cluster.celery.outages import keep_through_outages
+from falconq_cluster.celery.transport.channel import OUTCOME, TopicChannel, TopicMessage, note_failure
+from falconq_cluster.celery.transport.outages import keep_through_outages
+from falconq_cluster.celery.transport.writer import SETTLEMENTS, handling, settle
 from falconq_cluster.celery.worker.crashes import count_kill, is_kill
 from falconq_cluster.celery.worker.failures import error_of, lost_worker, record_failure, take_over_chord
 from falconq_cluster.celery.worker.pools import is_terminating
-from falconq_cluster.celery.writer import SETTLEMENTS, handling, settle
-from falconq_cluster.client.workers.outcomes import Released
+from falconq_cluster.client.workers.leasing.outcomes import Released
 
 
 def adapt_requests(consumer: Any) -> None:

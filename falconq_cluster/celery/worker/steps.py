@@ -13,22 +13,22 @@ from celery.worker.consumer.control import Control
 from celery.worker.consumer.mingle import Mingle
 
 from falconq_cluster.celery.acknowledgement import acknowledge_late
-from falconq_cluster.celery.channel import DECLARE_S, EVENT_S
 from falconq_cluster.celery.differences import (
     keep_running_tasks,
     read_results_whole,
     scheduled_requests,
     settle_at_once,
 )
-from falconq_cluster.celery.outages import Unavailable, briefly
 from falconq_cluster.celery.patches import require_patched_names
 from falconq_cluster.celery.secrets import without_tokens
-from falconq_cluster.celery.session import OF_WORKER, SCREEN, WITHOUT_BUFFER
+from falconq_cluster.celery.transport.channel import DECLARE_S, EVENT_S
+from falconq_cluster.celery.transport.outages import Unavailable, briefly
+from falconq_cluster.celery.transport.session import OF_WORKER, SCREEN, WITHOUT_BUFFER
+from falconq_cluster.celery.transport.writer import POLL_S, writer
 from falconq_cluster.celery.worker.batches import adapt_batches
 from falconq_cluster.celery.worker.crashes import screen
 from falconq_cluster.celery.worker.pools import adapt_pool, is_terminating
 from falconq_cluster.celery.worker.requests import adapt_requests
-from falconq_cluster.celery.writer import POLL_S, writer
 from falconq_cluster.client.reserve import use_reserve
 from falconq_cluster.tasks.leases import LeaseKeeper, close_detached_keepers
 

@@ -11,8 +11,8 @@ from falconq_cluster.client.answers import Consumer, Keys, Position
 from falconq_cluster.client.calls.building import JSON, body, nothing, path, reads, reads_field
 from falconq_cluster.client.calls.only_consumer import for_only_consumer
 from falconq_cluster.client.calls.topics import log_warnings
+from falconq_cluster.client.calls.values import Duration, Key, key_text, milliseconds, setting
 from falconq_cluster.client.connections.exchange import Call, Reply
-from falconq_cluster.client.values import Duration, Key, key_text, milliseconds, setting
 from falconq_cluster.common.setting_spellings import is_stream_offset
 
 _read_consumer, _read_consumers = reads(Consumer), reads_field("consumers", list[Consumer])

@@ -5,8 +5,8 @@ from typing import Any
 
 from falconq_cluster.client.answers import KeyLimit, KeyLimitPage
 from falconq_cluster.client.calls.building import JSON, body, path, reads
+from falconq_cluster.client.calls.values import Key, key_text, setting
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.values import Key, key_text, setting
 
 _read_page = reads(KeyLimitPage)
 

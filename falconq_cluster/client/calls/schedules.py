@@ -5,9 +5,9 @@ from typing import Any, Literal
 from falconq_cluster.client.answers import Answer, Schedule
 from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads_field, reads_messages
 from falconq_cluster.client.calls.messages import encode_message, new_message
+from falconq_cluster.client.calls.values import Duration, Key, milliseconds
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.log import log
-from falconq_cluster.client.values import Duration, Key, milliseconds
 
 
 class _Schedules(Answer, frozen=True):

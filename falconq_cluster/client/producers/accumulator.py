@@ -26,10 +26,10 @@ from falconq_cluster.client.calls.messages import (
     publish_lines,
     publish_unique_lines,
 )
+from falconq_cluster.client.calls.values import key_text
 from falconq_cluster.client.errors import BodyTooLarge, ProblemError, UnknownOutcome
 from falconq_cluster.client.log import log
 from falconq_cluster.client.tracing import trace_headers
-from falconq_cluster.client.values import key_text
 
 COUNT_MAX = 1_000
 """The number of messages that an atomic batch may have."""

@@ -8,10 +8,10 @@ from typing import Any
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
-from falconq_cluster.client.workers.engine import Engine
-from falconq_cluster.client.workers.middleware import Handling
+from falconq_cluster.client.workers.engine.engine import Engine
+from falconq_cluster.client.workers.engine.plan import Ask, Plan
+from falconq_cluster.client.workers.handlers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
-from falconq_cluster.client.workers.plan import Ask, Plan
 
 
 class AsyncWorker[Body = Any](BaseWorker[Body]):

@@ -5,11 +5,11 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Protocol, overload
 
 from falconq_cluster.client.answers import Message
-from falconq_cluster.client.workers.engine import Engine
-from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.engine.engine import Engine
+from falconq_cluster.client.workers.engine.host import Host
+from falconq_cluster.client.workers.engine.plan import Plan
+from falconq_cluster.client.workers.engine.process import run_engines
 from falconq_cluster.client.workers.job import Job
-from falconq_cluster.client.workers.plan import Plan
-from falconq_cluster.client.workers.process import run_engines
 from falconq_cluster.common.children import check_main_guard
 
 

@@ -18,10 +18,10 @@ from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.errors import Forbidden, TopicNotFound
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
-from falconq_cluster.client.workers.engine import Engine
-from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.engine.engine import Engine
+from falconq_cluster.client.workers.engine.host import Host
 from falconq_cluster.client.workers.job import Job
-from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.leasing.leases import Source
 
 STALE_ROUNDS_MAX = 2
 LOOK_S, DUE_S_MAX = 0.02, 10.0

@@ -10,9 +10,9 @@ from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
-from falconq_cluster.client.workers.middleware import Handling
+from falconq_cluster.client.workers.engine.plan import Plan
+from falconq_cluster.client.workers.handlers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
-from falconq_cluster.client.workers.plan import Plan
 
 
 class Worker[Body = Any](BaseWorker[Body]):

@@ -25,10 +25,10 @@ from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.room.rule import Depth
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from falconq_cluster.server.node.compaction import Compaction
-from falconq_cluster.server.node.damage import DamageGuard, RepairLimits, finding_of, salvage_journal
-from falconq_cluster.server.node.data_check import CheckLimits, DataCheck
-from falconq_cluster.server.node.disk_space import DiskWatch, Space
+from falconq_cluster.server.node.disk.compaction import Compaction
+from falconq_cluster.server.node.disk.damage import DamageGuard, RepairLimits, finding_of, salvage_journal
+from falconq_cluster.server.node.disk.data_check import CheckLimits, DataCheck
+from falconq_cluster.server.node.disk.disk_space import DiskWatch, Space
 from falconq_cluster.server.raft.core import Core
 from falconq_cluster.server.raft.driver import RaftDriver
 from falconq_cluster.server.raft.elections.timer import Election, ElectionTimes

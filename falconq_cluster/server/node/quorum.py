@@ -7,7 +7,7 @@ The members that count must also reach each other: those that reach only this no
 
 from itertools import combinations
 
-from falconq_cluster.server.node.gossip import REPORT_MS, Bulletins
+from falconq_cluster.server.node.monitoring.gossip import REPORT_MS, Bulletins
 from falconq_cluster.server.node.probe import ONLY_MEMBER
 from falconq_cluster.server.raft.view import NodeView
 

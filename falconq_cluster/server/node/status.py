@@ -16,9 +16,9 @@ from falconq_cluster.server.gateway.ports import ClusterEvent
 from falconq_cluster.server.gateway.rendering.cluster_shapes import ReportAnswer
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.cluster import AddMember, RemoveMember, SetClockBack
-from falconq_cluster.server.node.activity import Sampler
-from falconq_cluster.server.node.gossip import Bulletins
-from falconq_cluster.server.node.history import History
+from falconq_cluster.server.node.monitoring.activity import Sampler
+from falconq_cluster.server.node.monitoring.gossip import Bulletins
+from falconq_cluster.server.node.monitoring.history import History
 from falconq_cluster.server.node.node import Node
 from falconq_cluster.server.node.quorum import reasons_to_stay
 from falconq_cluster.server.raft.snapshots.backup import write_backup

@@ -321,7 +321,7 @@ class TransferWanted(Frame, frozen=True, tag=28):
 
 
 class Bulletin(Frame, frozen=True, tag=29):
-    """What the sender has to tell operators (node/gossip.py); consensus only carries it."""
+    """What the sender has to tell operators (node/monitoring/gossip.py); consensus only carries it."""
 
     content: bytes
 

@@ -18,11 +18,11 @@ from falconq_cluster import outbox
 from falconq_cluster.client import Client, JobInfo, ProblemError, ProxyError, Published, Topic
 from falconq_cluster.client.calls.building import new_key
 from falconq_cluster.client.calls.messages import NewMessage
+from falconq_cluster.client.calls.values import DELAY_MS_MAX, Duration
 from falconq_cluster.client.connections.credentials import Token
 from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.errors import BadRequest, BodyTooLarge, ConsumerNotFound, MessageNotFound, TopicNotFound
-from falconq_cluster.client.values import DELAY_MS_MAX, Duration
-from falconq_cluster.client.workers.leases import Source, is_transient
+from falconq_cluster.client.workers.leasing.leases import Source, is_transient
 from falconq_cluster.common import environment
 from falconq_cluster.tasks.accepted import TaskClient, complete, running_task
 from falconq_cluster.tasks.django import results

@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from falconq_cluster.client import Job, Postpone, RejectMessage, RetryLater, Worker
 from falconq_cluster.client.tracebacks import traceback_of
-from falconq_cluster.client.workers.outcomes import Failed, Rejected, refusal_for_room
+from falconq_cluster.client.workers.leasing.outcomes import Failed, Rejected, refusal_for_room
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import base, signals, task_backends

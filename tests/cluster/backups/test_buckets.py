@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from falconq_cluster.cli.buckets import PART_BYTES
+from falconq_cluster.cli.backups.buckets import PART_BYTES
 from falconq_cluster.client import Client
 from tests.cluster.support.clients import Publishers
 from tests.cluster.support.harness import Cluster

@@ -16,8 +16,8 @@ import pytest
 from typer.testing import CliRunner
 
 from chaos.cluster.pods import CLOCK_POSITION, build_shim
-from falconq_cluster.cli.commands import topics
 from falconq_cluster.cli.main import app
+from falconq_cluster.cli.topics import topics
 from falconq_cluster.client import AsyncClient, Nack, NewMessage, Reject
 from falconq_cluster.client.errors import Unauthenticated
 from tests.cluster.support.operated_shards import invoke

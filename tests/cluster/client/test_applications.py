@@ -16,7 +16,7 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client, LeasedMessage, NewMessage, Published, RetryLater, Spread
 from falconq_cluster.client.errors import Unreachable
-from falconq_cluster.client.workers import stopping
+from falconq_cluster.client.workers.engine import stopping
 from falconq_cluster.testing import make_job
 from tests.cluster.support.processes import free_ports
 from tests.cluster.support.waiting import DEADLINE_SECONDS

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client
-from falconq_cluster.client.workers import isolation
+from falconq_cluster.client.workers.engine import isolation
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, until
 

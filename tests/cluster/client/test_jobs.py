@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.output import EXIT_NOTHING
+from falconq_cluster.cli.shell.output import EXIT_NOTHING
 from falconq_cluster.client import (
     AsyncClient,
     Client,
@@ -208,7 +208,7 @@ def test_an_action_on_a_selection_leaves_the_jobs_whose_status_has_changed(clien
     drain(client, topic, fail)
 
     def act_while_asked(verb, change):
-        monkeypatch.setattr("falconq_cluster.cli.commands.jobs.confirm", lambda *_, **__: change())
+        monkeypatch.setattr("falconq_cluster.cli.jobs.jobs.confirm", lambda *_, **__: change())
         return falconq("job", verb, topic, "c", "--status", "retrying", code=65)
 
     def start():

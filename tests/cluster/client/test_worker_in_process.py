@@ -12,7 +12,7 @@ from contextlib import suppress
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client
-from falconq_cluster.client.workers import runners
+from falconq_cluster.client.workers.handlers import runners
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 

@@ -4,14 +4,14 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
+from falconq_cluster.cli.dev.offline_validation import validate
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.offline_validation import validate
 from falconq_cluster.client import Client
 from falconq_cluster.client.calls import sqs_queues
 from falconq_cluster.client.calls.building import JSON, nothing
 from falconq_cluster.client.connections.exchange import Call
+from falconq_cluster.client.declarations.topic_files import read_topic_file
 from falconq_cluster.client.errors import ProblemError, TopicNotFound
-from falconq_cluster.client.topic_files import read_topic_file
 from tests.cluster.support.single import single_node
 
 ADMIN = "the-admin-token-of-this-test"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from falconq_cluster.cli.commands import dead_letters
+from falconq_cluster.cli.jobs import dead_letters
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
 from tests.cluster.support.single import single_node

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from falconq_cluster.cli.dry_runs import dry_run
+from falconq_cluster.cli.shell.dry_runs import dry_run
 from falconq_cluster.client import Client, NewMessage, ProblemError, Reject
 from falconq_cluster.client.calls import consumers, topics
 from tests.cluster.support.processes import node_environment

@@ -19,7 +19,7 @@ import pytest
 
 from falconq_cluster.client import Client
 from falconq_cluster.common.errors import EXIT_BUG, EXIT_CONFIGURATION, EXIT_DISK, FalconQError
-from falconq_cluster.server.node.verification import verify
+from falconq_cluster.server.node.disk.verification import verify
 from falconq_cluster.server.raft.repair.notes import DAMAGE_FILE
 from tests.cluster.support import buggy_node
 from tests.cluster.support.clients import Http

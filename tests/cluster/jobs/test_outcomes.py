@@ -9,7 +9,7 @@ from typing import Any
 
 import aiohttp
 
-from falconq_cluster.server.node.open_files import raise_limit
+from falconq_cluster.server.node.resources.open_files import raise_limit
 from tests.cluster.backups.test_backup import download
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster

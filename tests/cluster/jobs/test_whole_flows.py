@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from falconq_cluster.cli.output import EXIT_REFUSED
+from falconq_cluster.cli.shell.output import EXIT_REFUSED
 from falconq_cluster.client import Client, Handlers, Queue, RejectMessage
 from falconq_cluster.client.errors import AmbiguousKey, Forbidden, PreconditionFailed, QuotaExceeded
 from falconq_cluster.testing import drain_flow, make_job

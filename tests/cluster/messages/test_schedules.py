@@ -12,8 +12,8 @@ from celery import Celery, chain
 from kombu import pools
 from msgspec import Raw
 
-from falconq_cluster.celery.channel import payload_of
 from falconq_cluster.celery.schedules import put_schedule
+from falconq_cluster.celery.transport.channel import payload_of
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import (
     BadRequest,

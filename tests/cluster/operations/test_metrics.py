@@ -6,7 +6,7 @@ from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 
-from falconq_cluster.server.node.topic_metrics import CONSUMER_LEVELS_MAX
+from falconq_cluster.server.node.monitoring.topic_metrics import CONSUMER_LEVELS_MAX
 from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import Node

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from falconq_cluster.client import Client
-from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.leasing.leases import Source
 from falconq_cluster.tasks.leases import LeaseKeeper
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.shards import Shards, running_shards, started_shards

@@ -10,7 +10,7 @@ from urllib.request import urlopen
 import pytest
 import pytest_asyncio
 
-from falconq_cluster.cli.commands import backups
+from falconq_cluster.cli.backups import backups
 from falconq_cluster.client import AsyncClient, Client
 from tests.cluster.support.clients import Http
 from tests.cluster.support.held_moves import held_move, restart_with_held_moves

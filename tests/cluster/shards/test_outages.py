@@ -11,7 +11,7 @@ from kombu import pools
 
 from falconq_cluster.client import AsyncClient, Client, Handlers, Spread
 from falconq_cluster.client import Queue as TypedQueue
-from falconq_cluster.client.workers.leases import Source, lease_of
+from falconq_cluster.client.workers.leasing.leases import Source, lease_of
 from falconq_cluster.tasks.leases import LeaseKeeper
 from tests.cluster.support.clients import Http
 from tests.cluster.support.operated_shards import sharded

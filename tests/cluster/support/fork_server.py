@@ -84,7 +84,7 @@ def _prepare_command() -> None:
     """Builds the parser of `serve` and reads settings once, which would be half of each forked node's start."""
     import typer  # noqa: PLC0415 (only the server needs these)
 
-    from falconq_cluster.cli.commands import serve  # noqa: PLC0415
+    from falconq_cluster.cli.node import serve  # noqa: PLC0415
 
     serve.application = cache(serve.application)
     typer.main.get_command = cache(typer.main.get_command)

@@ -18,7 +18,7 @@ from taskiq.kicker import AsyncKicker
 
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import Forbidden, NoLeader
-from falconq_cluster.client.workers.leases import Source, lease_of
+from falconq_cluster.client.workers.leasing.leases import Source, lease_of
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.leases import LeaseKeeper
 from falconq_cluster.tasks.queues import QUEUE_SETTINGS

@@ -244,7 +244,7 @@ def test_a_deleted_fanout_topic_returns_with_its_settings(broker: str, node: Nod
 async def test_unread_replies_and_events_expire_in_topics_that_keep_everything(
     broker: str, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("falconq_cluster.celery.channel.UNREAD_MS", 1)
+    monkeypatch.setattr("falconq_cluster.celery.transport.channel.UNREAD_MS", 1)
     app = Celery(broker=f"{broker[:-1]}unread", backend="rpc://", set_as_current=False)
     with app, app.connection() as connection, Client(node.url) as client:
         client.put_topic("unread.celeryev.exchange", {})  # A publish creates a deleted topic like this.

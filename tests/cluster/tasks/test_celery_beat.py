@@ -17,9 +17,9 @@ from celery.schedules import BaseSchedule, crontab, schedule
 from celery_singleton import Singleton
 from kombu import pools
 
-from falconq_cluster.celery.channel import payload_of
 from falconq_cluster.celery.schedules import put_schedule, sync_beat_schedule
-from falconq_cluster.client.schedule_sets import all_schedules
+from falconq_cluster.celery.transport.channel import payload_of
+from falconq_cluster.client.calls.schedule_sets import all_schedules
 from tests.cluster.support.waiting import wait_for
 
 LEAP_DAY = crontab(0, 0, day_of_month=29, month_of_year=2)

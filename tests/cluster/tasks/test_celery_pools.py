@@ -6,7 +6,7 @@ import pytest
 from celery import Celery
 from kombu import pools
 
-from falconq_cluster.cli.activity import timings_of
+from falconq_cluster.cli.cluster.activity import timings_of
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import BadRequest
 from tests.cluster.support.single import single_node

@@ -28,8 +28,8 @@ from kombu import pools
 from falconq_cluster.celery.results import chords
 from falconq_cluster.celery.results.backend import ResultTooLarge
 from falconq_cluster.celery.results.store import Entry
+from falconq_cluster.celery.transport.writer import SETTLEMENTS, writer
 from falconq_cluster.celery.worker.requests import RequestMixin
-from falconq_cluster.celery.writer import SETTLEMENTS, writer
 from falconq_cluster.client import Client
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import DiskLow, Forbidden, UnknownOutcome

@@ -10,8 +10,8 @@ import pytest
 from taskiq import TaskiqMessage
 
 from falconq_cluster.client import Client
-from falconq_cluster.client.workers import ahead
-from falconq_cluster.client.workers.leases import Source, lease_of
+from falconq_cluster.client.workers.leasing import ahead
+from falconq_cluster.client.workers.leasing.leases import Source, lease_of
 from falconq_cluster.tasks.dramatiq import DramatiqBroker
 from falconq_cluster.tasks.feed import Feed
 from falconq_cluster.tasks.leases import LeaseKeeper

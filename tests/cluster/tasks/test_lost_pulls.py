@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 from kombu import Connection
 
-from falconq_cluster.celery.transport import session_of
+from falconq_cluster.celery.transport.transport import session_of
 from falconq_cluster.client import Client, ProblemError
-from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.leasing.leases import Source
 from falconq_cluster.tasks import leases
 from falconq_cluster.tasks.feed import Feed
 from falconq_cluster.tasks.leases import LeaseKeeper

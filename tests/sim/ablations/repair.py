@@ -4,8 +4,8 @@ from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
-from falconq_cluster.server.node.damage import DamageGuard
-from falconq_cluster.server.node.data_check import DataCheck
+from falconq_cluster.server.node.disk.damage import DamageGuard
+from falconq_cluster.server.node.disk.data_check import DataCheck
 from falconq_cluster.server.node.node import Node
 from falconq_cluster.server.raft.applying import Applying
 from falconq_cluster.server.raft.divergence.reaction import DivergenceReaction

@@ -22,7 +22,7 @@ from falconq_cluster.common.errors import (
 )
 from falconq_cluster.server.machine.commands.capacity import Capacity
 from falconq_cluster.server.machine.versions import FIRST_VERSION, LATEST_VERSION
-from falconq_cluster.server.node.damage import RestartProcess
+from falconq_cluster.server.node.disk.damage import RestartProcess
 from falconq_cluster.server.storage.store import StoreClosedError
 from tests.sim.profiles import Profile
 from tests.sim.world.disk import SimDisk, SimFileSystem

@@ -18,9 +18,9 @@ from falconq_cluster.server.broker.upkeep.cleanup import ExpirySweep
 from falconq_cluster.server.broker.upkeep.retention import RetentionSweep
 from falconq_cluster.server.machine.commands.capacity import Capacity
 from falconq_cluster.server.machine.operations import topics
-from falconq_cluster.server.node.damage import RepairLimits
-from falconq_cluster.server.node.data_check import CheckLimits
-from falconq_cluster.server.node.disk_space import Space
+from falconq_cluster.server.node.disk.damage import RepairLimits
+from falconq_cluster.server.node.disk.data_check import CheckLimits
+from falconq_cluster.server.node.disk.disk_space import Space
 from falconq_cluster.server.node.node import Node, NodeParts, NodeSettings
 from falconq_cluster.server.raft.journal.journal import Journal
 from falconq_cluster.server.raft.ports import PeerEvents

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from falconq_cluster.cli.bench.benchmark import is_local
 from falconq_cluster.cli.bench.load import Load, Running
 from falconq_cluster.cli.bench.workloads import BATCH, CONSUME, MIXED, PUBLISH, PULL, Plan
-from falconq_cluster.cli.commands.benchmark import is_local
 from falconq_cluster.cli.main import app
 from falconq_cluster.client.connections.credentials import Credentials
 

@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from kombu import Connection
 
-from falconq_cluster.celery.transport import Transport
+from falconq_cluster.celery.transport.transport import Transport
 from falconq_cluster.client import ProblemError
 
 

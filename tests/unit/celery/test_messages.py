@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from kombu import Connection
 
-from falconq_cluster.celery.channel import delay_ms_of, payload_of
 from falconq_cluster.celery.names import name_of
-from falconq_cluster.celery.transport import Transport, virtual_host_of
+from falconq_cluster.celery.transport.channel import delay_ms_of, payload_of
+from falconq_cluster.celery.transport.transport import Transport, virtual_host_of
 from falconq_cluster.client import Lease, Message
 
 

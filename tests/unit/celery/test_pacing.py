@@ -1,6 +1,6 @@
 """When a Celery worker pulls, and for how many tasks."""
 
-from falconq_cluster.celery.pacing import PULLS_MAX, Pacing
+from falconq_cluster.celery.transport.pacing import PULLS_MAX, Pacing
 
 PULL_S, PREFETCH = 0.004, 8
 

@@ -10,9 +10,9 @@ from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
 from falconq_cluster.celery import patches
-from falconq_cluster.celery.channel import QoS, TopicChannel
 from falconq_cluster.celery.results.backend import ResultBackend
-from falconq_cluster.celery.transport import Transport
+from falconq_cluster.celery.transport.channel import QoS, TopicChannel
+from falconq_cluster.celery.transport.transport import Transport
 from falconq_cluster.celery.worker.requests import RequestMixin
 from tests.history import ROOT
 

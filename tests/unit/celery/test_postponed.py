@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from falconq_cluster.celery.outages import Postponed, Unavailable
+from falconq_cluster.celery.transport.outages import Postponed, Unavailable
 from tests.cluster.support.waiting import wait_for
 
 

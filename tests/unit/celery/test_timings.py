@@ -10,7 +10,7 @@ from celery.schedules import crontab, schedule
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
-from falconq_cluster.celery.timings import timing_of
+from falconq_cluster.celery.beat.timings import timing_of
 from falconq_cluster.server.broker.schedules.timing import runs_after
 from falconq_cluster.server.machine.commands.schedules import Timing
 

@@ -11,8 +11,8 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster import __version__
-from falconq_cluster.cli.commands.serve import main
 from falconq_cluster.cli.main import app
+from falconq_cluster.cli.node.serve import main
 from falconq_cluster.server.config.problems import SECRETS
 from falconq_cluster.server.config.settings import Settings
 from falconq_cluster.server.config.tuning import Tuning

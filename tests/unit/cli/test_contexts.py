@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from falconq_cluster.cli import discovery
 from falconq_cluster.cli.main import app
+from falconq_cluster.cli.shell import discovery
 
 Falconq = Callable[..., Result]
 SECRET = "fq_a-token-that-nobody-sees"

@@ -28,7 +28,7 @@ def test_a_node_imports_nothing_that_only_other_commands_need_and_leaves_the_pro
 def test_a_command_loads_no_other_command_and_the_help_loads_nothing_of_a_node():
     program = (
         "import sys; from falconq_cluster.cli.main import app; app(sys.argv[1:], standalone_mode=False); "
-        "print(*{'pydantic_settings', 'structlog', 'aiohttp', 'falconq_cluster.cli.commands.tokens'} "
+        "print(*{'pydantic_settings', 'structlog', 'aiohttp', 'falconq_cluster.cli.cluster.tokens'} "
         "& set(sys.modules), file=sys.stderr)"
     )
 
@@ -36,7 +36,7 @@ def test_a_command_loads_no_other_command_and_the_help_loads_nothing_of_a_node()
         return subprocess.run([sys.executable, "-c", program, *words], capture_output=True, check=True).stderr.split()
 
     assert loaded_by("ready", "-h") == []
-    assert loaded_by("-h") == [b"falconq_cluster.cli.commands.tokens"]
+    assert loaded_by("-h") == [b"falconq_cluster.cli.cluster.tokens"]
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.tables import layout
+from falconq_cluster.cli.shell.tables import layout
 
 ROOT = typer.main.get_command(app)
 PROJECT = Path(__file__).parents[3]

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from falconq_cluster.cli.commands.shards import plan_transfers
+from falconq_cluster.cli.cluster.shards import plan_transfers
 from falconq_cluster.client.calls.shards import Shard, ShardMember, ShardStatus
 
 

@@ -1,6 +1,6 @@
 """How a drain divides a shard's families."""
 
-from falconq_cluster.cli.commands.shard_move import BATCH_FAMILIES, plan_drain
+from falconq_cluster.cli.cluster.shard_move import BATCH_FAMILIES, plan_drain
 from falconq_cluster.client import Spread
 from falconq_cluster.client.calls.shards import Family
 

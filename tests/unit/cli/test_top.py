@@ -3,10 +3,10 @@
 import pytest
 from typer.testing import CliRunner
 
-from falconq_cluster.cli.activity import ConsumerActivity, TopicActivity, TopicTotals, rate_text
-from falconq_cluster.cli.commands.top import frame
+from falconq_cluster.cli.cluster.activity import ConsumerActivity, TopicActivity, TopicTotals, rate_text
+from falconq_cluster.cli.cluster.overview import Overview, node_rows
+from falconq_cluster.cli.cluster.top import frame
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.overview import Overview, node_rows
 from falconq_cluster.client.answers import Cluster, Disk, Member
 from falconq_cluster.common.units import format_duration
 

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from falconq_cluster.client.workers.ahead import Pace
-from falconq_cluster.client.workers.host import Host
-from falconq_cluster.client.workers.middleware import Handling
+from falconq_cluster.client.workers.engine.host import Host
+from falconq_cluster.client.workers.engine.plan import Plan, RunState
+from falconq_cluster.client.workers.engine.process import LAST_CHANCE_S
+from falconq_cluster.client.workers.engine.stopping import SETTLE_S
+from falconq_cluster.client.workers.handlers.middleware import Handling
+from falconq_cluster.client.workers.handlers.watch import CANCEL_S
+from falconq_cluster.client.workers.leasing.ahead import Pace
+from falconq_cluster.client.workers.leasing.pulls import Pulls
 from falconq_cluster.client.workers.options import STOP_S, WorkerOptions
-from falconq_cluster.client.workers.plan import Plan, RunState
-from falconq_cluster.client.workers.process import LAST_CHANCE_S
-from falconq_cluster.client.workers.pulls import Pulls
-from falconq_cluster.client.workers.stopping import SETTLE_S
-from falconq_cluster.client.workers.watch import CANCEL_S
 from tests.unit.client.script import Script, delivery, problem, reply
 
 
@@ -66,7 +66,9 @@ async def test_a_refusal_for_lack_of_room_is_reported_and_retried():
 
 async def test_pulls_grow_on_a_fast_link_and_shrink_on_a_slow_one(monkeypatch):
     script, times = Script(), iter([0, 0.1, 1, 1.1, 2, 4, 5, 5.1])
-    monkeypatch.setattr("falconq_cluster.client.workers.pulls.time", SimpleNamespace(monotonic=lambda: next(times)))
+    monkeypatch.setattr(
+        "falconq_cluster.client.workers.leasing.pulls.time", SimpleNamespace(monotonic=lambda: next(times))
+    )
     pulls = pulls_answered(script, reply({"deliveries": [delivery(0) | {"message": "x" * 100_000}]}))
     for _ in range(4):
         await pulls.pull(10, {}, wait_ms=0)

@@ -12,13 +12,13 @@ import pytest
 
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.answers import Message
+from falconq_cluster.client.calls.event_stream import Following
 from falconq_cluster.client.calls.messages import NewMessage
+from falconq_cluster.client.calls.reading import reader
 from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.errors import BodyTooLarge, NoLeader, ProblemError, UnknownPriority
-from falconq_cluster.client.event_stream import Following
 from falconq_cluster.client.producers.accumulator import COUNT_MAX, Collected, Reports, deliver
-from falconq_cluster.client.reading import reader
-from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
+from falconq_cluster.client.workers.leasing.outcomes import Outcomes, RejectMessage, RetryLater
 
 NOT_IN_THE_CLIENTS_PACKAGE = {"aiohttp", "plyvel_next", "pysyncobj", "prometheus_client", "pydantic", "typer", "uvloop"}
 
@@ -37,7 +37,7 @@ def test_importing_the_client_pulls_in_no_module_of_the_server() -> None:
 
 
 def test_reading_a_topic_file_needs_nothing_of_the_server() -> None:
-    loaded = loaded_by("falconq_cluster.client.yaml_documents")
+    loaded = loaded_by("falconq_cluster.client.declarations.yaml_documents")
     assert not loaded & {"falconq_cluster.server", *NOT_IN_THE_CLIENTS_PACKAGE}
 
 

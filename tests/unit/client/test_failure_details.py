@@ -8,7 +8,7 @@ import pytest
 from falconq_cluster.client import Completion, RejectMessage
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.tracebacks import TRACEBACK_BYTES_MAX, traceback_of
-from falconq_cluster.client.workers.leases import Leases, Source
+from falconq_cluster.client.workers.leasing.leases import Leases, Source
 from falconq_cluster.testing import as_result, make_job
 
 LIBRARY = {}

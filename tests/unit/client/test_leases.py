@@ -7,7 +7,7 @@ import pytest
 from falconq_cluster.client import Progress, Unreachable
 from falconq_cluster.client.answers import FailedLease, Settled
 from falconq_cluster.client.errors import UnknownField
-from falconq_cluster.client.workers.leases import Leases, Source, as_ranges
+from falconq_cluster.client.workers.leasing.leases import Leases, Source, as_ranges
 from falconq_cluster.testing import make_job
 from tests.unit.client.script import LOST, Script, problem
 

@@ -9,8 +9,8 @@ from falconq_cluster.client.calls import messages
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import CLASSES, TopicFull
 from falconq_cluster.client.reserve import use_reserve
-from falconq_cluster.client.workers.leases import is_transient
-from falconq_cluster.client.workers.outcomes import Postpone, RejectMessage, RetryLater, detached
+from falconq_cluster.client.workers.leasing.leases import is_transient
+from falconq_cluster.client.workers.leasing.outcomes import Postpone, RejectMessage, RetryLater, detached
 
 PUBLISHES: dict[str, Callable[[], Call[Any]]] = {
     "single": lambda: messages.publish("t", 1),

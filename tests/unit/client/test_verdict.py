@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from falconq_cluster.client.workers.outcomes import Crashed
+from falconq_cluster.client.workers.leasing.outcomes import Crashed
 from falconq_cluster.supervisor.shared import HELD, RUNNING, SUCCEEDED, Access, Entry, Queue, Report
 from falconq_cluster.supervisor.verdict import FLUSH_FAILED, End, judge
 

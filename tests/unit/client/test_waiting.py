@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from falconq_cluster.client import JobInfo, JobUnknown, Unreachable, WaitTimeout
+from falconq_cluster.client.calls.waiting import Connections, wait
 from falconq_cluster.client.errors import FamilyMoving, Forbidden, NoLeader, Overloaded
-from falconq_cluster.client.waiting import Connections, wait
 
 
 def waiting(timeout_s):
@@ -41,14 +41,14 @@ def test_waits_beyond_the_long_polls_share_a_few_lookups_and_none_outlasts_its_t
         assert is_long
     assert "waitMs" not in waiting(math.inf).next_poll(30, is_long=False).call.target
     assert waiting(math.inf).next_poll(30, is_long=None) is None
-    monkeypatch.setattr("falconq_cluster.client.waiting.GRACE_S", -1)
+    monkeypatch.setattr("falconq_cluster.client.calls.waiting.GRACE_S", -1)
     with pytest.raises(WaitTimeout, match="too many waits"):
         waiting(0).next_poll(30, is_long=None)
 
 
 def test_a_wait_without_a_long_poll_looks_again_soon_and_then_ever_less_often(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: now)
-    monkeypatch.setattr("falconq_cluster.client.waiting.time", clock)
+    monkeypatch.setattr("falconq_cluster.client.calls.waiting.time", clock)
     now, pauses, connections = 100.0, [], Connections()
     with ExitStack() as stack:
         for _ in range(100):

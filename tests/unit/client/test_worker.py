@@ -13,12 +13,12 @@ from falconq_cluster.client import AsyncClient, Postpone
 from falconq_cluster.client.answers import Message
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import NoLeader, TopicNotFound
-from falconq_cluster.client.workers import puller, stopping
 from falconq_cluster.client.workers.async_worker import AsyncWorker
 from falconq_cluster.client.workers.base import run_workers
-from falconq_cluster.client.workers.host import Host
+from falconq_cluster.client.workers.engine import puller, stopping
+from falconq_cluster.client.workers.engine.host import Host
+from falconq_cluster.client.workers.leasing.outcomes import Outcomes, RejectMessage, RetryLater
 from falconq_cluster.client.workers.options import WorkerOptions
-from falconq_cluster.client.workers.outcomes import Outcomes, RejectMessage, RetryLater
 from tests.unit.client.script import delivery, reply
 
 

@@ -5,8 +5,8 @@ import json
 import msgspec
 import pytest
 
-from falconq_cluster.cli.offline_validation import validate
-from falconq_cluster.client.topic_files import read_topic_file
+from falconq_cluster.cli.dev.offline_validation import validate
+from falconq_cluster.client.declarations.topic_files import read_topic_file
 
 
 def read(*texts):

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.cli.output import EXIT_REFUSED, EXIT_USAGE
+from falconq_cluster.cli.shell.output import EXIT_REFUSED, EXIT_USAGE
 from falconq_cluster.client import Client
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN

@@ -4,7 +4,7 @@ from itertools import islice
 
 import pytest
 
-from falconq_cluster.cli.stored_messages import stored_messages
+from falconq_cluster.cli.messages.stored_messages import stored_messages
 from falconq_cluster.client import NewMessage
 from falconq_cluster.client.calls.building import as_dictionary, nothing, path
 from falconq_cluster.client.connections.exchange import Call

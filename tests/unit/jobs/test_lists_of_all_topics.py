@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
 from falconq_cluster.client import Client
-from falconq_cluster.client.schedule_sets import all_schedules
+from falconq_cluster.client.calls.schedule_sets import all_schedules
 
 
 @pytest.fixture

@@ -5,7 +5,8 @@ import secrets
 
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client, JobFailed, Queue, WaitTimeout, waiting
+from falconq_cluster.client import AsyncClient, Client, JobFailed, Queue, WaitTimeout
+from falconq_cluster.client.calls import waiting
 from falconq_cluster.client.calls.building import JSON, body, nothing
 from falconq_cluster.client.calls.jobs import publish_and_look_up
 from falconq_cluster.client.calls.messages import NewMessage

@@ -7,7 +7,7 @@ import pytest
 
 from falconq_cluster.client import Client
 from falconq_cluster.client.errors import ProblemError, TopicNotFound, UnknownPriority
-from falconq_cluster.client.workers.leases import Source
+from falconq_cluster.client.workers.leasing.leases import Source
 from falconq_cluster.common.errors import ConfigurationError
 from falconq_cluster.server.assembly import topic_defaults_from
 from falconq_cluster.server.config.settings import load_settings

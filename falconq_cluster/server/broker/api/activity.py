@@ -1,4 +1,4 @@
-"""The activity of all topics and consumers: their counts, rates and recent history, as node/activity.py samples it."""
+"""The counts, rates and recent history of all topics and consumers, as node/monitoring/activity.py samples them."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""How long the recent jobs of one consumer waited and ran, as node/timings.py samples them."""
+"""How long the recent jobs of one consumer waited and ran, as node/monitoring/timings.py samples them."""
 
 from array import array
 from bisect import bisect_left

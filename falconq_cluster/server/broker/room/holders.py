@@ -1,7 +1,8 @@
 """Names the topics and consumers that hold most of a shard's disks, so that the reader of `disk_low` can free room.
 
-The node's sample of all topics finds them (node/activity.py). A refusal only reads that short list, because refusals
-come in floods. The names are added where the caller is known: other readers see a refusal too, as in a wait for room.
+The node's sample of all topics finds them (node/monitoring/activity.py). A refusal only reads that short list, because
+refusals come in floods. The names are added where the caller is known: other readers see a refusal too, as in a wait
+for room.
 """
 
 from collections.abc import Callable, Sequence

@@ -60,7 +60,7 @@ class RetentionSweep(Duty):
         super().__init__(raft, clock)
         self._machine, self._limits = machine, limits
         self.is_disk_tight: Callable[[], bool] = lambda: False
-        """Tells whether this node's disk is getting full (node/disk_space.py)."""
+        """Tells whether this node's disk is getting full (node/disk/disk_space.py)."""
         self._pause, self._rest_alarm = self._new_alarm(self.consider), self._new_alarm(self._rested)
         self._scan_alarm, self._sweep_alarm = self._new_alarm(self._continue_scan), self._new_alarm(self._sweep)
         self._over: dict[str, None] = {}

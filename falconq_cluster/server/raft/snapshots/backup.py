@@ -42,7 +42,7 @@ MAGIC = b"falconq backup 1\n"
 UNFINISHED_FILE = "restoring"
 """Exists during a restore: the directory's data is incomplete."""
 TOKENS_FILE = "tokens-required"
-"""Exists if the data's cluster requires tokens (node/token_requirement.py). A restore brings it back."""
+"""Exists if the data's cluster requires tokens (node/disk/token_requirement.py). A restore brings it back."""
 FRAME_BYTES = 64 * 1024
 """Bytes of pairs in one frame; encoding them takes a millisecond or two."""
 FRAME_BYTES_MAX = 64 * 1024 * 1024

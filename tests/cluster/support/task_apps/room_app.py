@@ -15,7 +15,7 @@ from kombu import Exchange, Queue
 from falconq_cluster.celery.results import chords
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.transport import Transport
-from falconq_cluster.client.workers.leases import is_transient
+from falconq_cluster.client.workers.leasing.leases import is_transient
 from tests.cluster.support.task_apps.work import record, wait_for_file
 
 TIMEOUT_S = float(os.environ.get("TIMEOUT_S", "1"))

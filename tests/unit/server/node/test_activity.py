@@ -20,7 +20,7 @@ from falconq_cluster.server.machine.commands.deliver import LeasePull, Settle, S
 from falconq_cluster.server.machine.commands.topics import ConfigureTopic, DeleteTopic, Purge
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.stored_settings import Rate, Retention, TopicConfig, TopicSettings
-from falconq_cluster.server.node.activity import SERIES_WORK, STEP_WORK
+from falconq_cluster.server.node.monitoring.activity import SERIES_WORK, STEP_WORK
 from tests.unit.server.gateway.rig import running_gateway
 from tests.unit.server.machine.dead_topics import NONCE, settle
 from tests.unit.server.node.watched_machine import Watched

@@ -6,7 +6,7 @@ from falconq_cluster.common.errors import ConfigurationError, CorruptionError
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import CursorRow, encode_row, unformed
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from falconq_cluster.server.node.offline import check_backup, restore_backup
+from falconq_cluster.server.node.disk.offline import check_backup, restore_backup
 from falconq_cluster.server.raft.snapshots.backup import write_backup
 from tests.unit.server.machine.helpers import node_of_version
 

@@ -8,7 +8,7 @@ import pytest
 
 from falconq_cluster.common.errors import EXIT_DISK, REPLACE_DATA, CorruptionError, StopProcess
 from falconq_cluster.server.machine.format.rows import ClusterRow
-from falconq_cluster.server.node.damage import DamageGuard, RepairLimits, RestartProcess
+from falconq_cluster.server.node.disk.damage import DamageGuard, RepairLimits, RestartProcess
 from falconq_cluster.server.raft.repair.checkpoints import FILE_NAME, Checkpoint, Checkpoints
 from falconq_cluster.server.raft.repair.notes import DAMAGE_FILE, OUTDATED, SET_ASIDE
 from falconq_cluster.server.raft.repair.room import FreeSpace

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from falconq_cluster.server.node.data_check import SETTLE_MS, CheckLimits, DataCheck
+from falconq_cluster.server.node.disk.data_check import SETTLE_MS, CheckLimits, DataCheck
 from falconq_cluster.server.storage.files import RealFileSystem
 from tests.memory_store import MemoryStore
 from tests.unit.server.broker.manual_clock import ManualClock

@@ -7,7 +7,7 @@ import pytest
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.machine.commands.topics import Purge, Purged
 from falconq_cluster.server.machine.room.rule import Depth
-from falconq_cluster.server.node.disk_space import CHECK_MS, DiskWatch, Space
+from falconq_cluster.server.node.disk.disk_space import CHECK_MS, DiskWatch, Space
 from falconq_cluster.server.raft import frames as f
 from falconq_cluster.server.raft.membership.record import MembersRecord
 from tests.unit.server.broker.loopback import append, pull, settled, stored

@@ -5,7 +5,8 @@ import sys
 
 GROWTH = """
 import asyncio, gc, weakref
-from falconq_cluster.server.node import garbage, leaks
+from falconq_cluster.server.node.resources import garbage
+from falconq_cluster.server.node.resources import leaks
 
 class Cycle:
     def __init__(self):

@@ -8,10 +8,10 @@ import pytest
 from falconq_cluster.server.broker.jobs.workers import WorkerRegistry
 from falconq_cluster.server.broker.room.waits import RoomWaits
 from falconq_cluster.server.gateway.rendering.cluster_shapes import CheckAnswer, DiskAnswer, ReportAnswer
-from falconq_cluster.server.node.events import EVENTS_MAX
-from falconq_cluster.server.node.gossip import REPORT_MS, Bulletins
-from falconq_cluster.server.node.history import History
-from falconq_cluster.server.node.workers import ANNOUNCED_MAX, Workers
+from falconq_cluster.server.node.monitoring.events import EVENTS_MAX
+from falconq_cluster.server.node.monitoring.gossip import REPORT_MS, Bulletins
+from falconq_cluster.server.node.monitoring.history import History
+from falconq_cluster.server.node.monitoring.workers import ANNOUNCED_MAX, Workers
 from falconq_cluster.server.raft.frames import Bulletin, Frame
 from falconq_cluster.server.raft.mailbox import Mailbox
 from tests.unit.server.broker.manual_clock import ManualClock

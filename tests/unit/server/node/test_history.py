@@ -5,8 +5,8 @@ from pathlib import Path
 
 import falconq_cluster
 from falconq_cluster.server.machine.events import ConsumerExpired, DeadLettered, TopicDeleted, TopicPurged
-from falconq_cluster.server.node.events import EVENTS_MAX
-from falconq_cluster.server.node.history import CAUSE_MS, CAUSES, PERIOD_MS, QUIET_MS, TEXTS, History
+from falconq_cluster.server.node.monitoring.events import EVENTS_MAX
+from falconq_cluster.server.node.monitoring.history import CAUSE_MS, CAUSES, PERIOD_MS, QUIET_MS, TEXTS, History
 from tests.unit.server.broker.manual_clock import ManualClock
 
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from falconq_cluster.server.node.leaks import SLOT_MS, LeakCollector, ThisProcess, Usage
+from falconq_cluster.server.node.resources.leaks import SLOT_MS, LeakCollector, ThisProcess, Usage
 from tests.unit.server.broker.manual_clock import ManualClock
 
 MINUTE_MS = 60_000

@@ -12,8 +12,8 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.rows import DedupeRow, decode_row
 from falconq_cluster.server.machine.stored_settings import Retention, Retry
 from falconq_cluster.server.machine.views.topics import Views
-from falconq_cluster.server.node.offline import check_backup, restore_backup, stopped_node
-from falconq_cluster.server.node.verification import verify
+from falconq_cluster.server.node.disk.offline import check_backup, restore_backup, stopped_node
+from falconq_cluster.server.node.disk.verification import verify
 from falconq_cluster.server.raft.snapshots.legacy import convert, is_legacy
 from falconq_cluster.server.storage.files import RealFileSystem
 from falconq_cluster.server.storage.leveldb import LevelStore

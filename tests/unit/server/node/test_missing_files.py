@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from falconq_cluster.cli.main import app
-from falconq_cluster.server.node.verification import verify
+from falconq_cluster.server.node.disk.verification import verify
 from falconq_cluster.server.raft.snapshots.offline import RESTORE_FILE
 from tests.stored.opened import VERSION_1, unpack
 from tests.table_damage import flip_in

@@ -5,7 +5,7 @@ import resource
 import pytest
 
 from falconq_cluster.common.errors import ConfigurationError
-from falconq_cluster.server.node.open_files import CONNECTIONS_MIN, RESERVED, OpenFiles, raise_limit
+from falconq_cluster.server.node.resources.open_files import CONNECTIONS_MIN, RESERVED, OpenFiles, raise_limit
 
 
 def test_clients_get_what_is_left_beside_the_reserve_and_not_more_than_is_wanted() -> None:

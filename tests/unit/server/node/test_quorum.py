@@ -4,11 +4,11 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from falconq_cluster.server.config.shards import FIRST_SHARD
-from falconq_cluster.server.node.gossip import REPORT_MS, Bulletins
-from falconq_cluster.server.node.history import History
-from falconq_cluster.server.node.member_report import Vitals
+from falconq_cluster.server.node.monitoring.gossip import REPORT_MS, Bulletins
+from falconq_cluster.server.node.monitoring.history import History
+from falconq_cluster.server.node.monitoring.member_report import Vitals
+from falconq_cluster.server.node.monitoring.workers import Workers
 from falconq_cluster.server.node.status import NodeReport
-from falconq_cluster.server.node.workers import Workers
 from falconq_cluster.server.raft.view import NodeView
 from falconq_cluster.server.telemetry import Metrics
 from tests.sim.world.time import US_PER_S

@@ -28,8 +28,8 @@ from falconq_cluster.server.machine.format.records import pack_record
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, Retention, TopicSettings
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from falconq_cluster.server.node import compaction
-from falconq_cluster.server.node.compaction import COMPACTED_BYTES_MIN, Compaction
+from falconq_cluster.server.node.disk import compaction
+from falconq_cluster.server.node.disk.compaction import COMPACTED_BYTES_MIN, Compaction
 from falconq_cluster.server.storage.leveldb import LevelStore
 from tests.unit.server.broker.manual_clock import ManualClock
 from tests.unit.server.machine.leasing import lease_pull

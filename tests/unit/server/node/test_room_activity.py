@@ -9,7 +9,7 @@ from falconq_cluster.server.machine.commands.topics import ConfigureTopic, Purge
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.room.quota_refusals import exceeded
 from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, REJECT, Quotas, Retention, TopicSettings
-from falconq_cluster.server.node.dead_letter_risk import risk_of
+from falconq_cluster.server.node.monitoring.dead_letter_risk import risk_of
 from tests.unit.server.gateway.rig import running_gateway
 from tests.unit.server.machine.dead_topics import lease, settle
 from tests.unit.server.machine.scans import trim_now

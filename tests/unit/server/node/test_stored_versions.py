@@ -11,8 +11,8 @@ from falconq_cluster.server.machine.state.leases_in_flight import Phase
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
 from falconq_cluster.server.machine.versions import LATEST_VERSION
 from falconq_cluster.server.machine.views.topics import Views
-from falconq_cluster.server.node.offline import check_backup, restore_backup
-from falconq_cluster.server.node.verification import verify
+from falconq_cluster.server.node.disk.offline import check_backup, restore_backup
+from falconq_cluster.server.node.disk.verification import verify
 from falconq_cluster.server.raft.journal.journal import Journal
 from falconq_cluster.server.raft.membership.disk_identity import read_identity
 from falconq_cluster.server.storage.files import RealFileSystem

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 from structlog.testing import capture_logs
 
-from falconq_cluster.client.identity import with_early_acks, worker_header
+from falconq_cluster.client.calls.identity import with_early_acks, worker_header
 from falconq_cluster.server.broker.api.activity import HISTORY_MS
 from falconq_cluster.server.gateway.parsing.workers import read_worker
 from falconq_cluster.server.machine.commands.append import AppendMany, DedupeId, Part, ReleaseDelayed

@@ -6,7 +6,7 @@ import pytest
 
 from falconq_cluster.common.errors import ConfigurationError
 from falconq_cluster.server.config.settings import load_settings
-from falconq_cluster.server.node.token_requirement import TokenRequirement
+from falconq_cluster.server.node.disk.token_requirement import TokenRequirement
 from falconq_cluster.server.storage.files import RealFileSystem
 from tests.unit.server.broker.manual_clock import ManualClock
 

@@ -3,7 +3,7 @@
 import random
 from statistics import mean
 
-from falconq_cluster.server.node.trend import Trend
+from falconq_cluster.server.node.monitoring.trend import Trend
 
 CAPACITY = 10
 """The workers finish this many jobs in a second."""

@@ -13,7 +13,7 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.pairs import name_of
 from falconq_cluster.server.machine.format.rows import encode_row, unformed
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from falconq_cluster.server.node.verification import Verified, verify
+from falconq_cluster.server.node.disk.verification import Verified, verify
 from falconq_cluster.server.raft.snapshots.transfer import KEY_SPACE_END
 from falconq_cluster.server.storage.leveldb import LevelStore
 from falconq_cluster.server.storage.lock import DirectoryLock

@@ -12,9 +12,9 @@ from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, 
 from falconq_cluster.server.machine.commands.deliver import SettleKind
 from falconq_cluster.server.machine.format.records import pack_record
 from falconq_cluster.server.machine.versions import LATEST_VERSION
-from falconq_cluster.server.node.activity import Sampler
-from falconq_cluster.server.node.timings import Timings
-from falconq_cluster.server.node.workers import Workers
+from falconq_cluster.server.node.monitoring.activity import Sampler
+from falconq_cluster.server.node.monitoring.timings import Timings
+from falconq_cluster.server.node.monitoring.workers import Workers
 from falconq_cluster.server.telemetry import Metrics
 from tests.unit.server.broker.manual_clock import ManualClock
 from tests.unit.server.gateway.rig import Rig

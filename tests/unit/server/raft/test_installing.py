@@ -2,7 +2,7 @@
 
 import pytest
 
-from falconq_cluster.server.node.history import History
+from falconq_cluster.server.node.monitoring.history import History
 from falconq_cluster.server.raft import frames as f
 from falconq_cluster.server.raft import replication
 from falconq_cluster.server.raft.disk_worker import HUNG_STALLS

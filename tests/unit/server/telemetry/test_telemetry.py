@@ -9,7 +9,7 @@ import pytest
 import structlog
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 
-from falconq_cluster.server.node.garbage import time_collections
+from falconq_cluster.server.node.resources.garbage import time_collections
 from falconq_cluster.server.stalls import PERIOD_MS, StallDetector
 from falconq_cluster.server.telemetry import Metrics, configure_logging
 from falconq_cluster.server.telemetry.collectors import ROWS_MAX, Histograms

@@ -1,8 +1,8 @@
 """Routes that show what all topics and consumers are doing: totals with their history, and lists with the worst first.
 
-They read the node's latest sample (node/activity.py). A caller sees only the topics of its token, in totals too, and
-the numbers of consumers only with the role `consume`. Long lists are read in steps, one request at a time, and a
-response is built once for each sample and caller.
+They read the node's latest sample (node/monitoring/activity.py). A caller sees only the topics of its token, in totals
+too, and the numbers of consumers only with the role `consume`. Long lists are read in steps, one request at a time, and
+a response is built once for each sample and caller.
 """
 
 import asyncio

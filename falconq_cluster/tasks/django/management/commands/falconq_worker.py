@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from falconq_cluster.client import ProblemError
-from falconq_cluster.client.workers.leases import is_transient
+from falconq_cluster.client.workers.leasing.leases import is_transient
 from falconq_cluster.client.workers.options import CONCURRENCY, STOP_S
 from falconq_cluster.common.single_options import Once
 from falconq_cluster.supervisor import command, startup

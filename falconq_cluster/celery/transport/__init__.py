@@ -1,0 +1,1 @@
+"""The kombu transport for `broker_url = "falconq://…"`."""

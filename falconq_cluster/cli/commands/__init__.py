@@ -1,1 +1,0 @@
-"""Each module is one command or group of commands. The code that they share is in the parent package."""

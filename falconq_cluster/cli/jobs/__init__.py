@@ -1,0 +1,1 @@
+"""The commands that run, show and retry jobs and dead letters."""

@@ -1,0 +1,1 @@
+"""The commands that declare and change topics, consumers, limits and schedules."""

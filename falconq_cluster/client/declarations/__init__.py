@@ -1,0 +1,1 @@
+"""Reads a topic file, and has a node apply it."""

@@ -1,0 +1,1 @@
+"""The rows and the statement with which an application writes to its outbox."""

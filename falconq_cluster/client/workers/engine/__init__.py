@@ -1,0 +1,1 @@
+"""One run of a worker, whose parts pull jobs, hand them to the handlers and settle them."""

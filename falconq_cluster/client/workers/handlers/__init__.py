@@ -1,0 +1,1 @@
+"""Runs an application's handlers, and judges what they return or raise."""
