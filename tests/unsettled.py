@@ -1,7 +1,8 @@
 """Lists what a consumer has delivered and not settled, wherever the machine keeps it."""
 
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import InFlightRow, decode_row
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
+from falconq_cluster.server.machine.format.row_codec import decode_row
 
 
 def all_unsettled(views, topic_name, name):

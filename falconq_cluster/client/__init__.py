@@ -18,7 +18,7 @@ from falconq_cluster.client.answers import (
 )
 from falconq_cluster.client.async_client import AsyncClient
 from falconq_cluster.client.calls.messages import NewMessage
-from falconq_cluster.client.calls.queues import Completion, Extend, Nack, Postponement, Progress, Reject
+from falconq_cluster.client.calls.settlements import Completion, Extend, Nack, Postponement, Progress, Reject
 from falconq_cluster.client.calls.topic_stream import StreamPage
 from falconq_cluster.client.client import Client
 from falconq_cluster.client.errors import BatchError, ProblemError, ProxyError, UnknownOutcome, Unreachable

@@ -17,7 +17,7 @@ from falconq_cluster.client.calls import cluster as of_cluster
 from falconq_cluster.client.calls import dead_letters as of_dead_letters
 from falconq_cluster.client.calls import jobs as of_jobs
 from falconq_cluster.client.calls import messages as of_messages
-from falconq_cluster.client.calls import queues as of_queues
+from falconq_cluster.client.calls import pulls as of_pulls
 from falconq_cluster.client.calls import waiting as of_waits
 from falconq_cluster.client.calls.building import Calls
 from falconq_cluster.client.calls.event_stream import PAUSE_S, Following
@@ -216,8 +216,8 @@ class AsyncClient(BaseClient[AsyncTransport]):
     wait_for_steps = _waits(of_waits.wait_for_steps)
     worker = _works(of_workers.worker)
 
-    pull = _pulls(of_queues.pull)
-    pull_topics = _pulls(of_queues.pull_topics)
+    pull = _pulls(of_pulls.pull)
+    pull_topics = _pulls(of_pulls.pull_topics)
     jobs = _lists(of_jobs.jobs, ListedJob)
     flows = _lists(of_jobs.flows, ListedFlow)
     retry_jobs = _drives(of_jobs.retry_jobs)

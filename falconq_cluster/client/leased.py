@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import astuple, force_setattr
 
 from falconq_cluster.client.answers import Lease, Message
-from falconq_cluster.client.calls.queues import (
+from falconq_cluster.client.calls.settlements import (
     Completion,
     Extend,
     Nack,

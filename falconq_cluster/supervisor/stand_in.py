@@ -11,7 +11,8 @@ from pathlib import Path
 import msgspec
 
 from falconq_cluster.client import Extend, ProblemError, Progress
-from falconq_cluster.client.calls.queues import LEASES_MAX, pull, settle, settle_groups
+from falconq_cluster.client.calls.pulls import LEASES_MAX, pull
+from falconq_cluster.client.calls.settlements import settle, settle_groups
 from falconq_cluster.client.connections.async_transport import AsyncTransport
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Call

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from falconq_cluster.client import Client, Message, ProblemError
 from falconq_cluster.client.calls import consumers, topics
-from falconq_cluster.client.calls.queues import LEASES_MAX
+from falconq_cluster.client.calls.pulls import LEASES_MAX
 from falconq_cluster.client.workers.leasing.ahead import REFUSED_S, Ahead
 from falconq_cluster.client.workers.leasing.leases import Source, lease_of
 from falconq_cluster.client.workers.leasing.pulls import NO_ROOM

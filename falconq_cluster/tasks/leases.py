@@ -24,7 +24,8 @@ from falconq_cluster.client import Client, Extend, Message, ProblemError
 from falconq_cluster.client.answers import Settled
 from falconq_cluster.client.calls.building import new_id
 from falconq_cluster.client.calls.identity import with_early_acks, with_header, worker_header
-from falconq_cluster.client.calls.queues import LEASES_MAX, next_batch, next_of_topics, pull_headers, settle_groups
+from falconq_cluster.client.calls.pulls import LEASES_MAX, next_batch, next_of_topics, pull_headers
+from falconq_cluster.client.calls.settlements import settle_groups
 from falconq_cluster.client.workers.leasing.ahead import OVERDUE_S
 from falconq_cluster.client.workers.leasing.key_order import OrderingKey, ordering_key
 from falconq_cluster.client.workers.leasing.leases import Leases, Source, lease_of

@@ -16,7 +16,7 @@ from falconq_cluster.server.config.shards import FIRST_SHARD
 from falconq_cluster.server.machine.commands.codec import ClientOperation
 from falconq_cluster.server.machine.commands.topics import ApplyRetentionWithGaps
 from falconq_cluster.server.machine.format.keys import KeptKind
-from falconq_cluster.server.machine.format.rows import Sweep
+from falconq_cluster.server.machine.format.topic_rows import Sweep
 from falconq_cluster.server.machine.machine import NO_OP, Machine
 from falconq_cluster.server.machine.operations.retention import removes_settled
 from falconq_cluster.server.machine.state.state import TopicState

@@ -172,9 +172,11 @@ from falconq_cluster.server.machine.commands.topics import (
     SetTopic,
     SetTopicWithDefault,
 )
+from falconq_cluster.server.machine.format.consumer_rows import ConsumerRow
 from falconq_cluster.server.machine.format.keys import TABLES
 from falconq_cluster.server.machine.format.records import ON_FAILURE, UNIQUE_KEY, pack_record, write_headers
-from falconq_cluster.server.machine.format.rows import ConsumerRow, TopicRow, encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import NO_OP, Machine

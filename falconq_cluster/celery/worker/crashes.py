@@ -28,7 +28,7 @@ from falconq_cluster.celery.transport.writer import INLINE_S, handling
 from falconq_cluster.celery.worker.failures import lost_worker, record_failure, take_over_chord
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.calls import topics
-from falconq_cluster.client.calls.queues import settle_groups
+from falconq_cluster.client.calls.settlements import settle_groups
 from falconq_cluster.client.workers.engine.isolation import ALONE_WAIT_S
 from falconq_cluster.client.workers.leasing.outcomes import Crashed, Failed, Rejected, Released
 

@@ -13,8 +13,9 @@ import msgspec
 
 from falconq_cluster.client.answers import Message, Settled
 from falconq_cluster.client.calls.identity import worker_header
-from falconq_cluster.client.calls.queues import LEASES_MAX, events, settle
+from falconq_cluster.client.calls.pulls import LEASES_MAX, events
 from falconq_cluster.client.calls.reading import messages_reader
+from falconq_cluster.client.calls.settlements import settle
 from falconq_cluster.client.calls.values import Duration
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import BadRequest, TopicNotFound

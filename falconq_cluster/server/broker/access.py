@@ -14,7 +14,7 @@ from falconq_cluster.server.machine.commands.access import (
     WithdrawToken,
 )
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
-from falconq_cluster.server.machine.format.rows import TokenRow
+from falconq_cluster.server.machine.format.cluster_rows import TokenRow
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
 
 READING_MS = 100

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from falconq_cluster.server.broker.api.sqs_queues import QueueSummary
 from falconq_cluster.server.broker.api.topics import TopicInfo
 from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER
-from falconq_cluster.server.machine.format.rows import MoveStatus
+from falconq_cluster.server.machine.format.topic_rows import MoveStatus
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import dead_letter_queue
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.server.machine.state.state import State, TopicState

@@ -31,9 +31,9 @@ from falconq_cluster.server.machine.commands.consumers import CREATED_CONFIG, Ex
 from falconq_cluster.server.machine.commands.topics import ApplyRetention, SetTopic, TopicSet
 from falconq_cluster.server.machine.delivery.consumers import new_consumer, start_at_retained
 from falconq_cluster.server.machine.events import DeadLettered, TopicChanged
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import cluster_rows, consumer_rows, keys, row_codec, rows, topic_rows
 from falconq_cluster.server.machine.format.pairs import read_pair
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import NO_OP, Machine
 from falconq_cluster.server.machine.operations.dead_letters.redrive import LEGACY_CONSUMER
@@ -80,12 +80,14 @@ def converted_rows(reader: Reader) -> list[Change]:
     for key, value in islice(_scan(reader, keys.BATCH), 1):
         read_pair(key, value)  # The very first builds stored messages in another format, which is refused.
     record = reader.get(keys.CLUSTER)
-    cluster = rows.unformed(LEGACY_DATA_VERSION) if record is None else decode_row(record, rows.ClusterRow)
+    cluster = (
+        cluster_rows.unformed(LEGACY_DATA_VERSION) if record is None else decode_row(record, cluster_rows.ClusterRow)
+    )
     changes: list[Change] = [(keys.CLUSTER, encode_row(replace(cluster, version=LEGACY_DATA_VERSION)))]
     old_meta = reader.get(keys.META)
     if old_meta is None:
         return changes
-    meta = _row([*_fields(old_meta), 0], rows.MetaRow)
+    meta = _row([*_fields(old_meta), 0], cluster_rows.MetaRow)
     changes.append((keys.META, encode_row(replace(meta, elapsed_ms=meta.log_time_ms))))
     topics = {key[1:].decode(): _topic(value, meta) for key, value in _scan(reader, keys.TOPIC)}
     named = {topic.config.dead_letter_topic for topic in topics.values()}
@@ -96,18 +98,18 @@ def converted_rows(reader: Reader) -> list[Change]:
         changes.append((keys.topic_key(name), encode_row(marked)))
     for key, value in _scan(reader, keys.ATTEMPT):
         # In the old row, `until_ms` holds the time at which the attempt began.
-        attempt = decode_row(value, rows.AttemptRow)
+        attempt = decode_row(value, consumer_rows.AttemptRow)
         changes.append((key, encode_row(replace(attempt, until_ms=attempt.until_ms + MachineLimits().attempt_ms))))
     return changes + _converted_dedupe_rows(reader, {topic.number for topic in topics.values()})
 
 
-def _topic(value: bytes, meta: rows.MetaRow) -> rows.TopicRow:
+def _topic(value: bytes, meta: cluster_rows.MetaRow) -> topic_rows.TopicRow:
     fields = _fields(value)
     config = fields[_TOPIC_CONFIG_AT] if len(fields) > _TOPIC_CONFIG_AT else None
     if isinstance(config, list):
         config += msgspec.to_builtins(astuple(DEFAULTS))[len(config) :]
-    topic = _row(fields, rows.TopicRow)
-    return replace(topic, redrive=rows.RedriveRow(until_ms=meta.log_time_ms)) if topic.redrive_left else topic
+    topic = _row(fields, topic_rows.TopicRow)
+    return replace(topic, redrive=topic_rows.RedriveRow(until_ms=meta.log_time_ms)) if topic.redrive_left else topic
 
 
 def _converted_dedupe_rows(reader: Reader, topics: set[int]) -> list[Change]:
@@ -124,13 +126,15 @@ def _converted_dedupe_rows(reader: Reader, topics: set[int]) -> list[Change]:
         topic, name = keys.read_topic_number(key), key[_PRODUCER_FLAG_AT + 1 :].decode()
         if topic not in topics:
             continue
-        row = _row(_fields(value)[1:], rows.DedupeRow)  # The old row begins with a serial number.
+        row = _row(_fields(value)[1:], topic_rows.DedupeRow)  # The old row begins with a serial number.
         row = replace(row, until_ms=row.until_ms or row.made_ms + DEFAULTS.dedupe_window_ms)
         written.append((keys.dedupe_key(topic, topic, name, is_producer=bool(key[_PRODUCER_FLAG_AT])), encode_row(row)))
         until_ms, weight = generations.get(topic, (0, 0))
         generations[topic] = max(until_ms, row.until_ms), weight + weight_of(name, row)
     for topic, (until_ms, weight) in generations.items():
-        written.append((keys.generations_key(topic), encode_row(rows.GenerationsRow(((topic, until_ms, weight),)))))
+        written.append(
+            (keys.generations_key(topic), encode_row(topic_rows.GenerationsRow(((topic, until_ms, weight),))))
+        )
     return deleted + written
 
 
@@ -143,16 +147,16 @@ def batch_keys(reader: Reader) -> list[Change]:
     changes: list[Change] = []
     for generations_key, value in _scan(reader, keys.GENERATIONS):
         topic, generations = keys.read_topic_number(generations_key), []
-        for number, until_ms, weight in decode_row(value, rows.GenerationsRow).generations:
+        for number, until_ms, weight in decode_row(value, topic_rows.GenerationsRow).generations:
             start, stop = (keys.dedupe_key(topic, number, "", is_producer=flag) for flag in (False, True))
             added = 0
             for key, row in reader.scan(start, stop):
                 for name in _names_today(key[len(start) :].decode()):
                     if reader.get(start + name.encode()) is None:
                         changes.append((start + name.encode(), row))
-                        added += weight_of(name, decode_row(row, rows.DedupeRow))
+                        added += weight_of(name, decode_row(row, topic_rows.DedupeRow))
             generations.append((number, until_ms, weight + added))
-        changes.append((generations_key, encode_row(rows.GenerationsRow(tuple(generations)))))
+        changes.append((generations_key, encode_row(topic_rows.GenerationsRow(tuple(generations)))))
     return changes
 
 
@@ -297,7 +301,7 @@ def _create_reserved_topics(
             may_create = not operation.is_change if isinstance(operation, SetTopic) else operation.may_create
             if may_create and operation.topic not in state.topics:
                 topic = new_topic(
-                    operation.topic, rows.TopicRow(next(numbers), tx.log_time_ms, DEFAULTS), state.held_count
+                    operation.topic, topic_rows.TopicRow(next(numbers), tx.log_time_ms, DEFAULTS), state.held_count
                 )
                 state.topics[topic.name] = topic
                 created.append(topic)
@@ -328,4 +332,4 @@ def _fields(value: bytes) -> list[object]:
 
 
 def _row[RowT: rows.Row](fields: list[object], kind: type[RowT]) -> RowT:
-    return decode_row(bytes((rows.ROW_VERSION,)) + msgspec.msgpack.encode(fields), kind)
+    return decode_row(bytes((row_codec.ROW_VERSION,)) + msgspec.msgpack.encode(fields), kind)

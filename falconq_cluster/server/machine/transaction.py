@@ -14,7 +14,7 @@ import msgspec
 
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.machine.events import Event, UniqueKeysChanged, ValuesErased
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import keys, row_codec, rows, topic_rows
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.room.rule import NEW_WORK
 from falconq_cluster.server.machine.state.dedupe_table import Generation
@@ -68,7 +68,7 @@ class Remembered(msgspec.Struct, gc=False):
 
     generation: Generation | None
     """None if only a lasting copy of the row is left."""
-    row: rows.DedupeRow
+    row: topic_rows.DedupeRow
 
 
 @dataclass(slots=True)
@@ -301,9 +301,9 @@ class Transaction:
         return 0 < not_after_ms < self.log_time_ms
 
     def put(self, key: bytes, row: rows.Row) -> None:
-        self.changes.append((key, rows.encode_row(row)))
+        self.changes.append((key, row_codec.encode_row(row)))
 
-    def put_deletion(self, number: int, deletion: rows.DeletionRow) -> None:
+    def put_deletion(self, number: int, deletion: topic_rows.DeletionRow) -> None:
         """Records stored rows that later entries are to erase (machine/operations/erasure.py)."""
         self.state.deletions[number] = deletion
         self.put(keys.deletion_key(number), deletion)
@@ -362,7 +362,9 @@ class Transaction:
     def count_outcomes(self, topic: TopicState, message_count: int, size_bytes: int) -> None:
         """Adds to the topic's `OutcomeTotals`."""
         old = topic.outcomes
-        topic.outcomes = rows.OutcomeTotals(old.message_count + message_count, old.size_bytes + size_bytes, old.next_ms)
+        topic.outcomes = topic_rows.OutcomeTotals(
+            old.message_count + message_count, old.size_bytes + size_bytes, old.next_ms
+        )
         self._topics[topic.number] = topic
 
     def put_outcome(self, topic: TopicState, key: bytes, value: bytes | None) -> None:
@@ -430,9 +432,9 @@ class Transaction:
         if self._key_store is not None:
             self.changes += self._key_store.changes()
         for key, run in self._runs.items():
-            self.changes.append((key, rows.encode_row(run.row()) if run.members else None))
+            self.changes.append((key, row_codec.encode_row(run.row()) if run.members else None))
         for topic in self._generations:
-            row = rows.GenerationsRow(self.state.dedupe.stored(topic), self.state.lasting_keys.stored(topic))
+            row = topic_rows.GenerationsRow(self.state.dedupe.stored(topic), self.state.lasting_keys.stored(topic))
             if row.generations or row.lasting:
                 self.put(keys.generations_key(topic), row)
             else:

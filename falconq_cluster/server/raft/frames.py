@@ -11,7 +11,7 @@ Rules:
 import msgspec
 
 from falconq_cluster.server.config.shards import FIRST_SHARD
-from falconq_cluster.server.machine.format.rows import MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import MemberChanges
 from falconq_cluster.server.machine.room.rule import Depth
 
 PROTOCOL_VERSION = 1

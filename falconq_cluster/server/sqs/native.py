@@ -20,7 +20,7 @@ from falconq_cluster.server.broker.sqs_queues import QueueService
 from falconq_cluster.server.gateway.http.access import forbidden
 from falconq_cluster.server.gateway.http.moves import check_may_return
 from falconq_cluster.server.machine.commands.sqs import NO_QUEUE
-from falconq_cluster.server.machine.format.rows import MoveStatus, MoveTask
+from falconq_cluster.server.machine.format.topic_rows import MoveStatus, MoveTask
 from falconq_cluster.server.machine.operations.sqs.moves import RATE_MAX
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name, topic_of
 from falconq_cluster.server.sqs import queue_settings as settings

@@ -17,8 +17,9 @@ from typing import Any
 
 import plyvel_next as plyvel
 
+from falconq_cluster.server.machine.format.cluster_rows import MetaRow
 from falconq_cluster.server.machine.format.keys import META
-from falconq_cluster.server.machine.format.rows import MetaRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from tests.cluster.support.clients import Answer, Http
 from tests.cluster.support.ledger import Ledger
 from tests.cluster.support.processes import Node, free_ports, node_environment

@@ -10,7 +10,8 @@ import msgspec
 
 from falconq_cluster.common.errors import CorruptionError, FalconQError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import encode_row, unformed
+from falconq_cluster.server.machine.format.cluster_rows import unformed
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.raft.frames import FrameError, SnapshotChunk, decode_frame, encode_frame
 from falconq_cluster.server.raft.snapshots.backup import MAGIC, End, Head, Pairs, _digest_of, _framed, check_backup
 from falconq_cluster.server.raft.snapshots.transfer import add_to_digest

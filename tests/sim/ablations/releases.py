@@ -1,7 +1,7 @@
 """Replacements that disable the guards of mixed releases."""
 
 from falconq_cluster.server.broker import engine
-from falconq_cluster.server.machine.format.rows import unformed
+from falconq_cluster.server.machine.format.cluster_rows import unformed
 from falconq_cluster.server.machine.versions import FIRST_VERSION
 from falconq_cluster.server.raft import replica
 from falconq_cluster.server.raft.membership.versions import Versions

@@ -14,7 +14,8 @@ from falconq_cluster.server.machine.delivery import consumers, key_turns, skippi
 from falconq_cluster.server.machine.delivery import scheduler as scheduling
 from falconq_cluster.server.machine.format.keys import RecordBatch, Waiting, batch_key, batches_from, delayed_key
 from falconq_cluster.server.machine.format.records import read_batch
-from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow
 from falconq_cluster.server.machine.operations import append as appending
 from falconq_cluster.server.machine.operations import edit as editing
 from falconq_cluster.server.machine.operations import keeping, retention

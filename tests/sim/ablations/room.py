@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from falconq_cluster.server.broker.room.waits import RoomWaits
-from falconq_cluster.server.machine.format.rows import TopicRow
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.operations import schedules, topics
 from falconq_cluster.server.machine.operations.dead_letters import dead_letters
 from falconq_cluster.server.machine.room import credit, quota_refusals, rule

@@ -13,7 +13,8 @@ from falconq_cluster.server.machine.commands.append import AppendedMany, AppendM
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.operations.dedupe import digest_of
 from falconq_cluster.server.machine.views.reading import DeliveredMessage

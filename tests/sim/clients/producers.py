@@ -19,7 +19,8 @@ from falconq_cluster.server.broker.publish.publisher import Publisher
 from falconq_cluster.server.machine.commands.topics import SetTopic
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.records import iter_records
-from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.stored_settings import TopicSettings
 from falconq_cluster.server.machine.views.reading import DeliveredMessage

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from falconq_cluster.server.machine.commands.cluster import AddMember, RemoveMember
 from falconq_cluster.server.machine.commands.codec import ClientOperation
-from falconq_cluster.server.machine.format.rows import ClusterRow
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow
 from tests.sim.world.cluster import Host, SimCluster
 from tests.sim.world.nodes import RunningNode
 from tests.sim.world.time import US_PER_MS

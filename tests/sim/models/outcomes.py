@@ -34,7 +34,7 @@ from falconq_cluster.server.machine.commands.topics import DeleteOutcomes
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import DeadRow
 from falconq_cluster.server.machine.format.records import batch_records, read_batch_header, read_headers
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.machine import Applied
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID
 from falconq_cluster.server.machine.views.jobs import ENDED, JobState

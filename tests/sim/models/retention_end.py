@@ -11,7 +11,8 @@ from itertools import takewhile
 
 from falconq_cluster.server.machine.commands.append import AppendMany, Duplicate
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import LeaseRunRow, decode_row
+from falconq_cluster.server.machine.format.consumer_rows import LeaseRunRow
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.state.lease_runs import LeaseRun
 from falconq_cluster.server.machine.state.state import TopicState

@@ -7,7 +7,7 @@ from email.utils import formatdate
 import pytest
 
 from falconq_cluster.client import errors
-from falconq_cluster.client.calls import cluster, messages, queues, topics
+from falconq_cluster.client.calls import cluster, messages, pulls, settlements, topics
 from falconq_cluster.client.connections.exchange import Reply
 from falconq_cluster.client.connections.nodes import Nodes
 from falconq_cluster.common.errors import ERROR_CODES
@@ -126,7 +126,7 @@ def test_a_call_that_ends_without_an_answer_tells_of_the_last_refusal() -> None:
 def test_no_call_outlives_its_deadline_and_its_wait() -> None:
     script = Script()
     with pytest.raises(errors.UnknownOutcome):
-        script.play(queues.pull("t", "c", wait_ms=5_000), [LOST] * 100, timeout_s=10)
+        script.play(pulls.pull("t", "c", wait_ms=5_000), [LOST] * 100, timeout_s=10)
     assert script.time == pytest.approx(115.0, abs=0.1)
 
 
@@ -139,7 +139,7 @@ def test_a_delete_that_is_repeated_after_a_lost_answer_has_worked_when_nothing_i
 def test_leases_that_are_lost_are_a_result_and_not_an_error() -> None:
     failed = [{"id": "1", "code": "lease_lost", "detail": "over"}]
     settled = Script().play(
-        queues.settle("t", "c", ack=["1"]), [problem("lease_lost", details={"ok": 0, "failed": failed})]
+        settlements.settle("t", "c", ack=["1"]), [problem("lease_lost", details={"ok": 0, "failed": failed})]
     )
     assert [each.id for each in settled.failed] == ["1"]
 
@@ -193,7 +193,7 @@ def test_a_refusal_of_the_retry_leaves_the_first_outcome_unknown(refusal: Reply)
 
 
 def test_an_ack_whose_retry_finds_no_lease_may_have_worked() -> None:
-    ack = queues.settle_one("t", "c", "ack", "1")
+    ack = settlements.settle_one("t", "c", "ack", "1")
     lost = problem("lease_lost", details={"ok": 0, "failed": [{"id": "1", "code": "lease_lost"}]})
     with pytest.raises(errors.UnknownOutcome):
         Script().play(ack, [LOST, lost])
@@ -203,7 +203,7 @@ def test_an_ack_whose_retry_finds_no_lease_may_have_worked() -> None:
 
 def test_a_complete_response_that_cannot_be_read_is_not_retried() -> None:
     with pytest.raises(errors.UnknownOutcome, match="cannot be read"):
-        Script().play(queues.pull("t", "c"), [reply({"other": 1})])
+        Script().play(pulls.pull("t", "c"), [reply({"other": 1})])
     with pytest.raises(errors.ProxyError, match="cannot be read"):
         Script().play(topics.topics(), [reply([])])
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 
 from falconq_cluster.client import errors
-from falconq_cluster.client.calls import messages, queues, topics
+from falconq_cluster.client.calls import messages, pulls, topics
 from falconq_cluster.client.connections.exchange import Pause, Probe, Reply, Send
 from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.client.connections.silence import SAMPLES_MAX, SOLE_QUIET_S, RequestWatch, quiet_s
 from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
-PUBLISH, PULL = messages.publish("t", 1), queues.pull("t", "c")
+PUBLISH, PULL = messages.publish("t", 1), pulls.pull("t", "c")
 PUBLISHED = reply({"topic": "t"}, status=201)
 
 
@@ -149,7 +149,7 @@ def test_an_overdue_publish_is_repeated_and_the_next_one_waits_longer():
 
 
 def test_a_pull_from_several_topics_leaves_a_silent_node_and_asks_again_for_its_leases():
-    scene, call = Scene([SILENCE]), queues.pull_topics(["t"], "c")
+    scene, call = Scene([SILENCE]), pulls.pull_topics(["t"], "c")
     scene.probe = lambda _: reply({})
     scene.play(call, [LOST, reply({"deliveries": []})])
     first, second = (send.call.headers for send in scene.sent)
@@ -178,7 +178,7 @@ def test_a_silent_node_gets_no_request_until_it_has_responded():
     assert script.asked[-1] == "a"
 
 
-@pytest.mark.parametrize("build", [queues.pull, messages.consume])
+@pytest.mark.parametrize("build", [pulls.pull, messages.consume])
 def test_the_retry_of_a_waiting_request_ends_before_the_deadline(build):
     script = Script()
     script.play(replace(build("t", "c", wait_ms=20_000), read=bool), [LOST, reply(status=204)], timeout_s=10)
@@ -187,7 +187,7 @@ def test_the_retry_of_a_waiting_request_ends_before_the_deadline(build):
     assert re.search(r'waitMs(=|":)1\b', retry.call.target + retry.call.body.decode())
 
 
-@pytest.mark.parametrize("build", [queues.pull, messages.consume])
+@pytest.mark.parametrize("build", [pulls.pull, messages.consume])
 def test_the_retry_of_a_waiting_request_waits_only_for_the_rest_of_its_time(build):
     script = Script()
 
@@ -249,5 +249,5 @@ def test_behind_a_balancer_a_retry_takes_that_connection_before_another_probe_ca
 def test_only_a_request_that_waits_probes_as_seldom_as_a_crowded_node_asks():
     scene = Scene([reply({}, headers={"retry-after": "5"})])
     scene.silence_s(PULL)
-    waiting = queues.pull("t", "c", wait_ms=20_000)
+    waiting = pulls.pull("t", "c", wait_ms=20_000)
     assert [quiet_s(Send(scene.a, call, 7.0, 30.0, scene.addresses)) for call in (waiting, PUBLISH)] == [5, 0.4]

@@ -18,7 +18,7 @@ from unittest.mock import MagicMock, Mock, patch
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, UnknownOutcome, Unreachable
-from falconq_cluster.client.calls import queues
+from falconq_cluster.client.calls import pulls
 from falconq_cluster.client.connections import exchange, retries, silence
 from falconq_cluster.client.connections.credentials import Credentials
 from falconq_cluster.client.connections.exchange import Probe, Reply
@@ -197,7 +197,7 @@ if sys.platform == "linux":
             client = kind(url, timeout_s=90)
             await call(client.publish, "t", 1)
             drop_all_packets(server.sockets[0])
-            await call(client.ask, replace(queues.pull("t", "c", wait_ms=20_000), read=lambda _: None))
+            await call(client.ask, replace(pulls.pull("t", "c", wait_ms=20_000), read=lambda _: None))
             await call(client.close)
             assert len(server.requests) == 2
 

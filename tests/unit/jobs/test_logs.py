@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from falconq_cluster.client import Client, Handlers, NewMessage, Queue, Spread
-from falconq_cluster.client.calls.queues import next_batch
+from falconq_cluster.client.calls.pulls import next_batch
 from falconq_cluster.client.errors import BadRequest, PreconditionFailed, TopicNotFound
 from tests.unit.jobs.memory_node import memory_node
 

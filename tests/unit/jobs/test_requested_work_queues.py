@@ -6,7 +6,7 @@ import json
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, NewMessage
-from falconq_cluster.client.calls.queues import next_batch
+from falconq_cluster.client.calls.pulls import next_batch
 from falconq_cluster.client.errors import TopicNotFound, UnknownPriority
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.publish import PublishBatch

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from falconq_cluster.client.calls.queues import Progress
+from falconq_cluster.client.calls.settlements import Progress
 from falconq_cluster.client.workers.job import Job, Work
 from falconq_cluster.client.workers.leasing.leases import Source
 

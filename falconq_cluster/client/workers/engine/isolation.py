@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from falconq_cluster.client.calls.queues import settle_groups
+from falconq_cluster.client.calls.settlements import settle_groups
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.engine.dispatcher import Dispatcher

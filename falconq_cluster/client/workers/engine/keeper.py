@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from falconq_cluster.client.answers import Settled
-from falconq_cluster.client.calls.queues import Progress
+from falconq_cluster.client.calls.settlements import Progress
 from falconq_cluster.client.errors import ProblemError
 from falconq_cluster.client.workers.engine.plan import RunState
 from falconq_cluster.client.workers.job import Job

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 
 from falconq_cluster.client.calls.building import new_id
-from falconq_cluster.client.calls.queues import pull_headers
+from falconq_cluster.client.calls.pulls import pull_headers
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound, UnknownOutcome
 from falconq_cluster.client.log import log
 from falconq_cluster.client.workers.engine.batches import Filling

@@ -21,7 +21,8 @@ from itertools import compress, repeat
 from typing import NamedTuple
 
 from falconq_cluster.client.answers import FailedLease, Message, Settled
-from falconq_cluster.client.calls.queues import LEASES_MAX, Completion, Extend, Progress, settle, settle_groups
+from falconq_cluster.client.calls.pulls import LEASES_MAX
+from falconq_cluster.client.calls.settlements import Completion, Extend, Progress, settle, settle_groups
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ProblemError, UnknownOutcome
 from falconq_cluster.client.log import log

@@ -11,8 +11,8 @@ from functools import lru_cache
 from itertools import accumulate
 from traceback import walk_tb
 
-from falconq_cluster.client.calls.queues import (
-    LEASES_MAX,
+from falconq_cluster.client.calls.pulls import LEASES_MAX
+from falconq_cluster.client.calls.settlements import (
     Completion,
     Groups,
     Nack,

@@ -13,7 +13,7 @@ import msgspec
 
 from falconq_cluster.client.answers import Batch
 from falconq_cluster.client.calls.messages import COMPACT
-from falconq_cluster.client.calls.queues import next_batch, next_of_topics
+from falconq_cluster.client.calls.pulls import next_batch, next_of_topics
 from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.errors import problem_of
 from falconq_cluster.client.workers.engine.plan import RunState

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from falconq_cluster.client.answers import Consumer, Topic
 from falconq_cluster.client.calls import consumers, topics
-from falconq_cluster.client.calls.queues import LEASES_MAX
+from falconq_cluster.client.calls.pulls import LEASES_MAX
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.client.errors import ConsumerNotFound, ProblemError, TopicNotFound
 from falconq_cluster.client.workers.engine.plan import RunState

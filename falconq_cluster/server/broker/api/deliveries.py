@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from falconq_cluster.server.machine.format.rows import Crashes
+from falconq_cluster.server.machine.format.consumer_rows import Crashes
 from falconq_cluster.server.machine.views.history import Missing
 from falconq_cluster.server.machine.views.reading import RecordSlice
 

@@ -8,7 +8,7 @@ import msgspec
 from falconq_cluster.server.broker.api.publish import Priority
 from falconq_cluster.server.machine.commands.schedules import ScheduleOptions, ScheduleOwner, Timing
 from falconq_cluster.server.machine.format.records import ON_FAILURE
-from falconq_cluster.server.machine.format.rows import ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 from falconq_cluster.server.machine.stored_settings import Quotas
 
 SCHEDULED_AT = "falconq-scheduled-at"

@@ -27,7 +27,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     SettleItem,
     SettleKind,
 )
-from falconq_cluster.server.machine.format.rows import TopicRow
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 

@@ -26,7 +26,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     SettleWithDetails,
 )
 from falconq_cluster.server.machine.commands.sqs import DELETE, Receipt, SettleReceipts
-from falconq_cluster.server.machine.format.rows import TopicRow
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 
 Done = Callable[[Settled | FalconQError], None]
 DETAILED_COUNT_MAX = COUNT_MAX // 2

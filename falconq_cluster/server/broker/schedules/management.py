@@ -37,7 +37,7 @@ from falconq_cluster.server.machine.commands.schedules import (
     SetSchedule,
 )
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, EXISTING_VERSION, MISSING_VERSION
-from falconq_cluster.server.machine.format.rows import ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 from falconq_cluster.server.machine.operations.homes import is_foreign, misplaced
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightCount
 from falconq_cluster.server.machine.state.state import TopicState, new_topic

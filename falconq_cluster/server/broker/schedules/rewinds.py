@@ -9,7 +9,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.limits import BrokerLimits
 from falconq_cluster.server.broker.schedules.runs import next_run_ms, spans_of
 from falconq_cluster.server.machine.commands.schedules import Rewind
-from falconq_cluster.server.machine.format.rows import ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 
 
 def rewind_of(topic: str, name: str, row: ScheduleRow, *, now_ms: int, limits: BrokerLimits) -> Rewind | None:

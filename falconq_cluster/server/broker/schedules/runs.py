@@ -17,7 +17,7 @@ from falconq_cluster.server.broker.schedules.timing import runs_after
 from falconq_cluster.server.machine.commands.append import Part
 from falconq_cluster.server.machine.commands.schedules import DueRun, Span, Timing
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.views.topics import Views
 

@@ -16,7 +16,7 @@ from falconq_cluster.server.broker.limits import BrokerLimits
 from falconq_cluster.server.broker.quotas.token_quotas import TOKENS_MAX, Usage, whose_of, with_defaults
 from falconq_cluster.server.clock import Clock
 from falconq_cluster.server.machine.commands.schedules import ScheduleOwner
-from falconq_cluster.server.machine.format.rows import TokenRow
+from falconq_cluster.server.machine.format.cluster_rows import TokenRow
 from falconq_cluster.server.machine.stored_settings import Quotas
 from falconq_cluster.server.machine.views.topics import Views
 

@@ -2,7 +2,7 @@
 
 from falconq_cluster.server.broker.api.schedules import AwaitedJob, AwaitedReason
 from falconq_cluster.server.machine.commands.schedules import RunOutcome
-from falconq_cluster.server.machine.format.rows import ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
 from falconq_cluster.server.machine.views.jobs import JobViews, Status

@@ -55,7 +55,7 @@ from falconq_cluster.server.gateway.routes.operating.activity import MAX as ROWS
 from falconq_cluster.server.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
 from falconq_cluster.server.machine.commands.schedules import RunOutcome, ScheduleOwner
 from falconq_cluster.server.machine.format.records import ON_FAILURE
-from falconq_cluster.server.machine.format.rows import LastRun, ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import LastRun, ScheduleRow
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
 
 DELETED = "schedule deleted"

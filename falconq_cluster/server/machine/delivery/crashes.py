@@ -18,7 +18,7 @@ Rules (P32):
 
 from msgspec.structs import replace
 
-from falconq_cluster.server.machine.format.rows import Crashes, InFlightRow
+from falconq_cluster.server.machine.format.consumer_rows import Crashes, InFlightRow
 from falconq_cluster.server.machine.later_settings import LATER_TOPIC_DEFAULTS
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

@@ -6,7 +6,8 @@ The count is in the consumer's row. The errors have a row of their own, which on
 import re
 
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ErrorsRow, LastError, decode_row, encode_row
+from falconq_cluster.server.machine.format.consumer_rows import ErrorsRow, LastError
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

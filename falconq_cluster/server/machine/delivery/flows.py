@@ -22,7 +22,7 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import Awaited, Flow, FlowState, FlowTaskRow, Steps
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, PAGE_SIZE, FactsRow, JobRun, JobsRow, Stored
 from falconq_cluster.server.machine.format.pages import mask_of, with_entry
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
 

@@ -24,9 +24,10 @@ from falconq_cluster.server.machine.delivery.rates import throttle_before_adding
 from falconq_cluster.server.machine.delivery.taken import TakenBits, bits_per_step, pass_taken
 from falconq_cluster.server.machine.events import KeysExpired, LeftUndone
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import RUN, KeyIndex, RetrySummary
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import record_keys
-from falconq_cluster.server.machine.format.rows import RUN, DeletionRow, KeyIndex, RetrySummary
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow
 from falconq_cluster.server.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.server.machine.stored_settings import NO_FAIRNESS

@@ -5,7 +5,7 @@ They belong to the topic, so they outlast a seek and apply to each consumer by i
 
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.key_limit_rows import NO_KEY_LIMIT, KeyLimitRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.stored_settings import Rate

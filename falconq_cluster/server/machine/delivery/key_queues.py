@@ -24,16 +24,9 @@ from operator import attrgetter
 from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.delivery.key_limits import key_limit
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import RUN, DueRetry, KeyIndex, KeyQueue, RetryTallyRow, Ring
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.server.machine.format.rows import (
-    RUN,
-    DueRetry,
-    KeyIndex,
-    KeyQueue,
-    RetryTallyRow,
-    Ring,
-    decode_row,
-)
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.key_store import RETRY_LEVELS, KeyEntry, KeyStore
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 

@@ -30,8 +30,8 @@ from falconq_cluster.server.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.server.machine.delivery.taken import TakenBits, pass_taken
 from falconq_cluster.server.machine.delivery.undeliverable import ROW_STEPS, TURN_SHARE, drop_gone, is_gone
 from falconq_cluster.server.machine.events import LeftUndone
+from falconq_cluster.server.machine.format.consumer_rows import RUN, InFlightRow, KeyIndex, KeyQueue
 from falconq_cluster.server.machine.format.keys import RecordBatch
-from falconq_cluster.server.machine.format.rows import RUN, InFlightRow, KeyIndex, KeyQueue
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.key_holders import UNRANKED
 from falconq_cluster.server.machine.state.key_store import RETRY_LEVELS, KeyEntry

@@ -12,9 +12,9 @@ from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.delivery.consumers import add_in_flight
 from falconq_cluster.server.machine.delivery.key_queues import key_hash, partition_hash
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import record_keys
-from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.state.levels import LevelState
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

@@ -4,7 +4,7 @@ It belongs to the consumer's position, so a job that a seek or a redrive brings 
 """
 
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import InFlightRow
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 

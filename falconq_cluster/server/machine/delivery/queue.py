@@ -20,8 +20,8 @@ from falconq_cluster.server.machine.delivery.consumers import note_expired
 from falconq_cluster.server.machine.delivery.ordering_before_v8 import OrderingGate
 from falconq_cluster.server.machine.delivery.taken import TakenBits, bits_per_step, pass_taken
 from falconq_cluster.server.machine.delivery.undeliverable import ROW_STEPS
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.keys import RecordBatch
-from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.state.levels import Cursor, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

@@ -12,15 +12,8 @@ A *pause* allows nothing until its end. That of a key is in the key's row, and t
 from falconq_cluster.server.machine.delivery.key_limits import delays_keys, key_rate
 from falconq_cluster.server.machine.delivery.key_queues import UNLIMITED, KeyQueues
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import (
-    DeliveryLimits,
-    KeyUsageRow,
-    Pause,
-    Timer,
-    UsageRow,
-    decode_row,
-    encode_row,
-)
+from falconq_cluster.server.machine.format.consumer_rows import DeliveryLimits, KeyUsageRow, Pause, Timer, UsageRow
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.key_store import KeyEntry
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState

@@ -15,7 +15,7 @@ from falconq_cluster.server.machine.commands.deliver import ATTEMPTS_FORGOTTEN_M
 from falconq_cluster.server.machine.delivery.consumers import note_ranges
 from falconq_cluster.server.machine.delivery.queue import Taken
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import AttemptRow
+from falconq_cluster.server.machine.format.consumer_rows import AttemptRow
 from falconq_cluster.server.machine.state.attempts import Attempt
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

@@ -10,7 +10,7 @@ from falconq_cluster.server.machine.delivery.queue import Taken
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import DeadRow
 from falconq_cluster.server.machine.format.records import read_batch_header
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
 

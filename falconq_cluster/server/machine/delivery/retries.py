@@ -26,8 +26,9 @@ from falconq_cluster.server.machine.delivery.consumers import add_in_flight, lea
 from falconq_cluster.server.machine.delivery.retry_rows import due_key_of, make_due, stored_retry, tally_of
 from falconq_cluster.server.machine.events import LeftUndone
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import DueRetry, InFlightRow, RetrySummary, RetryTallyRow
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.server.machine.format.rows import DueRetry, InFlightRow, RetrySummary, RetryTallyRow, encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.key_holders import is_ranked
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage

@@ -12,9 +12,9 @@ from falconq_cluster.server.machine.delivery.rates import throttle_before_adding
 from falconq_cluster.server.machine.delivery.retries import next_due
 from falconq_cluster.server.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import DueRetry
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
 from falconq_cluster.server.machine.format.records import record_keys
-from falconq_cluster.server.machine.format.rows import DueRetry
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

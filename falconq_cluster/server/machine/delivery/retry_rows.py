@@ -2,7 +2,8 @@
 
 from falconq_cluster.server.machine.delivery.key_queues import KeyQueues
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import InFlightRow, RetryTallyRow, decode_row
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow, RetryTallyRow
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState

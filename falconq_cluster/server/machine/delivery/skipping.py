@@ -15,8 +15,8 @@ from falconq_cluster.server.machine.delivery.retries import first_due, first_exp
 from falconq_cluster.server.machine.delivery.retry_rows import stored_retry
 from falconq_cluster.server.machine.delivery.undeliverable import drop_gone, is_gone
 from falconq_cluster.server.machine.events import InFlightChanged
+from falconq_cluster.server.machine.format.consumer_rows import RUN
 from falconq_cluster.server.machine.format.keys import RecordBatch
-from falconq_cluster.server.machine.format.rows import RUN
 from falconq_cluster.server.machine.state.key_store import KeyStore
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.server.machine.state.levels import Cursor, PartitionState

@@ -7,7 +7,7 @@ changes no outcome of one that was purged or dropped.
 
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import LevelStart, StartRow
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

@@ -3,7 +3,7 @@
 import struct
 
 from falconq_cluster.common.errors import CorruptionError
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import consumer_rows, keys, row_codec, rows, topic_rows
 from falconq_cluster.server.machine.format.records import (
     BatchHeader,
     RecordError,
@@ -29,12 +29,12 @@ def read_pair(key: bytes, value: bytes) -> rows.Row | BatchHeader | None:
         raise CorruptionError("its prefix is not known")
     try:
         if table.row is not None:
-            row = rows.decode_row(value, table.row)
-            if isinstance(row, rows.DelayedRow):
+            row = row_codec.decode_row(value, table.row)
+            if isinstance(row, topic_rows.DelayedRow):
                 _count(sum(1 for _ in iter_records(row.records)), keys.read_delayed_key(key).record_count)
             return row
         if key.startswith(keys.KEY_PAGE):
-            list(rows.RUN.iter_unpack(value))
+            list(consumer_rows.RUN.iter_unpack(value))
         if key.startswith(keys.KEPT):
             keys.read_kept_key(key)
         if key.startswith(keys.DUE):

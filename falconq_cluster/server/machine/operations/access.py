@@ -25,7 +25,8 @@ from falconq_cluster.server.machine.commands.access import (
 from falconq_cluster.server.machine.commands.base import Done, Refused
 from falconq_cluster.server.machine.commands.directory import FIRST, CopiedToken, TokensChanged
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import RevokedRow, TokenRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.cluster_rows import RevokedRow, TokenRow
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.operations.homes import write_next
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
 from falconq_cluster.server.machine.transaction import Transaction

@@ -15,7 +15,9 @@ from falconq_cluster.server.machine.commands.base import Done, Refused
 from falconq_cluster.server.machine.commands.cluster import SetClockBack
 from falconq_cluster.server.machine.events import ClockSetBack
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ClockRow, DelayedRow, DueShift, MetaRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.cluster_rows import ClockRow, DueShift, MetaRow
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow
 from falconq_cluster.server.machine.operations.preamble import expired
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo
 from falconq_cluster.server.machine.state.state import TopicState

@@ -48,9 +48,10 @@ from falconq_cluster.server.machine.delivery.rates import set_pause, set_rates
 from falconq_cluster.server.machine.delivery.starts import note_start
 from falconq_cluster.server.machine.events import ConsumerUnlinked, InFlightChanged
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import DeliveryLimits
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import read_batch_header
-from falconq_cluster.server.machine.format.rows import DeletionRow, DeliveryLimits
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow
 from falconq_cluster.server.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings, Mistake
 from falconq_cluster.server.machine.operations.pauses import pause_for
 from falconq_cluster.server.machine.operations.preamble import expired

@@ -33,7 +33,8 @@ from falconq_cluster.server.machine.commands.append import (
 )
 from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DedupeRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow
 from falconq_cluster.server.machine.operations.generations import drop_generation, drop_over, room_in
 from falconq_cluster.server.machine.operations.lasting_keys import keep_copies, keeps_lasting_keys
 from falconq_cluster.server.machine.room.quota_refusals import refusal_of_keys

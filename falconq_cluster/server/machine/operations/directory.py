@@ -24,7 +24,10 @@ from falconq_cluster.server.machine.commands.directory import (
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTopic
 from falconq_cluster.server.machine.events import DirectoryChanged, TopicChanged
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ConsumerRow, CopyRow, TopicRow, decode_row
+from falconq_cluster.server.machine.format.consumer_rows import ConsumerRow
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.shard_rows import CopyRow
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.operations.access import copy_tokens
 from falconq_cluster.server.machine.operations.homes import is_foreign, place, topics_of, write, write_next
 from falconq_cluster.server.machine.operations.imports.imports import see_home

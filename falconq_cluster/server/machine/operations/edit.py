@@ -22,7 +22,8 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import Removal
 from falconq_cluster.server.machine.format.keys import CANCELLED_MS, RecordBatch, Waiting
 from falconq_cluster.server.machine.format.records import BATCH_HEADER_BYTES, read_batch_header, skip_records
-from falconq_cluster.server.machine.format.rows import DelayedRow, PlacedRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow, PlacedRow
 from falconq_cluster.server.machine.operations.append import store
 from falconq_cluster.server.machine.operations.clock import SHIFTING
 from falconq_cluster.server.machine.operations.dead_letters.left_behind import note_other_gone

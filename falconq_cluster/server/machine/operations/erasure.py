@@ -17,7 +17,7 @@ from falconq_cluster.server.machine.delivery.outcomes import note_removed
 from falconq_cluster.server.machine.events import Erased
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import Removal
-from falconq_cluster.server.machine.format.rows import DeletionRow
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow
 from falconq_cluster.server.machine.operations.imports.imports import erase_abandoned
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.versions import DELAY_ACCOUNTING_VERSION, SEEK_BUDGET_VERSION

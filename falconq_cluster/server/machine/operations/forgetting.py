@@ -32,7 +32,7 @@ from falconq_cluster.server.machine.format.job_rows import (
     TriesRow,
 )
 from falconq_cluster.server.machine.format.keys import Kept, KeptKind
-from falconq_cluster.server.machine.format.rows import Sweep
+from falconq_cluster.server.machine.format.topic_rows import Sweep
 from falconq_cluster.server.machine.operations.dead_letters.history import check_history, drop_needless
 from falconq_cluster.server.machine.operations.delayed.waiting import note_jobs_gone
 from falconq_cluster.server.machine.operations.forgetting_jobs import (

@@ -26,7 +26,7 @@ from falconq_cluster.server.machine.format.job_rows import (
     NotesRow,
     TriesRow,
 )
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.operations.delayed.waiting import note_jobs_gone
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.transaction import Transaction

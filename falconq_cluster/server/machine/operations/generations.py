@@ -4,7 +4,7 @@ Both the usual rows (dedupe.py) and their lasting copies (lasting_keys.py) are k
 """
 
 from falconq_cluster.server.machine.events import KeysExpired
-from falconq_cluster.server.machine.format.rows import DeletionRow
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow
 from falconq_cluster.server.machine.state.dedupe_table import DedupeTable, Generation
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.transaction import Transaction

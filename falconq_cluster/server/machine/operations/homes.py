@@ -17,7 +17,7 @@ from falconq_cluster.server.machine.commands.directory import FIRST, NOWHERE, En
 from falconq_cluster.server.machine.commands.topics import SetTopic
 from falconq_cluster.server.machine.events import DirectoryChanged
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DirectoryRow
+from falconq_cluster.server.machine.format.shard_rows import DirectoryRow
 from falconq_cluster.server.machine.state.directory import FAMILY_CHARS_MAX
 from falconq_cluster.server.machine.state.names import is_name
 from falconq_cluster.server.machine.state.state import State

@@ -9,7 +9,7 @@ from falconq_cluster.server.machine.delivery.rates import KeyRates
 from falconq_cluster.server.machine.events import InFlightChanged
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.key_limit_rows import NO_KEY_LIMIT, KeyLimitRow
-from falconq_cluster.server.machine.format.rows import encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.operations.consumers import rate_mistakes
 from falconq_cluster.server.machine.operations.preamble import refused_early
 from falconq_cluster.server.machine.state.key_holders import UNRANKED

@@ -13,7 +13,8 @@ from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import Phase
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import BatchHeader, read_batch_header
-from falconq_cluster.server.machine.format.rows import PlacedRow, ScheduleRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import PlacedRow, ScheduleRow
 from falconq_cluster.server.machine.operations.delayed.waiting import find_waiting
 from falconq_cluster.server.machine.operations.splitting import find_placed
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState

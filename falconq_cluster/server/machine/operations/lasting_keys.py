@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.server.machine.events import Erased
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DedupeRow
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.operations.generations import drop_generation, room_in
 from falconq_cluster.server.machine.state.dedupe_table import GENERATIONS_MAX, Generation, weight_of

@@ -25,7 +25,7 @@ from falconq_cluster.server.machine.commands.cluster import (
 )
 from falconq_cluster.server.machine.events import MembersChanged
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ClusterRow, MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow, MemberChanges
 from falconq_cluster.server.machine.operations.clock import note_upgrade
 from falconq_cluster.server.machine.operations.delayed.purges_before_v10 import repair_all
 from falconq_cluster.server.machine.operations.retention import note_older_expiring

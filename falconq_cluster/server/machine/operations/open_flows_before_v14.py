@@ -13,7 +13,7 @@ from falconq_cluster.server.machine.delivery.flows import facts_key, state_of, t
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import FlowState
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, DeadRow, Ending, EndsRow, FactsRow, JobsRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.operations.dead_letters.history import may_have_letter
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import KEEP_MS_MAX

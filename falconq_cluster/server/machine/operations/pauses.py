@@ -15,8 +15,8 @@ from falconq_cluster.server.machine.delivery.key_index import is_keyed
 from falconq_cluster.server.machine.delivery.key_queues import key_hash
 from falconq_cluster.server.machine.delivery.rates import KeyRates, key_usage, set_pause
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import Pause
 from falconq_cluster.server.machine.format.records import batch_records
-from falconq_cluster.server.machine.format.rows import Pause
 from falconq_cluster.server.machine.operations.delayed.waiting import return_ms_max
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.room.paused_backlog import PAUSED_KEY

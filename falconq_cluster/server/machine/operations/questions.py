@@ -30,7 +30,7 @@ from falconq_cluster.server.machine.format.flow_rows import Phase, QuestionRow
 from falconq_cluster.server.machine.format.job_rows import PAGE_SIZE, FactsRow
 from falconq_cluster.server.machine.format.keys import Waiting
 from falconq_cluster.server.machine.format.records import ANSWER
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.operations.clock import SHIFTING
 from falconq_cluster.server.machine.operations.delayed.waiting import find_waiting
 from falconq_cluster.server.machine.operations.delayed.waking import wake

@@ -8,7 +8,7 @@ import msgspec
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import BatchHeader, cut_records, pack_batch, read_batch
-from falconq_cluster.server.machine.format.rows import PlacedRow
+from falconq_cluster.server.machine.format.topic_rows import PlacedRow
 from falconq_cluster.server.machine.operations.delayed.waiting import LastKey
 from falconq_cluster.server.machine.state.levels import LevelState, PartitionState
 from falconq_cluster.server.machine.state.state import TopicState

@@ -23,7 +23,7 @@ from falconq_cluster.server.machine.delivery.consumers import (
 )
 from falconq_cluster.server.machine.delivery.facts import note_try
 from falconq_cluster.server.machine.events import InFlightChanged, StreamReplaced
-from falconq_cluster.server.machine.format.rows import InFlightRow
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CANCELLED
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.server.machine.operations.preamble import advance, refused_early

@@ -24,7 +24,7 @@ from falconq_cluster.server.machine.commands.topics import (
 )
 from falconq_cluster.server.machine.events import TopicChanged, TopicDeleted
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import AdditionRow, DeletionRow, TopicRow
+from falconq_cluster.server.machine.format.topic_rows import AdditionRow, DeletionRow, TopicRow
 from falconq_cluster.server.machine.later_settings import LATER_TOPIC_DEFAULTS, LaterTopicSettings, Mistake
 from falconq_cluster.server.machine.operations.dead_letters.defaults_before_v14 import (
     dead_letter_config_before_v14,

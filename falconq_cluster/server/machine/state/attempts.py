@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from falconq_cluster.server.machine.format.rows import AttemptRow
+from falconq_cluster.server.machine.format.consumer_rows import AttemptRow
 
 _RANGES_EACH = 8
 """An attempt counts once more toward the limits for every this many ranges of offsets in its result.

@@ -12,7 +12,7 @@ Rules:
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from falconq_cluster.server.machine.format.rows import DedupeRow, StoredGenerations
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow, StoredGenerations
 from falconq_cluster.server.machine.state.indexed_heap import IndexedHeap
 
 NEVER_MS = 2**64

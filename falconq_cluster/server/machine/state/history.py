@@ -9,7 +9,7 @@ Rules:
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.format.keys import RecordBatch
-from falconq_cluster.server.machine.format.rows import History
+from falconq_cluster.server.machine.format.topic_rows import History
 from falconq_cluster.server.machine.state.levels import PartitionState
 
 

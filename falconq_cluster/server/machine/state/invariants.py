@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER
-from falconq_cluster.server.machine.format.rows import MoveStatus
+from falconq_cluster.server.machine.format.topic_rows import MoveStatus
 from falconq_cluster.server.machine.state.leases_in_flight import InFlight, Phase
 from falconq_cluster.server.machine.state.levels import LevelState
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from falconq_cluster.server.machine.events import JobsChanged
 from falconq_cluster.server.machine.format.job_rows import EndsRow, FactsRow, JobsRow, PositionsRow, TriesRow
-from falconq_cluster.server.machine.format.rows import decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.storage.store import Change, Reader
 
 _AnyPage = JobsRow | PositionsRow | EndsRow | FactsRow | TriesRow

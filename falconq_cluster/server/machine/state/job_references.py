@@ -19,7 +19,8 @@ from falconq_cluster.server.machine.format.job_rows import (
     UniqueRow,
 )
 from falconq_cluster.server.machine.format.keys import Kept, KeptKind
-from falconq_cluster.server.machine.format.rows import TopicRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.storage.store import Reader
 
 

@@ -8,8 +8,8 @@ count toward their key's limit.
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.state.key_usage import KeyUsage
 
 UNRANKED = bytes(8)

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import KeyQueue, KeyRow, decode_key_row, encode_row
+from falconq_cluster.server.machine.format.consumer_rows import KeyQueue, KeyRow
+from falconq_cluster.server.machine.format.row_codec import decode_key_row, encode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.storage.store import Change, Reader
 

@@ -5,7 +5,7 @@ and so do those that the present pull has taken and not leased yet. A message *r
 it until its lease ends, and a batch runs for as long as one of its messages does.
 """
 
-from falconq_cluster.server.machine.format.rows import InFlightRow
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.state.timeline import Timeline
 
 _NEVER_MS = 1 << 62

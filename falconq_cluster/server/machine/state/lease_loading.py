@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import InFlightRow, LeaseRunRow, decode_row
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow, LeaseRunRow
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.lease_runs import LeaseRun
 from falconq_cluster.server.machine.state.leases_in_flight import InFlight, InFlightCount
 from falconq_cluster.server.storage.store import Reader

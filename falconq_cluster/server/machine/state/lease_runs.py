@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import attrgetter
 
-from falconq_cluster.server.machine.format.rows import InFlightRow, LeaseRunRow
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow, LeaseRunRow
 
 _BASE = attrgetter("base")
 

@@ -15,8 +15,8 @@ from heapq import heapify, heappop, heappush, merge
 from itertools import groupby
 from operator import attrgetter
 
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.keys import KEY_HASH_BYTES
-from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.state.key_holders import UNRANKED, KeyHolders, is_held_by_key, is_ranked
 from falconq_cluster.server.machine.state.key_usage import KeyUsage
 from falconq_cluster.server.machine.state.lease_runs import LeaseRun, LeaseRuns

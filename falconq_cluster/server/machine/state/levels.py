@@ -18,16 +18,10 @@ from heapq import merge
 
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import CursorPosition, CursorRow, KeyPosition
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import read_batch_header
-from falconq_cluster.server.machine.format.rows import (
-    CursorPosition,
-    CursorRow,
-    History,
-    KeyPosition,
-    LevelCounts,
-    PartitionRow,
-)
+from falconq_cluster.server.machine.format.topic_rows import History, LevelCounts, PartitionRow
 from falconq_cluster.server.machine.state.expiries import Expiries
 from falconq_cluster.server.machine.state.settlements import Settlements
 from falconq_cluster.server.storage.store import Reader

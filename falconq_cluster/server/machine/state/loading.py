@@ -5,27 +5,24 @@ from functools import partial
 
 from falconq_cluster.common.errors import CorruptionError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import (
-    AdditionRow,
+from falconq_cluster.server.machine.format.cluster_rows import ClockRow, ClusterRow, OriginRow, TokenRow
+from falconq_cluster.server.machine.format.consumer_rows import AttemptRow, ConsumerRow, CursorRow
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.shard_rows import (
     ArrivalRow,
-    AttemptRow,
-    ClockRow,
-    ClusterRow,
-    ConsumerRow,
     CopyRow,
-    CursorRow,
-    DeletionRow,
     DirectoryRow,
     FenceRow,
-    GenerationsRow,
     ImportsRow,
-    OriginRow,
+    StagedRow,
+)
+from falconq_cluster.server.machine.format.topic_rows import (
+    AdditionRow,
+    DeletionRow,
+    GenerationsRow,
     PartitionRow,
     ScheduleRow,
-    StagedRow,
-    TokenRow,
     TopicRow,
-    decode_row,
 )
 from falconq_cluster.server.machine.state.attempts import Attempt
 from falconq_cluster.server.machine.state.directory import Directory

@@ -11,7 +11,7 @@ Rules (P16):
 
 from heapq import heappop, heappush
 
-from falconq_cluster.server.machine.format.rows import InFlightRow
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 
 Position = tuple[int, int]
 """(partition, offset)."""

@@ -8,7 +8,7 @@ Rules:
 from collections import Counter
 from collections.abc import Iterator
 
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import consumer_rows, keys, row_codec, rows, shard_rows, topic_rows
 from falconq_cluster.server.machine.format.key_limit_rows import KeyLimitRow
 from falconq_cluster.server.machine.format.records import BatchHeader
 from falconq_cluster.server.machine.state.dedupe_table import weight_of
@@ -16,7 +16,7 @@ from falconq_cluster.server.machine.state.job_references import JobReferences
 from falconq_cluster.server.machine.state.lease_runs import LeaseRun
 from falconq_cluster.server.storage.store import Reader
 
-EMPTY = rows.LevelCounts(0, 0)
+EMPTY = topic_rows.LevelCounts(0, 0)
 
 
 class References:
@@ -31,7 +31,7 @@ class References:
         """Number of each topic -> how many partitions it has."""
         self._purged_to: dict[int, bytes] = {}
         self._jobs: dict[int, JobReferences] = {}
-        self._partitions: dict[tuple[int, int], rows.PartitionRow] = {}
+        self._partitions: dict[tuple[int, int], topic_rows.PartitionRow] = {}
         self._consumers: set[tuple[int, int]] = set()
         """(topic number, consumer number)."""
         self._level_ends: dict[bytes, int] = {}
@@ -48,7 +48,7 @@ class References:
         self._unlinked: set[tuple[int, int]] = set()
         self._over: set[tuple[int, int]] = set()
         for _, value in reader.scan(keys.DELETION, keys.prefix_end(keys.DELETION)):
-            row = rows.decode_row(value, rows.DeletionRow)
+            row = row_codec.decode_row(value, topic_rows.DeletionRow)
             if row.generation:
                 self._over.add((row.topic, row.generation))
             elif row.consumer:
@@ -56,15 +56,18 @@ class References:
             elif not row.purged_to:
                 self._deleted.add(row.topic)
         imports = reader.get(keys.IMPORTS)
-        if imports is not None and (staging := rows.decode_row(imports, rows.ImportsRow).staging) is not None:
+        if (
+            imports is not None
+            and (staging := row_codec.decode_row(imports, shard_rows.ImportsRow).staging) is not None
+        ):
             self._deleted.update(dict(staging.numbers).values())  # An unfinished copy need not be consistent.
 
     def see(self, key: bytes, row: rows.Row | BatchHeader | None) -> Iterator[str]:
         """Checks the next stored key with its row from `format.pairs.read_pair`. Yields a sentence for each problem."""
         prefix = key[:1]
-        if isinstance(row, rows.StagedRow):
+        if isinstance(row, shard_rows.StagedRow):
             self._deleted.add(row.number)
-        elif isinstance(row, rows.TopicRow):
+        elif isinstance(row, topic_rows.TopicRow):
             self._topics[row.number] = row.config.partitions
             self._purged_to[row.number] = row.purged_to
             self._key_counts[row.number] = row.key_limit_count, row.key_rate_count
@@ -120,40 +123,40 @@ class References:
         if key[:1] in keys.OF_OUTCOMES:
             yield from self._jobs[topic].see(key, row)
         match row:
-            case rows.PartitionRow():
+            case topic_rows.PartitionRow():
                 self._partitions[keys.read_partition_key(key)] = row
                 if keys.read_partition_key(key)[1] >= self._topics[topic]:
                     yield f"its topic has {self._topics[topic]} partitions"
-            case rows.ConsumerRow():
+            case consumer_rows.ConsumerRow():
                 self._consumers.add((topic, row.number))
                 if row.key_index is not None:
                     self._consumers.add((topic, row.key_index.number))
-            case rows.CursorRow():
+            case consumer_rows.CursorRow():
                 yield from self._see_cursors(key, row)
             case BatchHeader():
                 yield from self._see_batch(key, row)
-            case rows.InFlightRow() if key.startswith(keys.RETRY):
+            case consumer_rows.InFlightRow() if key.startswith(keys.RETRY):
                 yield from self._see_position(topic, *keys.read_retry_key(key))
-            case rows.InFlightRow():
+            case consumer_rows.InFlightRow():
                 _, _, partition, offset = keys.read_lease_key(key)
                 yield from self._see_position(topic, partition, row.level, offset)
-            case rows.LeaseRunRow():
+            case consumer_rows.LeaseRunRow():
                 run = LeaseRun.of_row(*keys.read_lease_key(key)[2:], row)
                 for offset in run.offsets():
                     yield from self._see_position(topic, run.partition, row.lease.level, offset)
-            case rows.DelayedRow():
+            case topic_rows.DelayedRow():
                 waiting = keys.read_delayed_key(key)
                 if self._is_delayed(waiting) and self._reader.get(keys.due_key(waiting)) is None:
                     yield "its due time is missing"
-            case rows.PlacedRow():
+            case topic_rows.PlacedRow():
                 yield from self._see_position(topic, row.partition, row.level, row.base)
             case KeyLimitRow():
                 self._limited_keys[topic] += 1
                 self._rated_keys[topic] += row.rate.messages > 0
-            case rows.DedupeRow():
+            case topic_rows.DedupeRow():
                 generation = int.from_bytes(key[9:17], "big")
                 self._weights[topic, generation] += weight_of(key[18:].decode(), row)
-            case rows.GenerationsRow():
+            case topic_rows.GenerationsRow():
                 self._generations |= {(topic, number): weight for number, _, weight in row.generations + row.lasting}
             case _:
                 return
@@ -162,7 +165,9 @@ class References:
         levels = range(len(self._partitions[topic, partition].levels) if (topic, partition) in self._partitions else 0)
         retries = (keys.retry_key(topic, consumer, partition, level, offset) for level in levels)
         values = map(self._reader.get, (keys.lease_key(topic, consumer, partition, offset), *retries))
-        return any(rows.decode_row(value, rows.InFlightRow).has_progress for value in values if value is not None)
+        return any(
+            row_codec.decode_row(value, consumer_rows.InFlightRow).has_progress for value in values if value is not None
+        )
 
     def _see_schedule(self, key: bytes) -> Iterator[str]:
         """Yields a problem if a schedule or its message is missing, since both are written and deleted together."""
@@ -174,7 +179,7 @@ class References:
         """Whether the messages will be released: their topic exists, and they were not purged."""
         return waiting.topic in self._topics and not keys.is_purged(waiting, self._purged_to[waiting.topic])
 
-    def _see_cursors(self, key: bytes, row: rows.CursorRow) -> Iterator[str]:
+    def _see_cursors(self, key: bytes, row: consumer_rows.CursorRow) -> Iterator[str]:
         topic, _, partition = keys.read_cursor_key(key)
         for level, cursor in enumerate(row.levels):
             if cursor.next_offset > cursor.batch_offset:  # in the middle of a batch
@@ -203,6 +208,6 @@ class References:
             yield f"{header.before_count} messages came before it, and {before or 0} are there: batches are missing"
         self._level_ends[prefix] = header.before_count + header.count
 
-    def _counts(self, topic: int, partition: int, level: int) -> rows.LevelCounts:
+    def _counts(self, topic: int, partition: int, level: int) -> topic_rows.LevelCounts:
         row = self._partitions.get((topic, partition))
         return row.levels[level] if row is not None and level < len(row.levels) else EMPTY

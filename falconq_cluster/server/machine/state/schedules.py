@@ -9,7 +9,7 @@ Only the counts may decide what a log entry writes, because the order of ties in
 from dataclasses import dataclass, field
 
 from falconq_cluster.server.machine.commands.schedules import ScheduleOwner
-from falconq_cluster.server.machine.format.rows import ScheduleRow
+from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 from falconq_cluster.server.machine.state.indexed_heap import IndexedHeap
 
 

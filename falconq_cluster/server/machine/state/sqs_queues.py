@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from falconq_cluster.server.machine.format.rows import QueueRow
+from falconq_cluster.server.machine.format.topic_rows import QueueRow
 from falconq_cluster.server.machine.state.names import Named
 
 FIFO_SUFFIX = ".fifo"

@@ -14,22 +14,10 @@ import msgspec
 
 from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import (
-    ArrivalRow,
-    ClockRow,
-    ClusterRow,
-    ConsumerRow,
-    DeletionRow,
-    FenceRow,
-    ImportsRow,
-    OriginRow,
-    Pause,
-    QueueRow,
-    ScheduleRow,
-    StagedRow,
-    TokenRow,
-    TopicRow,
-)
+from falconq_cluster.server.machine.format.cluster_rows import ClockRow, ClusterRow, OriginRow, TokenRow
+from falconq_cluster.server.machine.format.consumer_rows import ConsumerRow, Pause
+from falconq_cluster.server.machine.format.shard_rows import ArrivalRow, FenceRow, ImportsRow, StagedRow
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow, QueueRow, ScheduleRow, TopicRow
 from falconq_cluster.server.machine.state.attempts import AttemptCount, Attempts
 from falconq_cluster.server.machine.state.dedupe_table import DedupeTable
 from falconq_cluster.server.machine.state.directory import Directory

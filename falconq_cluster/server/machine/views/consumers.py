@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from falconq_cluster.server.machine.commands.consumers import ConsumerConfig
 from falconq_cluster.server.machine.delivery.consumers import USED_GRAIN_MS, config_of, in_flight_max_of, lease_ms_of
 from falconq_cluster.server.machine.delivery.failures import last_errors
+from falconq_cluster.server.machine.format.consumer_rows import LastError, Pause
 from falconq_cluster.server.machine.format.keys import OFFSET_MAX, batch_key, read_retry_key, retry_due_key, retry_key
 from falconq_cluster.server.machine.format.records import read_batch_header
-from falconq_cluster.server.machine.format.rows import LastError, Pause
 from falconq_cluster.server.machine.later_settings import CONSUMER_DEFAULTS, LaterConsumerSettings
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.levels import offset_at

@@ -16,7 +16,8 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE
 from falconq_cluster.server.machine.commands.imports import FinishImport, ImportRows, MovedTopic, StagedTopic
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DeletionRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.operations.homes import topics_of
 from falconq_cluster.server.machine.state.state import TopicState

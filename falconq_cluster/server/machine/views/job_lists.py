@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from falconq_cluster.server.machine.delivery.taken import TakenBits
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, FactsRow, JobsRow
 from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import (
@@ -27,7 +28,7 @@ from falconq_cluster.server.machine.format.records import (
     read_batch_header,
     skip_records,
 )
-from falconq_cluster.server.machine.format.rows import InFlightRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.server.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState

@@ -16,9 +16,10 @@ from falconq_cluster.server.machine.delivery.key_index import current_index, is_
 from falconq_cluster.server.machine.delivery.key_limits import key_limit
 from falconq_cluster.server.machine.delivery.key_queues import NO_KEY, KeyQueues, key_hash, partition_hash
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import RUN, KeyIndex, KeyQueue
 from falconq_cluster.server.machine.format.key_limit_rows import NO_KEY_LIMIT, KeyLimitRow
 from falconq_cluster.server.machine.format.records import batch_records
-from falconq_cluster.server.machine.format.rows import RUN, KeyIndex, KeyQueue, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.key_store import KeyEntry, KeyStore
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.server.machine.views.pauses import PauseView, PauseViews

@@ -7,7 +7,8 @@ import msgspec
 from falconq_cluster.server.machine.delivery.key_queues import key_hash
 from falconq_cluster.server.machine.delivery.rates import key_usage
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import KeyUsageRow, Pause, decode_row
+from falconq_cluster.server.machine.format.consumer_rows import KeyUsageRow, Pause
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.buffered_rows import BufferedRows
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.storage.store import Reader

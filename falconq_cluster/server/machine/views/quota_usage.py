@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 
 from falconq_cluster.server.machine.commands.capacity import Capacity
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DedupeRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.state.dedupe_table import Generation
 from falconq_cluster.server.storage.store import Reader

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import msgspec
 
 from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER
-from falconq_cluster.server.machine.format.rows import QueueRow
 from falconq_cluster.server.machine.format.sqs_messages import message_id
+from falconq_cluster.server.machine.format.topic_rows import QueueRow
 from falconq_cluster.server.machine.operations.sqs.moves import visible_count
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo
 from falconq_cluster.server.machine.state.state import State

@@ -6,7 +6,7 @@ from operator import or_
 
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, PAGE_SIZE, Ending, EndsRow, FactsRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.views.job_lists import (
     BATCH_COST,
     BYTES_PER_COST,

@@ -17,10 +17,11 @@ from falconq_cluster.server.machine.delivery.rates import next_allowed_ms, total
 from falconq_cluster.server.machine.delivery.retries import due_retry_count, next_return_ms
 from falconq_cluster.server.machine.delivery.retry_index import has_unsorted
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.cluster_rows import TokenRow
 from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.server.machine.format.keys import SCHEDULE_MESSAGE, schedule_key
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import TokenRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.operations.homes import is_foreign
 from falconq_cluster.server.machine.operations.topics import dead_letter_count

@@ -9,7 +9,7 @@ from falconq_cluster.server.machine.delivery.flows import NO_STATE
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import Phase
 from falconq_cluster.server.machine.format.job_rows import UniqueRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.format.unique_names import key_name
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.views.jobs import JobViews

@@ -6,7 +6,7 @@ from falconq_cluster.server.machine.commands.flows import JobRef
 from falconq_cluster.server.machine.delivery.flows import NO_STATE, facts_key, task_key, topic_of
 from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.server.machine.format.job_rows import PAGE_SIZE, FactsRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.operations.delayed.waiting import NEVER_MS
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.storage.store import Reader

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from falconq_cluster.server.machine.format.rows import ClusterRow, MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow, MemberChanges
 from falconq_cluster.server.raft.frames import Hello, Status
 from falconq_cluster.server.raft.replica import Replica
 

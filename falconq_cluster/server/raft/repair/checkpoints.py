@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from falconq_cluster.server.machine.format.rows import ClusterRow
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.storage.files import FileSystem
 

@@ -24,7 +24,9 @@ from msgspec.structs import replace
 
 from falconq_cluster.common.errors import ConfigurationError, CorruptionError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ClusterRow, DirectoryRow, decode_row, encode_row, unformed
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow, unformed
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.shard_rows import DirectoryRow
 from falconq_cluster.server.machine.legacy import batch_keys, converted_rows, is_legacy_meta
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import Machine, read_meta

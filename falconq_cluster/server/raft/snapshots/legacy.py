@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from falconq_cluster.common.errors import ConfigurationError, CorruptionError
 from falconq_cluster.server.machine.commands.codec import CommandError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ClusterRow, decode_row, encode_row, unformed
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow, unformed
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.legacy import (
     LIMITS,
     apply_legacy_entry,

@@ -13,7 +13,8 @@ import msgspec
 
 from falconq_cluster.common.errors import ConfigurationError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import ClusterRow, encode_row, unformed
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow, unformed
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.versions import LATEST_VERSION, require_readable
 from falconq_cluster.server.raft.journal.journal import Journal

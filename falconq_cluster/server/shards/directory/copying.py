@@ -23,7 +23,7 @@ from falconq_cluster.server.machine.commands.directory import (
     Shard,
     TokensChanged,
 )
-from falconq_cluster.server.machine.format.rows import TokenRow
+from falconq_cluster.server.machine.format.cluster_rows import TokenRow
 from falconq_cluster.server.machine.state.state import State
 
 PAGE_ENTRIES_MAX = 400

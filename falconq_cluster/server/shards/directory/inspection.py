@@ -8,7 +8,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.homes import Target
 from falconq_cluster.server.machine.commands.directory import FIRST, Shard
 from falconq_cluster.server.machine.commands.imports import EXPECTED_MAX
-from falconq_cluster.server.machine.format.rows import MoveStatus
+from falconq_cluster.server.machine.format.topic_rows import MoveStatus
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.operations.homes import topics_of
 from falconq_cluster.server.machine.state.directory import Directory, family_of

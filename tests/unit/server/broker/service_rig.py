@@ -10,7 +10,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.publish import Published
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.broker.limits import BrokerLimits
-from falconq_cluster.server.machine.format.rows import TopicRow
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.state.state import new_topic
 from falconq_cluster.server.machine.stored_settings import TopicConfig
 from tests.publishing import SentMessage, batch_of

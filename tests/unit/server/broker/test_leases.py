@@ -21,7 +21,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     SettleKind,
 )
 from falconq_cluster.server.machine.commands.topics import SetLimitedTopic, SetTopic
-from falconq_cluster.server.machine.format.rows import TopicRow
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.stored_settings import Quotas, Retry, TopicConfig, TopicSettings
 from tests.unit.server.broker.lease_rig import Rig, Worker
 

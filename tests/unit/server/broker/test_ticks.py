@@ -7,7 +7,7 @@ from falconq_cluster.server.machine.commands.append import DedupeId
 from falconq_cluster.server.machine.commands.cluster import Tick
 from falconq_cluster.server.machine.commands.consumers import ConsumerSettings, Expire, SetConsumer, SetRatedConsumer
 from falconq_cluster.server.machine.commands.deliver import LeasePull, SettleKind
-from falconq_cluster.server.machine.format.rows import Rate
+from falconq_cluster.server.machine.stored_settings import Rate
 from tests.unit.server.broker.manual_clock import ManualClock
 from tests.unit.server.machine.helpers import append
 from tests.unit.server.machine.keyed import NONCE, Worker, keyed_node, put

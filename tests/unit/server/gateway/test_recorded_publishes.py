@@ -23,7 +23,8 @@ from falconq_cluster.server.gateway.declarations import COMPACT, NDJSON
 from falconq_cluster.server.machine.commands.topics import SetTopic
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import DedupeRow, DelayedRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow, DelayedRow
 from falconq_cluster.server.machine.stored_settings import TopicSettings
 from falconq_cluster.server.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
 from tests.unit.server.broker.loopback import settled

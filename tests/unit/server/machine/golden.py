@@ -8,7 +8,14 @@ from falconq_cluster.server.machine.commands.deliver import Pull, Range, WorkerN
 from falconq_cluster.server.machine.commands.flows import JobRef
 from falconq_cluster.server.machine.commands.schedules import RunOutcome, ScheduleOptions, Timing
 from falconq_cluster.server.machine.commands.sqs import QueueConfig
-from falconq_cluster.server.machine.format import flow_rows, job_rows, rows
+from falconq_cluster.server.machine.format import (
+    cluster_rows,
+    consumer_rows,
+    flow_rows,
+    job_rows,
+    shard_rows,
+    topic_rows,
+)
 from falconq_cluster.server.machine.format.key_limit_rows import KeyLimitRow
 from falconq_cluster.server.machine.stored_settings import Rate, TopicConfig
 
@@ -31,91 +38,107 @@ _STORED = job_rows.Stored(7, 2, 1, 0, 9)
 _JOB = JobRef("t", 9, 7, 2)
 
 ROWS = [
-    (rows.ClockRow(1, 2, ((3, 4),), rows.DueShift(5, 6, b"k")), "0194010291920304930506c4016b"),
-    (rows.KeyRow([rows.KeyQueue(1, 2, b"h", b"t", 3, 4, b"n")]), "019191970102c40168c401740304c4016e"),
+    (cluster_rows.ClockRow(1, 2, ((3, 4),), cluster_rows.DueShift(5, 6, b"k")), "0194010291920304930506c4016b"),
     (
-        rows.CursorRow(
-            [rows.CursorPosition(1, 2, 3, 4)], (rows.KeyPosition(5, True, rows.CursorPosition(6, 7, 8, 9)),)
+        consumer_rows.KeyRow([consumer_rows.KeyQueue(1, 2, b"h", b"t", 3, 4, b"n")]),
+        "019191970102c40168c401740304c4016e",
+    ),
+    (
+        consumer_rows.CursorRow(
+            [consumer_rows.CursorPosition(1, 2, 3, 4)],
+            (consumer_rows.KeyPosition(5, True, consumer_rows.CursorPosition(6, 7, 8, 9)),),
         ),
         "0192919401020304919305c39406070809",
     ),
-    (rows.MetaRow(7, 2, 1000, bytes(16), 900), "01950702cd03e8c41000000000000000000000000000000000cd0384"),
-    (rows.ClusterRow("cid", {"n2": "", "n1": "d1"}, 9, version=2), "0196a363696482a26e31a26431a26e32a00990a002"),
-    (rows.TokenRow(b"\xaa", ("publish:t",), 1000, 2000), "0194c401aa91a97075626c6973683a74cd03e8cd07d0"),
-    (rows.DirectoryRow(d.Layout(1, "cid", 0)), "0191940101a363696400"),
+    (cluster_rows.MetaRow(7, 2, 1000, bytes(16), 900), "01950702cd03e8c41000000000000000000000000000000000cd0384"),
     (
-        rows.DirectoryRow(d.Shard(2, "s", 2, d.ShardState.ACTIVE, "c", True, (d.Member("n", "a:1", "a:2"),))),
+        cluster_rows.ClusterRow("cid", {"n2": "", "n1": "d1"}, 9, version=2),
+        "0196a363696482a26e31a26431a26e32a00990a002",
+    ),
+    (cluster_rows.TokenRow(b"\xaa", ("publish:t",), 1000, 2000), "0194c401aa91a97075626c6973683a74cd03e8cd07d0"),
+    (shard_rows.DirectoryRow(d.Layout(1, "cid", 0)), "0191940101a363696400"),
+    (
+        shard_rows.DirectoryRow(d.Shard(2, "s", 2, d.ShardState.ACTIVE, "c", True, (d.Member("n", "a:1", "a:2"),))),
         "0191980202a1730201a163c39193a16ea3613a31a3613a32",
     ),
     (
-        rows.DirectoryRow(d.Home(3, "f", 2, -1, 1, (d.TopicSeed("f", b"\1", (("c", b"\2"),)),))),
+        shard_rows.DirectoryRow(d.Home(3, "f", 2, -1, 1, (d.TopicSeed("f", b"\1", (("c", b"\2"),)),))),
         "0191970303a16602ff019193a166c401019192a163c40102",
     ),
-    (rows.DirectoryRow(d.TokensChanged(4)), "0191920404"),
-    (rows.CopyRow(d.CopyState(1, "s", 2, "c", "cid", 4, 5)), "01919701a17302a163a36369640405"),
-    (rows.OriginRow(5, 6, b"\xaa"), "01930506c401aa"),
+    (shard_rows.DirectoryRow(d.TokensChanged(4)), "0191920404"),
+    (shard_rows.CopyRow(d.CopyState(1, "s", 2, "c", "cid", 4, 5)), "01919701a17302a163a36369640405"),
+    (cluster_rows.OriginRow(5, 6, b"\xaa"), "01930506c401aa"),
     (
-        rows.TopicRow(258, 1000, TopicConfig(), 259),
+        topic_rows.TopicRow(258, 1000, TopicConfig(), 259),
         (
             "0198cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd07d0"
             "94000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c69657374cd0103c200a09400000000"
         ),
     ),
-    (rows.DeletionRow(258, b"\x20\x01"), "0194cd0102c40220010000"),
+    (topic_rows.DeletionRow(258, b"\x20\x01"), "0194cd0102c40220010000"),
     (
-        rows.PartitionRow(1, 9, [rows.LevelCounts(5, 500, 1, 100, 1, 0, 1, 1000, 0), rows.LevelCounts(3, 300)]),
+        topic_rows.PartitionRow(
+            1, 9, [topic_rows.LevelCounts(5, 500, 1, 100, 1, 0, 1, 1000, 0), topic_rows.LevelCounts(3, 300)]
+        ),
         "01930109929905cd01f40164010001cd03e8009903cd012c00000000000000",
     ),
-    (rows.ConsumerRow(772, 1000, -1), "019bcd0304cd03e8ff9090959200000000ce240c840000c20000c40000"),
+    (consumer_rows.ConsumerRow(772, 1000, -1), "019bcd0304cd03e8ff9090959200000000ce240c840000c20000c40000"),
     (
-        rows.InFlightRow(1, 4, 30, 0, 2, 3, b"n", 1000, 5, is_last=True, reason="r"),
+        consumer_rows.InFlightRow(1, 4, 30, 0, 2, 3, b"n", 1000, 5, is_last=True, reason="r"),
         "01dc001001041e000203c4016ecd03e805c3a17200c400c200c0",
     ),
-    (rows.AdditionRow((4, 5)), "0191920405"),
-    (rows.CursorRow([rows.CursorPosition(4, 6, 5), rows.CursorPosition(0, 0, 0)]), "01919294040605009400000000"),
+    (topic_rows.AdditionRow((4, 5)), "0191920405"),
     (
-        rows.DedupeRow(1000, 3, 7, b"\xaa", 1, 2, 4, 1, 0, until_ms=2000),
+        consumer_rows.CursorRow([consumer_rows.CursorPosition(4, 6, 5), consumer_rows.CursorPosition(0, 0, 0)]),
+        "01919294040605009400000000",
+    ),
+    (
+        topic_rows.DedupeRow(1000, 3, 7, b"\xaa", 1, 2, 4, 1, 0, until_ms=2000),
         "019ccd03e80307c401aa0102040100c40000cd07d0",
     ),
-    (rows.GenerationsRow(((772, 2000, 3),)), "01919193cd0304cd07d003"),
-    (rows.GenerationsRow((), ((772, 2000, 3),)), "0192909193cd0304cd07d003"),
-    (rows.DelayedRow(1, 2, b"\xaa"), "01940102c401aa00"),
-    (rows.PlacedRow(1, 2, 300), "01930102cd012c"),
-    (rows.AttemptRow("a", 1000, [Range(0, 1, 4, 6, 2)], [(0, 6)]), "0196a161cd03e89195000104060291920006a090"),
-    (rows.MoveTask("t", "q", 5, 1000, 3, 2, rows.MoveStatus.RUNNING), "0197a174a17105cd03e8030201"),
+    (topic_rows.GenerationsRow(((772, 2000, 3),)), "01919193cd0304cd07d003"),
+    (topic_rows.GenerationsRow((), ((772, 2000, 3),)), "0192909193cd0304cd07d003"),
+    (topic_rows.DelayedRow(1, 2, b"\xaa"), "01940102c401aa00"),
+    (topic_rows.PlacedRow(1, 2, 300), "01930102cd012c"),
+    (consumer_rows.AttemptRow("a", 1000, [Range(0, 1, 4, 6, 2)], [(0, 6)]), "0196a161cd03e89195000104060291920006a090"),
+    (topic_rows.MoveTask("t", "q", 5, 1000, 3, 2, topic_rows.MoveStatus.RUNNING), "0197a174a17105cd03e8030201"),
     (
-        rows.QueueRow(QueueConfig(1, 2, 3, "d", 4, {"b": "1", "a": "2"}, {}), 5, 6, 7, True, "s"),
+        topic_rows.QueueRow(QueueConfig(1, 2, 3, "d", 4, {"b": "1", "a": "2"}, {}), 5, 6, 7, True, "s"),
         "019997010203a1640482a161a132a162a13180050607c3a173c20090",
     ),
     (
-        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, received=(7, 8)),
+        consumer_rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, received=(7, 8)),
         "01dc0011000102000001c4016e0900c2a000c400c200c0920708",
     ),
     (
-        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, key_hash=b"k", is_postponed=True, error="e"),
+        consumer_rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, key_hash=b"k", is_postponed=True, error="e"),
         "01dc0014000102000001c4016e0900c2a000c400c200c0c0c4016bc3a165",
     ),
-    (rows.RetryTallyRow(2, ((0, 1), (0, 3))), "01920292920001920003"),
-    (rows.ErrorsRow((rows.LastError("e", 7, 2),)), "01919193a1650702"),
-    (rows.UsageRow(7, 1_000_000), "019207ce000f4240"),
-    (rows.KeyRow([], is_throttled=True), "0194909000c3"),
+    (consumer_rows.RetryTallyRow(2, ((0, 1), (0, 3))), "01920292920001920003"),
+    (consumer_rows.ErrorsRow((consumer_rows.LastError("e", 7, 2),)), "01919193a1650702"),
+    (consumer_rows.UsageRow(7, 1_000_000), "019207ce000f4240"),
+    (consumer_rows.KeyRow([], is_throttled=True), "0194909000c3"),
     (
-        rows.ConsumerRow(1, 2, -1, rates=rows.DeliveryLimits(Rate(1, 2, 3), next_unthrottle=(4, b"k"))),
+        consumer_rows.ConsumerRow(
+            1, 2, -1, rates=consumer_rows.DeliveryLimits(Rate(1, 2, 3), next_unthrottle=(4, b"k"))
+        ),
         "01dc00110102ff9090959200000000ce240c840000c20000c4000001c09000909593010203930000009200009204c4016bc0",
     ),
     (
-        rows.ScheduleRow(Timing(every_ms=5), ScheduleOptions(), 1, 2, 3, last=rows.LastRun(4, RunOutcome.MISSED)),
+        topic_rows.ScheduleRow(
+            Timing(every_ms=5), ScheduleOptions(), 1, 2, 3, last=topic_rows.LastRun(4, RunOutcome.MISSED)
+        ),
         "019993a0a00592c2c2010203c2930402a09400000000c0",
     ),
-    (rows.ArrivalRow(5), "019105"),
-    (rows.FenceRow(7, 3), "01920703"),
-    (rows.ImportsRow(9, rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),
-    (rows.StagedRow(4, None), "019204c0"),
-    (rows.PartitionRow(0, 3, [], (2,)), "01940003909102"),
-    (rows.PartitionRow(0, 3, [], history=rows.History(1, 2, 3)), "0196000390909093010203"),
-    (rows.CursorRow([], retries_passed_to=(4,)), "0195909090909104"),
+    (shard_rows.ArrivalRow(5), "019105"),
+    (shard_rows.FenceRow(7, 3), "01920703"),
+    (shard_rows.ImportsRow(9, shard_rows.Staging(("f",), b"a", 2, -5, ((1, 4),))), "0192099591a166c4016102fb91920104"),
+    (shard_rows.StagedRow(4, None), "019204c0"),
+    (topic_rows.PartitionRow(0, 3, [], (2,)), "01940003909102"),
+    (topic_rows.PartitionRow(0, 3, [], history=topic_rows.History(1, 2, 3)), "0196000390909093010203"),
+    (consumer_rows.CursorRow([], retries_passed_to=(4,)), "0195909090909104"),
     (
-        rows.ConsumerRow(1, 2, -1, open_turns=((0, 3),)),
+        consumer_rows.ConsumerRow(1, 2, -1, open_turns=((0, 3),)),
         "01dc00100102ff9090959200000000ce240c840000c20000c4000001c0900091920003",
     ),
     (job_rows.JobsRow([_RUN], 4, 1), "0193919a070203cd03e80100090502080401"),
@@ -129,14 +152,16 @@ ROWS = [
         "019e95070201000901020304a172a165a174a1640595070201000906950702010009c2",
     ),
     (job_rows.StartRow((job_rows.LevelStart(1, 2, ((3, 4),), 5),)), "0191919401029192030405"),
-    (rows.ErrorsRow((rows.LastError("e", 7, 2),), ((1, 9),)), "01929193a165070291920109"),
-    (rows.DeletionRow(258, b"", purged_to=b"p", purged_name="t"), "0196cd0102c4000000c40170a174"),
+    (consumer_rows.ErrorsRow((consumer_rows.LastError("e", 7, 2),), ((1, 9),)), "01929193a165070291920109"),
+    (topic_rows.DeletionRow(258, b"", purged_to=b"p", purged_name="t"), "0196cd0102c4000000c40170a174"),
     (
-        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, traceback="t"),
+        consumer_rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, traceback="t"),
         "01dc0016000102000001c4016e0900c2a000c400c200c0c0c400c2a0c2a174",
     ),
     (
-        rows.TopicRow(258, 1000, TopicConfig(), outcomes=rows.OutcomeTotals(1, 64, 9), redrives_to_failed=True),
+        topic_rows.TopicRow(
+            258, 1000, TopicConfig(), outcomes=topic_rows.OutcomeTotals(1, 64, 9), redrives_to_failed=True
+        ),
         (
             "01dc0013cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd"
             "07d094000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c6965737400c200a0940000000096000000000000"
@@ -144,13 +169,13 @@ ROWS = [
         ),
     ),
     (
-        rows.RevokedRow("t", rows.TokenRow(b"d", ("admin",), 1, 2).copied, 3),
+        cluster_rows.RevokedRow("t", cluster_rows.TokenRow(b"d", ("admin",), 1, 2).copied, 3),
         "0193a17495c4016491a561646d696e01029600000000000003",
     ),
-    (rows.DelayedRow(0, 1, b"r", until_ms=7), "01950001c401720007"),
-    (rows.ClockRow(1, 2, set_back_index=3, ahead_ms=4, upgrade_ahead_ms=5), "0197010290c0030405"),
+    (topic_rows.DelayedRow(0, 1, b"r", until_ms=7), "01950001c401720007"),
+    (cluster_rows.ClockRow(1, 2, set_back_index=3, ahead_ms=4, upgrade_ahead_ms=5), "0197010290c0030405"),
     (
-        rows.TopicRow(258, 1000, TopicConfig(), has_expiring=True),
+        topic_rows.TopicRow(258, 1000, TopicConfig(), has_expiring=True),
         (
             "01dc0014cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd"
             "07d094000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c6965737400c200a0940000000096000000000000"
@@ -192,10 +217,10 @@ ROWS = [
         ),
         "019b0790909090909091920195060205c20491920394a174090702919201a175919202a171",
     ),
-    (rows.TokenRow(b"d", ("admin",), 1, 2, token_set="s"), "0196c4016491a561646d696e010296000000000000a173"),
+    (cluster_rows.TokenRow(b"d", ("admin",), 1, 2, token_set="s"), "0196c4016491a561646d696e010296000000000000a173"),
     (KeyLimitRow("k", 3, Rate(1, 2, 3)), "0193a16b0393010203"),
-    (rows.KeyUsageRow(1, 2), "01920102"),
-    (rows.KeyUsageRow(1, 2, rows.Pause(3, "r", "k")), "019301029303a172a16b"),
+    (consumer_rows.KeyUsageRow(1, 2), "01920102"),
+    (consumer_rows.KeyUsageRow(1, 2, consumer_rows.Pause(3, "r", "k")), "019301029303a172a16b"),
     (job_rows.UniqueRow(1, 2, 3, -1, 5, 6, 7, 8, (9, 1, 2, 3, 4)), "0199010203ff05060708950901020304"),
     (job_rows.NotesRow("e", "t", b"5", flow_rows.Steps("t", 1, 2, 3, 4)), "0194a165a174c4013595a17401020304"),
     (
@@ -203,15 +228,17 @@ ROWS = [
         "01dc001295070201000901020304a0a0a0a00095070201000906c0c2c3c3c3c40135",
     ),
     (
-        rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, has_progress=True, is_cancelled=True),
+        consumer_rows.InFlightRow(0, 1, 2, 0, 0, 1, b"n", 9, 0, has_progress=True, is_cancelled=True),
         "01dc0018000102000001c4016e0900c2a000c400c200c0c0c400c2a0c2a0c3c3",
     ),
     (
-        rows.ConsumerRow(1, 2, -1, replays_below=9),
+        consumer_rows.ConsumerRow(1, 2, -1, replays_below=9),
         "01dc00130102ff9090959200000000ce240c840000c20000c4000001c0900090c0c009",
     ),
     (
-        rows.TopicRow(258, 1000, TopicConfig(), purged_ms=1, history_count=2, letters_gone=3, sweep=rows.Sweep(4, 5)),
+        topic_rows.TopicRow(
+            258, 1000, TopicConfig(), purged_ms=1, history_count=2, letters_gone=3, sweep=topic_rows.Sweep(4, 5)
+        ),
         (
             "01dc0018cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd"
             "07d094000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c6965737400c200a0940000000096000000000000"
@@ -219,7 +246,7 @@ ROWS = [
         ),
     ),
     (
-        rows.TopicRow(258, 1000, TopicConfig(), default_priority="high"),
+        topic_rows.TopicRow(258, 1000, TopicConfig(), default_priority="high"),
         (
             "01dc0019cd0102cd03e89d0192a36c6f77a46869676893a67374726963749090cd7530cd03e814a093cd03e8ce000493e0cd"
             "07d094000000c2ab64726f702d6f6c64657374ce000493e0c3a86561726c6965737400c200a0940000000096000000000000"

@@ -4,7 +4,9 @@ import pytest
 
 from falconq_cluster.common.errors import ConfigurationError, CorruptionError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import CursorRow, encode_row, unformed
+from falconq_cluster.server.machine.format.cluster_rows import unformed
+from falconq_cluster.server.machine.format.consumer_rows import CursorRow
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.versions import LATEST_VERSION
 from falconq_cluster.server.node.disk.offline import check_backup, restore_backup
 from falconq_cluster.server.raft.snapshots.backup import write_backup

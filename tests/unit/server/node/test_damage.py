@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from falconq_cluster.common.errors import EXIT_DISK, REPLACE_DATA, CorruptionError, StopProcess
-from falconq_cluster.server.machine.format.rows import ClusterRow
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow
 from falconq_cluster.server.node.disk.damage import DamageGuard, RepairLimits, RestartProcess
 from falconq_cluster.server.raft.repair.checkpoints import FILE_NAME, Checkpoint, Checkpoints
 from falconq_cluster.server.raft.repair.notes import DAMAGE_FILE, OUTDATED, SET_ASIDE

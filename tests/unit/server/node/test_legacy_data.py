@@ -9,7 +9,8 @@ import pytest
 
 from falconq_cluster.common.errors import ConfigurationError
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DedupeRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow
 from falconq_cluster.server.machine.stored_settings import Retention, Retry
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.node.disk.offline import check_backup, restore_backup, stopped_node

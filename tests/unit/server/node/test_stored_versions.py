@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from falconq_cluster.server.machine.format import flow_rows, job_rows, key_limit_rows, rows
+from falconq_cluster.server.machine.format import consumer_rows, rows, topic_rows
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.state.leases_in_flight import Phase
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS
@@ -129,10 +129,14 @@ def test_the_file_of_the_latest_version_has_all_that_its_script_writes(tmp_path:
 
 
 def test_every_kind_of_row_has_golden_bytes() -> None:
-    within_others = {rows.RedriveRow, rows.LevelCounts, rows.CursorPosition, rows.KeyPosition}
-    in_test_lease_runs = {rows.LeaseRunRow}
+    within_others = {
+        topic_rows.RedriveRow,
+        topic_rows.LevelCounts,
+        consumer_rows.CursorPosition,
+        consumer_rows.KeyPosition,
+    }
+    in_test_lease_runs = {consumer_rows.LeaseRunRow}
     direct = rows.Row.__subclasses__()
     every = {*direct, *(child for kind in direct for child in kind.__subclasses__())}
-    modules = [each.__name__ for each in (rows, job_rows, flow_rows, key_limit_rows)]
-    kinds = {kind for kind in every if kind.__module__ in modules}
+    kinds = {kind for kind in every if kind.__module__.startswith(rows.__package__)}
     assert {type(row) for row, _ in ROWS} | within_others | in_test_lease_runs == kinds

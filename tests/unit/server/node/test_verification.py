@@ -10,8 +10,9 @@ from typer.testing import CliRunner
 from falconq_cluster.cli.main import app
 from falconq_cluster.common.errors import REPAIR_STORE, REPLACE_DATA, ConfigurationError
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.cluster_rows import unformed
 from falconq_cluster.server.machine.format.pairs import name_of
-from falconq_cluster.server.machine.format.rows import encode_row, unformed
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.versions import LATEST_VERSION
 from falconq_cluster.server.node.disk.verification import Verified, verify
 from falconq_cluster.server.raft.snapshots.transfer import KEY_SPACE_END

@@ -6,7 +6,7 @@ import pytest
 from falconq_cluster.common.errors import ConfigurationError, StopProcess
 from falconq_cluster.server.machine.commands.cluster import SetDisk
 from falconq_cluster.server.machine.commands.codec import Command, encode_command, encode_entry
-from falconq_cluster.server.machine.format.rows import MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import MemberChanges
 from falconq_cluster.server.raft import frames as f
 from falconq_cluster.server.raft.membership.admission import RIVAL_LOG_MS, TAKEOVERS_MAX, Admission
 from falconq_cluster.server.raft.membership.record import MembersRecord

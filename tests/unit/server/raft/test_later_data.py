@@ -9,7 +9,7 @@ from falconq_cluster.common.errors import EXIT_CONFIGURATION, ConfigurationError
 from falconq_cluster.server.machine.commands.cluster import RaiseVersion
 from falconq_cluster.server.machine.commands.codec import Command, encode_command, encode_entry
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.machine import Machine, read_version
 from falconq_cluster.server.machine.versions import FIRST_VERSION, LATEST_VERSION
 from falconq_cluster.server.raft.snapshots.backup import restore, write_backup

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.cluster import CountMember, DropMember, Form, SetDisk
-from falconq_cluster.server.machine.format.rows import MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import MemberChanges
 from falconq_cluster.server.raft.membership.explanation import explain
 from falconq_cluster.server.raft.membership.record import MembersRecord
 from falconq_cluster.server.raft.membership.succession import must_hand_over, next_change

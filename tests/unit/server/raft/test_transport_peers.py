@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import replace
 
-from falconq_cluster.server.machine.format.rows import MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import MemberChanges
 from tests.unit.server.raft.transport_rig import (
     QUICK,
     Caller,

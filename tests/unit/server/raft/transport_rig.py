@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import uvloop
 
-from falconq_cluster.server.machine.format.rows import MemberChanges
+from falconq_cluster.server.machine.format.cluster_rows import MemberChanges
 from falconq_cluster.server.raft.frames import Frame, Hello, Status, encode_frame
 from falconq_cluster.server.raft.transport.connection import TransportLimits
 from falconq_cluster.server.raft.transport.handshake import Channel, DiallerHandshake, HandshakeError, PeerIdentity

@@ -26,6 +26,7 @@ from falconq_cluster.server.machine.delivery.outcomes import (
     set_timer,
 )
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.job_rows import (
     PAGE_BITS,
     PAGE_SIZE,
@@ -38,7 +39,8 @@ from falconq_cluster.server.machine.format.job_rows import (
 )
 from falconq_cluster.server.machine.format.keys import Kept, KeptKind
 from falconq_cluster.server.machine.format.records import JOB_ID, iter_records, read_headers, record_keys
-from falconq_cluster.server.machine.format.rows import InFlightRow, PlacedRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.topic_rows import PlacedRow
 from falconq_cluster.server.machine.operations.delayed.waiting import LastKey, find_waiting
 from falconq_cluster.server.machine.operations.splitting import find_placed
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState

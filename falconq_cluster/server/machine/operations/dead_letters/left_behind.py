@@ -9,7 +9,7 @@ Rules:
 
 from msgspec.structs import replace
 
-from falconq_cluster.server.machine.format.rows import LeftBehind
+from falconq_cluster.server.machine.format.topic_rows import LeftBehind
 from falconq_cluster.server.machine.operations.work_queues import dead_letters_of
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.stored_settings import dead_letter_topic

@@ -26,7 +26,7 @@ from falconq_cluster.server.machine.delivery.rates import wait_ms
 from falconq_cluster.server.machine.events import LeftUndone
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.records import pack_record, read_batch_header, read_headers, write_headers
-from falconq_cluster.server.machine.format.rows import RedriveRow
+from falconq_cluster.server.machine.format.topic_rows import RedriveRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     CONSUMER,
     ID,

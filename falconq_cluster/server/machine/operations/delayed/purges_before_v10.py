@@ -7,7 +7,8 @@ keys that make them due. Their records are still stored, so the repair writes th
 
 from falconq_cluster.server.machine.events import DelayedAdded
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DelayedRow, TopicRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow, TopicRow
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.versions import PURGE_REPAIR_VERSION

@@ -13,7 +13,8 @@ from falconq_cluster.server.machine.commands.append import Part
 from falconq_cluster.server.machine.events import DelayedReleased
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.keys import Waiting
-from falconq_cluster.server.machine.format.rows import DelayedRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow
 from falconq_cluster.server.machine.operations.append import store
 from falconq_cluster.server.machine.operations.clock import shift_due_times
 from falconq_cluster.server.machine.state.state import TopicState

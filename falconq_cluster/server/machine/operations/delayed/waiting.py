@@ -18,7 +18,8 @@ from falconq_cluster.server.machine.events import DelayedAdded, TopicOverfull
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.keys import Waiting
 from falconq_cluster.server.machine.format.records import cut_records
-from falconq_cluster.server.machine.format.rows import DelayedRow, DeletionRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DelayedRow, DeletionRow
 from falconq_cluster.server.machine.room.rule import Claim, Usage, fits
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import RETURN_MS_MAX_BEFORE_V14

@@ -16,14 +16,9 @@ from falconq_cluster.server.machine.commands.directory import NOWHERE, Home
 from falconq_cluster.server.machine.delivery.consumers import add_in_flight
 from falconq_cluster.server.machine.events import InFlightChanged
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import (
-    AttemptRow,
-    FenceRow,
-    InFlightRow,
-    LeaseRunRow,
-    decode_row,
-    encode_row,
-)
+from falconq_cluster.server.machine.format.consumer_rows import AttemptRow, InFlightRow, LeaseRunRow
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.shard_rows import FenceRow
 from falconq_cluster.server.machine.operations.homes import topics_of
 from falconq_cluster.server.machine.state.attempts import Attempt
 from falconq_cluster.server.machine.state.lease_runs import LeaseRun

@@ -34,16 +34,11 @@ from falconq_cluster.server.machine.commands.imports import (
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTopic
 from falconq_cluster.server.machine.events import DelayedAdded, DirectoryChanged, KeysExpired, TopicChanged
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.cluster_rows import ClockRow
 from falconq_cluster.server.machine.format.keys import Waiting
-from falconq_cluster.server.machine.format.rows import (
-    ArrivalRow,
-    ClockRow,
-    DeletionRow,
-    StagedRow,
-    Staging,
-    TopicRow,
-    decode_row,
-)
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.shard_rows import ArrivalRow, StagedRow, Staging
+from falconq_cluster.server.machine.format.topic_rows import DeletionRow, TopicRow
 from falconq_cluster.server.machine.operations.clock import SHIFTING, adopt_jumps, note_future_stamp
 from falconq_cluster.server.machine.operations.delayed.purges_before_v10 import has_foreign_mark, repair_delayed
 from falconq_cluster.server.machine.operations.homes import topics_of

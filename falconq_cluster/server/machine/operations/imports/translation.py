@@ -8,7 +8,7 @@ import struct
 
 from msgspec.structs import replace
 
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import consumer_rows, keys, row_codec, topic_rows
 from falconq_cluster.server.machine.state.key_store import RETRY_LEVELS
 from falconq_cluster.server.machine.times import shift_of
 
@@ -25,14 +25,14 @@ def translated_pair(key: bytes, value: bytes | None, topic: int, shift_ms: int) 
     for offset in table.elapsed_offsets:
         key = key[:offset] + _TIME.pack(_TIME.unpack_from(key, offset)[0] + shift_ms) + key[offset + _TIME.size :]
     if value is not None and table.row is not None and (shift := shift_of(table.row)):
-        value = rows.encode_row(shift(rows.decode_row(value, table.row), shift_ms))
+        value = row_codec.encode_row(shift(row_codec.decode_row(value, table.row), shift_ms))
     elif value is not None and key[:1] == keys.KEY_PAGE and key[_PAGE_LEVEL] >= RETRY_LEVELS:
-        value = rows.shifted_retry_runs(value, shift_ms)
+        value = consumer_rows.shifted_retry_runs(value, shift_ms)
     return key, value
 
 
-def translated_topic(row: rows.TopicRow, number: int, shift_ms: int) -> rows.TopicRow:
-    shift = shift_of(rows.TopicRow)
+def translated_topic(row: topic_rows.TopicRow, number: int, shift_ms: int) -> topic_rows.TopicRow:
+    shift = shift_of(topic_rows.TopicRow)
     return replace(
         row if shift is None else shift(row, shift_ms),
         number=number,

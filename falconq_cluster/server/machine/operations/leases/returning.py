@@ -3,7 +3,7 @@
 from falconq_cluster.server.machine.delivery.consumers import add_in_flight, leave_run
 from falconq_cluster.server.machine.delivery.facts import note_reported
 from falconq_cluster.server.machine.delivery.progress import progress_of
-from falconq_cluster.server.machine.format.rows import InFlightRow
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import DeadLettering
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
 from falconq_cluster.server.machine.transaction import Transaction

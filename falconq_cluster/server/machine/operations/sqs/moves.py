@@ -24,8 +24,8 @@ from falconq_cluster.server.machine.delivery.taken import TakenBits
 from falconq_cluster.server.machine.events import Event, LeftUndone
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.records import pack_record, read_headers, write_headers
-from falconq_cluster.server.machine.format.rows import MoveStatus, MoveTask, QueueRow, RedriveRow
 from falconq_cluster.server.machine.format.sqs_messages import FIRST_RECEIVE_MS, MESSAGE_ID, RECEIVES, SENT_MS
+from falconq_cluster.server.machine.format.topic_rows import MoveStatus, MoveTask, QueueRow, RedriveRow
 from falconq_cluster.server.machine.operations.consumers import refusal_of_deletion
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     TOPIC,

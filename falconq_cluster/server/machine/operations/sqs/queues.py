@@ -35,7 +35,7 @@ from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTo
 from falconq_cluster.server.machine.delivery.starts import note_start
 from falconq_cluster.server.machine.events import TopicChanged
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import QueueRow
+from falconq_cluster.server.machine.format.topic_rows import QueueRow
 from falconq_cluster.server.machine.operations.consumers import manage_consumer, refusal_of_deletion, set_consumer
 from falconq_cluster.server.machine.operations.dedupe import forget_keys
 from falconq_cluster.server.machine.operations.preamble import refused_early

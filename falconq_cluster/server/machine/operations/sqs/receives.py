@@ -14,7 +14,7 @@ from falconq_cluster.server.machine.delivery.queue import Taken
 from falconq_cluster.server.machine.delivery.repeated_pulls import remember
 from falconq_cluster.server.machine.delivery.retries import recall, unsettled
 from falconq_cluster.server.machine.events import InFlightChanged, LeftUndone
-from falconq_cluster.server.machine.format.rows import AttemptRow
+from falconq_cluster.server.machine.format.consumer_rows import AttemptRow
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import (
     TOO_OFTEN,
     DeadLettering,

@@ -18,7 +18,7 @@ from falconq_cluster.server.machine.commands.deliver import Settle, SettleItem, 
 from falconq_cluster.server.machine.commands.edit import CancelMessage, ChangeMessage, MessageChanged
 from falconq_cluster.server.machine.commands.topics import Purge
 from falconq_cluster.server.machine.delivery import key_index, key_queues, taken
-from falconq_cluster.server.machine.format.rows import RUN
+from falconq_cluster.server.machine.format.consumer_rows import RUN
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.operations import append
 from falconq_cluster.server.machine.stored_settings import AGED, DROP_OLDEST, WEIGHTED, Retention, Scheduler

@@ -18,7 +18,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     SettleKind,
 )
 from falconq_cluster.server.machine.commands.topics import ApplyRetention, EraseDeleted, Purge
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import consumer_rows, keys, row_codec
 from falconq_cluster.server.machine.stored_settings import Retention, Retry, TopicConfig
 from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.unit.server.machine.helpers import Node, append
@@ -37,7 +37,7 @@ def lease_keys(node: Node) -> list[bytes]:
     return [key[:1] for key, _ in node.everything() if key[:1] in (keys.LEASE, keys.LEASE_RUN)]
 
 
-def held(node: Node) -> dict[tuple[int, int], rows.InFlightRow]:
+def held(node: Node) -> dict[tuple[int, int], consumer_rows.InFlightRow]:
     consumer = node.machine.state.topics["t"].consumers.get("c")
     return {} if consumer is None else {(each.partition, each.offset): each.row for each in consumer.in_flight}
 
@@ -122,8 +122,8 @@ def test_any_history_has_the_same_results_without_runs_and_the_same_bytes_after_
 
 def test_key_row_and_operation_have_their_golden_bytes():
     assert keys.lease_run_key(258, 772, 3, 7).hex() == "3200000000000001020000000000000304000000030000000000000007"
-    row = rows.LeaseRunRow(rows.InFlightRow(1, 4, 30, 1, 0, 1, b"n", 1000, 5), b"\x19")
-    assert rows.encode_row(row).hex() == "0192dc001001041e010001c4016ecd03e805c2a000c400c200c0c40119"
+    row = consumer_rows.LeaseRunRow(consumer_rows.InFlightRow(1, 4, 30, 1, 0, 1, b"n", 1000, 5), b"\x19")
+    assert row_codec.encode_row(row).hex() == "0192dc001001041e010001c4016ecd03e805c2a000c400c200c0c40119"
     command = Command("", 0, 0, [AckRanges(1000, "t", "c", [LeaseRange(1, 2, 3, b"n")])])
     golden = "01" + "00" * 18 + "919521cd03e8a174a1639194010203c4016e"
     assert (encode_command(command).hex(), decode_command(bytes.fromhex(golden))) == (golden, command)

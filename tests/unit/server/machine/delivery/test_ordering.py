@@ -30,8 +30,8 @@ from falconq_cluster.server.machine.commands.deliver import (
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTopic, EraseDeleted, SetTopic
 from falconq_cluster.server.machine.events import InFlightChanged
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import InFlightRow
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.state.ordering_keys_before_v8 import OrderingKeys
 from falconq_cluster.server.machine.stored_settings import (

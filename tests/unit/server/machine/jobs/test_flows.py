@@ -9,7 +9,8 @@ from falconq_cluster.server.machine.commands.flows import AdvanceFlowLives, Adva
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import OutcomeTotals, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import OutcomeTotals
 from falconq_cluster.server.machine.stored_settings import Retention
 from falconq_cluster.server.machine.views.waiting_steps import facts_of
 from tests.unit.server.machine.dead_topics import NONCE, lease, node_with, settle

@@ -44,7 +44,7 @@ from falconq_cluster.server.machine.events import JobsChanged
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import OUTCOME_BYTES
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import OutcomeTotals
+from falconq_cluster.server.machine.format.topic_rows import OutcomeTotals
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS

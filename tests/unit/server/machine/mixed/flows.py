@@ -33,7 +33,7 @@ from falconq_cluster.server.machine.delivery.retries import unsettled
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import FlowTaskRow, Steps
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, DeadRow, FactsRow, JobsRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.transaction import index_of
 from falconq_cluster.server.machine.versions import FLOW_LIVES_VERSION

@@ -8,7 +8,7 @@
 
 from falconq_cluster.server.machine.commands.consumers import Ordering
 from falconq_cluster.server.machine.delivery.rates import RECHECK_MS
-from falconq_cluster.server.machine.format.rows import DeliveryLimits
+from falconq_cluster.server.machine.format.consumer_rows import DeliveryLimits
 from falconq_cluster.server.machine.stored_settings import NO_RATE
 from falconq_cluster.server.machine.views.keys import key_limits
 

@@ -37,7 +37,8 @@ from falconq_cluster.server.machine.format.records import (
     pack_record,
     write_headers,
 )
-from falconq_cluster.server.machine.format.rows import OutcomeTotals, encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
+from falconq_cluster.server.machine.format.topic_rows import OutcomeTotals
 from falconq_cluster.server.machine.operations.clock import JUMP_MS_MIN
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import own_headers
 from falconq_cluster.server.machine.operations.dedupe import digest_of

@@ -18,7 +18,7 @@ from falconq_cluster.server.machine.events import JobsChanged
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import HISTORY_BYTES, OUTCOME_BYTES, PAGE_BITS, JobsRow
 from falconq_cluster.server.machine.format.records import JOB_ID, read_headers
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID
 from falconq_cluster.server.machine.versions import (
     FLOW_LIVES_VERSION,

@@ -94,8 +94,8 @@ from falconq_cluster.server.machine.commands.topics import (
 from falconq_cluster.server.machine.delivery import key_index, key_queues, taken
 from falconq_cluster.server.machine.delivery.skipping import Fronts
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.consumer_rows import RUN
 from falconq_cluster.server.machine.format.pairs import name_of
-from falconq_cluster.server.machine.format.rows import RUN
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.operations import append, topics
 from falconq_cluster.server.machine.operations.cleanup import is_due

@@ -9,7 +9,7 @@ from falconq_cluster.server.machine.commands.deliver import LeaseEach, LeasePull
 from falconq_cluster.server.machine.delivery.retries import unsettled
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.job_rows import DeadRow
-from falconq_cluster.server.machine.format.rows import decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
 from tests.unit.server.machine.mixed.flows import first_of
 
 

@@ -14,7 +14,7 @@ from falconq_cluster.server.machine.commands.directory import DeleteForeign, Top
 from falconq_cluster.server.machine.commands.topics import EraseDeleted, PurgeWithDelayed, SetTopic
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.operations.imports import fences, imports
 from falconq_cluster.server.machine.operations.imports.imports import has_imported
 from falconq_cluster.server.machine.state.leases_in_flight import InFlight

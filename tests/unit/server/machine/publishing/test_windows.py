@@ -9,7 +9,8 @@ from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.codec import AnyOperation, Result
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, DeleteTopic, EraseDeleted, SetTopic
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import DedupeRow, decode_row
+from falconq_cluster.server.machine.format.row_codec import decode_row
+from falconq_cluster.server.machine.format.topic_rows import DedupeRow
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.state.dedupe_table import GENERATIONS_MAX
 from falconq_cluster.server.machine.stored_settings import DEDUPE_WINDOW_MS, TopicSettings

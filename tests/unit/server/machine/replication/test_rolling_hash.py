@@ -8,7 +8,7 @@ from falconq_cluster.server.machine.commands.base import Done
 from falconq_cluster.server.machine.commands.cluster import RaiseVersion
 from falconq_cluster.server.machine.commands.edit import CancelMessage
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.rows import encode_row
+from falconq_cluster.server.machine.format.row_codec import encode_row
 from falconq_cluster.server.machine.machine import read_meta
 from falconq_cluster.server.machine.state.sorted_table import SortedTable
 from falconq_cluster.server.machine.versions import KEY_QUEUES_VERSION, SORTED_CHANGES_VERSION

@@ -10,7 +10,8 @@ from falconq_cluster.server.machine.commands.cluster import (
     RemoveMember,
 )
 from falconq_cluster.server.machine.commands.codec import AnyOperation, Command, Result, decode_command, encode_command
-from falconq_cluster.server.machine.format.rows import ClusterRow, MemberChanges, decode_row, encode_row
+from falconq_cluster.server.machine.format.cluster_rows import ClusterRow, MemberChanges
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.versions import LATEST_VERSION
 from tests.unit.server.machine.helpers import Node
 

@@ -6,7 +6,9 @@ from falconq_cluster.server.machine.commands.base import Done, Refused
 from falconq_cluster.server.machine.commands.codec import Command, Result, decode_command, encode_command
 from falconq_cluster.server.machine.commands.deliver import Leased, LeasePull, Settle, SettleItem, SettleKind
 from falconq_cluster.server.machine.commands.topics import Purge, SetLimitedTopic, SetTopic, TopicSet
-from falconq_cluster.server.machine.format.rows import TokenRow, TopicRow, decode_row, encode_row
+from falconq_cluster.server.machine.format.cluster_rows import TokenRow
+from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
+from falconq_cluster.server.machine.format.topic_rows import TopicRow
 from falconq_cluster.server.machine.stored_settings import (
     DROP_OLDEST,
     NO_QUOTAS,

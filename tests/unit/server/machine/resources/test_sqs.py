@@ -29,7 +29,7 @@ from falconq_cluster.server.machine.commands.sqs import (
 )
 from falconq_cluster.server.machine.commands.topics import SetTopic
 from falconq_cluster.server.machine.format.records import pack_record
-from falconq_cluster.server.machine.format.rows import MoveStatus
+from falconq_cluster.server.machine.format.topic_rows import MoveStatus
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.server.machine.operations.leases import pull_and_settle as lease

@@ -96,7 +96,7 @@ from falconq_cluster.server.machine.commands.topics import (
     SetTopic,
     SetTopicWithDefault,
 )
-from falconq_cluster.server.machine.format import keys, rows
+from falconq_cluster.server.machine.format import cluster_rows, consumer_rows, keys, row_codec, rows, topic_rows
 from falconq_cluster.server.machine.format.records import BatchHeader, pack_batch, pack_record
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.server.machine.stored_settings import NO_QUOTAS, Rate, Retry, TopicConfig, TopicSettings
@@ -475,26 +475,26 @@ def test_key_order_is_delivery_order_within_a_level():
 
 @pytest.mark.parametrize(("row", "golden"), ROWS)
 def test_row_has_its_golden_bytes_and_is_read_back(row: rows.Row, golden: str):
-    assert rows.encode_row(row).hex() == golden
-    assert rows.decode_row(bytes.fromhex(golden), type(row)) == row
+    assert row_codec.encode_row(row).hex() == golden
+    assert row_codec.decode_row(bytes.fromhex(golden), type(row)) == row
 
 
 OLD_ROWS = [
-    (rows.ConsumerRow(772, 1000, -1), "019acd0304cd03e8ff9090959200000000ce240c840000c20000c400"),
+    (consumer_rows.ConsumerRow(772, 1000, -1), "019acd0304cd03e8ff9090959200000000ce240c840000c20000c400"),
     (
-        rows.TopicRow(258, 1000, TopicConfig(deliveries_max=0, retry=Retry(0, 60_000)), 259),
+        topic_rows.TopicRow(258, 1000, TopicConfig(deliveries_max=0, retry=Retry(0, 60_000)), 259),
         (
             "0197cd0102cd03e89a0192a36c6f77a46869676893a67374726963749090cd7530cd03e800a09300cdea60cd07d0"
             "94000000c2ab64726f702d6f6c64657374cd0103c200a0"
         ),
     ),
-    (rows.DeletionRow(258, b"\x20\x01", 9), "0193cd0102c402200109"),
+    (topic_rows.DeletionRow(258, b"\x20\x01", 9), "0193cd0102c402200109"),
 ]
 
 
 @pytest.mark.parametrize(("row", "old"), OLD_ROWS)
 def test_a_row_of_before_a_field_was_added_is_read_with_its_default(row: rows.Row, old: str):
-    assert rows.decode_row(bytes.fromhex(old), type(row)) == row
+    assert row_codec.decode_row(bytes.fromhex(old), type(row)) == row
 
 
 RECORDS = [
@@ -514,26 +514,28 @@ def test_records_have_their_golden_bytes(data: bytes, golden: str):
 
 def test_row_of_another_version_is_refused():
     with pytest.raises(CorruptionError, match="OriginRow has version 02, this node reads 1"):
-        rows.decode_row(b"\x02\x93", rows.OriginRow)
+        row_codec.decode_row(b"\x02\x93", cluster_rows.OriginRow)
     with pytest.raises(CorruptionError, match="OriginRow has version nothing"):
-        rows.decode_row(b"", rows.OriginRow)
+        row_codec.decode_row(b"", cluster_rows.OriginRow)
 
 
 def test_topic_row_from_before_versions_is_read_with_its_default():
     data = bytes.fromhex("0193cd0102cd03e8920192a36c6f77a468696768")
-    assert rows.decode_row(data, rows.TopicRow) == rows.TopicRow(258, 1000, TopicConfig(), 0)
+    assert row_codec.decode_row(data, topic_rows.TopicRow) == topic_rows.TopicRow(258, 1000, TopicConfig(), 0)
 
 
 def test_rows_from_before_retention_are_read_with_nothing_trimmed():
     data = bytes.fromhex("01930109929205cd01f49203cd012c")
-    row = rows.PartitionRow(1, 9, [rows.LevelCounts(5, 500), rows.LevelCounts(3, 300)])
-    assert rows.decode_row(data, rows.PartitionRow) == row
-    positions = [rows.CursorPosition(4, 6, 5), rows.CursorPosition(0, 0, 0)]
-    assert rows.decode_row(bytes.fromhex("0191929304060593000000"), rows.CursorRow) == rows.CursorRow(positions)
+    row = topic_rows.PartitionRow(1, 9, [topic_rows.LevelCounts(5, 500), topic_rows.LevelCounts(3, 300)])
+    assert row_codec.decode_row(data, topic_rows.PartitionRow) == row
+    positions = [consumer_rows.CursorPosition(4, 6, 5), consumer_rows.CursorPosition(0, 0, 0)]
+    assert row_codec.decode_row(
+        bytes.fromhex("0191929304060593000000"), consumer_rows.CursorRow
+    ) == consumer_rows.CursorRow(positions)
 
 
 def test_damaged_row_is_refused():
     with pytest.raises(CorruptionError, match="OriginRow is not readable"):
-        rows.decode_row(bytes.fromhex("01930506"), rows.OriginRow)
+        row_codec.decode_row(bytes.fromhex("01930506"), cluster_rows.OriginRow)
     with pytest.raises(CorruptionError, match="OriginRow is not readable"):
-        rows.decode_row(bytes.fromhex("01930506a1ff"), rows.OriginRow)
+        row_codec.decode_row(bytes.fromhex("01930506a1ff"), cluster_rows.OriginRow)

@@ -1,16 +1,15 @@
-"""Calls that workers make: they lease messages, settle them, and follow a consumer's events."""
+"""Calls that settle and extend leases, and the entries that they send."""
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import force_setattr, replace
 
-from falconq_cluster.client.answers import Answer, Batch, Message, Settled
-from falconq_cluster.client.calls.building import JSON, body, listed, new_id, path, reads, reads_field, reads_messages
-from falconq_cluster.client.calls.only_consumer import for_default_consumer
+from falconq_cluster.client.answers import Settled
+from falconq_cluster.client.calls.building import JSON, body, listed, path, reads, reads_field
+from falconq_cluster.client.calls.pulls import LEASES_MAX
 from falconq_cluster.client.calls.results import encode_result
 from falconq_cluster.client.calls.values import Duration, delay_in_ms, milliseconds
 from falconq_cluster.client.connections.exchange import Call, Division, Reply
@@ -20,10 +19,6 @@ from falconq_cluster.client.typed.encoding import checked, encode_json
 
 OK = 200
 LEASE_LOST = frozenset({"lease_lost"})
-LEASES_MAX = 400
-"""The number of leases that one request can take or settle."""
-_PULL_RETRY = {"Pull-Retry": "true"}
-"""This header asks again for the leases of a pull whose response was lost."""
 ERROR_BYTES_MAX = 500
 """Nodes keep this much of an error."""
 _ENTRY_FIELD = re.compile(r"(ack|nack|reject|extend|release|postpone|complete|progress)\[")
@@ -151,11 +146,6 @@ class Progress(msgspec.Struct, frozen=True):
         force_setattr(self, "progress", msgspec.Raw(encode_json(checked(self.progress, is_message=True))))
 
 
-class _Deliveries(Answer, frozen=True):
-    deliveries: list[Message]
-
-
-_read_batch, _read_deliveries = reads_messages(Batch, "deliveries"), reads_messages(_Deliveries, "deliveries")
 _read_settled, _read_details = reads(Settled), reads_field("details", Settled)
 
 
@@ -169,118 +159,6 @@ def _traceback_text(text: str | None) -> str | None:
 
 def _valid(text: str) -> bytes:
     return _CONTROL_CHARACTERS.sub(" ", text).encode(errors="replace")
-
-
-def pull(
-    topic: str,
-    consumer: str | None = None,
-    *,
-    count: int = 1,
-    wait_ms: Duration = 0,
-    lease_ms: Duration | None = None,
-    min_level: str | int | None = None,
-) -> Call[list[Message]]:
-    """Leases up to 400 messages. A message is delivered again unless it is settled before its lease ends.
-
-    Without a `consumer`, it means `default`, as for `worker`. A further request checks that first.
-    """
-    wait_ms, lease_ms = milliseconds(wait_ms), milliseconds(lease_ms)
-    if consumer is None:
-        named = partial(pull, topic, count=count, wait_ms=wait_ms, lease_ms=lease_ms, min_level=min_level)
-        return for_default_consumer(topic, named)
-
-    def read(reply: Reply) -> list[Message]:
-        messages = _pulled(reply)
-        for message in messages:  # The node names the topic and the consumer only when a pull has several topics.
-            force_setattr(message, "topic", topic)
-            force_setattr(message, "consumer", consumer)
-        return messages
-
-    target = path("v1", "topics", topic, "consumers", consumer, "pull")
-    data = body(max=count, waitMs=wait_ms or None, leaseMs=lease_ms, minLevel=min_level)
-    return Call("POST", target, read, data, pull_headers(), wait_ms / 1000, retry_headers=_PULL_RETRY, has_leases=True)
-
-
-def pull_headers(pull_id: str | None = None, *, is_retry: bool = False) -> dict[str, str]:
-    """Returns the headers of a pull.
-
-    With `is_retry`, the pull asks for the leases of an earlier pull with the same `pull_id`, whose response was lost.
-    """
-    return {**JSON, "Pull-Id": pull_id or new_id(), **(_PULL_RETRY if is_retry else {})}
-
-
-def next_batch(
-    topic: str,
-    consumer: str,
-    headers: Mapping[str, str],
-    *,
-    ack: Sequence[str],
-    count: int,
-    wait_ms: int,
-    lease_ms: int,
-    bytes_max: int | None = None,
-    work_queue: bool = False,
-    needs_log: bool = False,
-) -> Call[Batch]:
-    """Acknowledges these leases and pulls more messages, with one request and one log entry."""
-
-    def read(reply: Reply) -> Batch:
-        return _read_batch(reply) if reply.body else Batch()
-
-    target = path("v1", "topics", topic, "consumers", consumer, "pull")
-    data = body(
-        ack=ack or None,
-        max=count,
-        waitMs=wait_ms or None,
-        leaseMs=lease_ms,
-        maxBytes=bytes_max,
-        workQueue=work_queue or None,
-        needsLog=needs_log or None,
-    )
-    return Call("POST", target, read, data, headers, wait_ms / 1000, retry_headers=_PULL_RETRY, has_leases=True)
-
-
-def next_of_topics(
-    topics: Sequence[str],
-    consumer: str,
-    headers: Mapping[str, str],
-    *,
-    ack: Mapping[str, Sequence[str]],
-    count: int,
-    wait_ms: int,
-    lease_ms: int,
-    fair: bool,
-    bytes_max: int | None = None,
-) -> Call[Batch]:
-    """Like `next_batch`, for several topics. In `ack`, each is written as `topic/consumer`."""
-    limits = {"max": count, "waitMs": wait_ms or None, "leaseMs": lease_ms, "maxBytes": bytes_max}
-    data = body(topics=topics, consumer=consumer, ack=ack or None, order="fair" if fair else None, **limits)
-    return _pull_of_topics(_read_batch, data, headers, wait_ms)
-
-
-def _pull_of_topics[T](read: Callable[[Reply], T], data: bytes, headers: Mapping[str, str], wait_ms: float) -> Call[T]:
-    target, wait_s = path("v1", "pull"), wait_ms / 1000
-    return Call("POST", target, read, data, headers, wait_s, retry_headers=_PULL_RETRY, has_leases=True)
-
-
-def pull_topics(
-    topics: Sequence[str],
-    consumer: str,
-    *,
-    count: int = 1,
-    wait_ms: Duration = 0,
-    lease_ms: Duration | None = None,
-    fair: bool = False,
-) -> Call[list[Message]]:
-    """Leases up to 400 messages of up to 100 topics. Earlier topics come first, unless the pull is `fair`.
-
-    Each message names its topic and consumer. `jobs.*` stands for all topics with that prefix, and `jobs/audit` for
-    the consumer `audit` of the topic `jobs`.
-    """
-    topics, wait_ms, lease_ms = listed(topics, "topics"), milliseconds(wait_ms), milliseconds(lease_ms)
-    order = "fair" if fair else None
-    data = body(topics=topics, consumer=consumer, max=count, waitMs=wait_ms or None, leaseMs=lease_ms, order=order)
-    return _pull_of_topics(_pulled, data, pull_headers(), wait_ms)
 
 
 def settle(
@@ -405,18 +283,6 @@ def keep_one(topic: str, consumer: str, action: str, entry: Extend | Progress) -
 
 def _encode_groups(groups: Mapping[str, object]) -> bytes:
     return msgspec.json.encode({name: group for name, group in groups.items() if group})
-
-
-def events(topic: str, consumer: str, *, lease_ms: Duration | None = None, shared: bool = False) -> Call[None]:
-    """Streams the consumer's messages. Resuming the stream acknowledges those that were seen."""
-    query = {"ack": "auto", "leaseMs": milliseconds(lease_ms), "shared": shared or None}
-    target = path("v1", "topics", topic, "consumers", consumer, "events", **query)
-    return Call("GET", target, lambda _: None, headers={"Accept": "text/event-stream"})
-
-
-def _pulled(reply: Reply) -> list[Message]:
-    """A pull without messages gets status 204, which has no body."""
-    return _read_deliveries(reply).deliveries if reply.body else []
 
 
 def _raise_failed(reply: Reply) -> None:
