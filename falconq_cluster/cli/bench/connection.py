@@ -22,7 +22,7 @@ PAUSE_S = 0.05
 """The pause after a failed connection, so that retrying a dead node does not use up CPU time."""
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """An HTTP status and a body."""
 
     status: int
@@ -39,14 +39,14 @@ class Request:
 
 
 class _Exchange(asyncio.Protocol):
-    """One request and its answer at a time."""
+    """One request and its response at a time."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._answer: asyncio.Future[Answer] | None = None
+        self._response: asyncio.Future[Response] | None = None
         self._received = bytearray()
         self._end = 0
-        """Size of the whole answer; 0 while its head is not complete."""
+        """Size of the whole response; 0 while its head is not complete."""
         self._status = 0
         self._body_start = 0
 
@@ -58,13 +58,13 @@ class _Exchange(asyncio.Protocol):
         self._transport = None
         self._fail(ConnectionError(f"the connection was closed: {exc!r}"))
 
-    def ask(self, data: bytes) -> asyncio.Future[Answer]:
+    def ask(self, data: bytes) -> asyncio.Future[Response]:
         """Sends a request. Raises: ConnectionError, either at once or through the returned future."""
         if self._transport is None:
             raise ConnectionError("the connection was closed")
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(data)
-        return self._answer
+        return self._response
 
     def close(self) -> None:
         if self._transport is not None:
@@ -76,12 +76,12 @@ class _Exchange(asyncio.Protocol):
             return
         if len(self._received) < self._end:
             return
-        answer, self._answer = self._answer, None
+        response, self._response = self._response, None
         body = bytes(self._received[self._body_start : self._end])
         self._received.clear()
         self._end = 0
-        if answer is not None and not answer.done():
-            answer.set_result(Answer(self._status, body))
+        if response is not None and not response.done():
+            response.set_result(Response(self._status, body))
 
     def _read_head(self) -> bool:
         head_end = self._received.find(HEAD_END)
@@ -94,14 +94,14 @@ class _Exchange(asyncio.Protocol):
         if start >= 0:
             self._end += int(head[start + len(LENGTH) :].split(b"\r\n", 1)[0])
         elif self._status != NO_CONTENT:
-            self._fail(ConnectionError("the answer has no Content-Length"))
+            self._fail(ConnectionError("the response has no Content-Length"))
             self.close()
         return True
 
     def _fail(self, error: ConnectionError) -> None:
-        answer, self._answer = self._answer, None
-        if answer is not None and not answer.done():
-            answer.set_exception(error)
+        response, self._response = self._response, None
+        if response is not None and not response.done():
+            response.set_exception(error)
 
 
 class Connection:
@@ -115,7 +115,7 @@ class Connection:
         self._exchange: _Exchange | None = None
         self._heads = [_head(node.netloc, credentials.headers) for node in self._nodes]
 
-    async def ask(self, request: Request) -> Answer:
+    async def ask(self, request: Request) -> Response:
         """Raises: OSError (TimeoutError, ConnectionError); then the next request goes to the next node."""
         try:
             async with asyncio.timeout(self._timeout_s):

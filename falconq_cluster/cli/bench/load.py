@@ -35,7 +35,7 @@ WATCH_S = 0.1
 LOOK_S = 0.5
 TIMER_S = 0.002
 """A timer of our own event loop may be this late without the delay counting toward the request's latency."""
-NO_ANSWER, TIMED_OUT, NOT_SENT = "no_answer", "timed_out", "not_sent"
+NO_ANSWER, TIMED_OUT, NOT_SENT = "no_response", "timed_out", "not_sent"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,18 +107,18 @@ class Running:
         async def ask(name: str | None, request: Request, *, due_s: float | None = None) -> bytes | None:
             began_s = self.now_s if due_s is None else due_s
             try:
-                answer = await connection.ask(request)
+                response = await connection.ask(request)
             except OSError as error:
                 self.figures.failed(TIMED_OUT if isinstance(error, TimeoutError) else NO_ANSWER, now_s=self.now_s)
                 return None
-            if answer.status >= FAILED:
-                self.figures.failed(_code_of(answer.body, answer.status), now_s=self.now_s)
+            if response.status >= FAILED:
+                self.figures.failed(_code_of(response.body, response.status), now_s=self.now_s)
                 if load.rate is None:
                     await asyncio.sleep(REFUSED_S)
                 return None
             if name is not None:
                 self.figures.answered(name, began_s=began_s, now_s=self.now_s)
-            return answer.body
+            return response.body
 
         iteration = iteration_of(
             load.plan, number, ask, lambda name, moved: self.figures.done(name, moved, now_s=self.now_s)

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 
 from falconq_cluster.client import Client
-from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.answers import Response
 from falconq_cluster.client.calls.building import path, reads
 from falconq_cluster.client.connections.exchange import Call
 from falconq_cluster.common.units import format_duration
@@ -12,7 +12,7 @@ ROWS_MAX = 100
 """The most rows that a node returns at a time."""
 
 
-class RoomWait(Answer, frozen=True):
+class RoomWait(Response, frozen=True):
     """The limit that refuses a consumer's forwards, and the topic at that limit (None if the token can't see it)."""
 
     limit: str
@@ -21,7 +21,7 @@ class RoomWait(Answer, frozen=True):
     """The last refusal, which names the limit's value, the usage and the remedy."""
 
 
-class ConsumerActivity(Answer, frozen=True):
+class ConsumerActivity(Response, frozen=True):
     """A consumer's status. Rates are messages per second, over the last 30 seconds."""
 
     topic: str
@@ -45,7 +45,7 @@ class ConsumerActivity(Answer, frozen=True):
         return (self.status if is_told else f"{self.status} ({', '.join(self.attention)})").replace("_", " ")
 
 
-class Durations(Answer, frozen=True):
+class Durations(Response, frozen=True):
     """The percentiles of the last five minutes, which are None without a sample."""
 
     median_ms: int | None
@@ -59,25 +59,25 @@ class Durations(Answer, frozen=True):
         return f"median {median}, 95th percentile {p95}, over the last 5 minutes"
 
 
-class Timings(Answer, frozen=True):
+class Timings(Response, frozen=True):
     """How long a consumer's jobs wait for their first try, and how long they run."""
 
     wait: Durations
     run: Durations
 
 
-class ActivityReport(Answer, frozen=True):
+class ActivityReport(Response, frozen=True):
     timings: Timings | None = None
 
 
-class TopicTotals(Answer, frozen=True):
+class TopicTotals(Response, frozen=True):
     publish_rate: float
     stored: int
     stored_bytes: int
     dead_letters: int
 
 
-class TopicActivity(Answer, frozen=True):
+class TopicActivity(Response, frozen=True):
     topic: str
     totals: TopicTotals
     fill: float | None = None
@@ -85,12 +85,12 @@ class TopicActivity(Answer, frozen=True):
     """Why it needs attention, the worst reason first."""
 
 
-class ConsumerPage(Answer, frozen=True):
+class ConsumerPage(Response, frozen=True):
     consumers: list[ConsumerActivity]
     total: int
 
 
-class TopicPage(Answer, frozen=True):
+class TopicPage(Response, frozen=True):
     topics: list[TopicActivity]
 
 

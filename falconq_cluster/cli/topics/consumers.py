@@ -32,7 +32,7 @@ from falconq_cluster.common.units import format_rate, parse_duration_ms
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
-    from falconq_cluster.client.answers import Consumer as ConsumerAnswer
+    from falconq_cluster.client.answers import Consumer as ConsumerResponse
     from falconq_cluster.client.answers import Position
 
 app = App(help="List, create, move, pause and delete consumers.")
@@ -61,7 +61,7 @@ def list_consumers(topic: OptionalTopic = None, *, as_json: AsJson = False, conn
         _show_consumers(found, shown, has_topics=topic is None)
 
 
-def _consumers_of(client: Client, topic: str) -> list[ConsumerAnswer]:
+def _consumers_of(client: Client, topic: str) -> list[ConsumerResponse]:
     found = page = client.consumers(topic, count=PAGE, fresh=True)
     while len(page) == PAGE:
         page = client.consumers(topic, after=page[-1].consumer, count=PAGE, fresh=True)
@@ -70,7 +70,7 @@ def _consumers_of(client: Client, topic: str) -> list[ConsumerAnswer]:
 
 
 def _show_consumers(
-    found: list[ConsumerAnswer], shown: dict[tuple[str, str], tuple[str, str]], *, has_topics: bool
+    found: list[ConsumerResponse], shown: dict[tuple[str, str], tuple[str, str]], *, has_topics: bool
 ) -> None:
     rows = [
         (

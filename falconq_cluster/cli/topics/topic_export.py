@@ -27,7 +27,7 @@ from falconq_cluster.common.errors import EXIT_DISK
 if TYPE_CHECKING:
     from falconq_cluster.cli.topics.exported_flows import ExportedFlows, WaitingJob
     from falconq_cluster.client import Client, JobInfo, Message
-    from falconq_cluster.client.answers import Topic as TopicAnswer
+    from falconq_cluster.client.answers import Topic as TopicResponse
 
 PAGE = 500
 SHOWN_FLOWS_MAX = 5
@@ -116,7 +116,7 @@ def export_topic(
     show({"messages": count, "delayed": delayed_count}, as_json=as_json, text=text)
 
 
-def _write_limits(client: Client, topic: TopicAnswer, file: Path) -> None:
+def _write_limits(client: Client, topic: TopicResponse, file: Path) -> None:
     """Writes the keys' own limits, which are the application's data, and so have no place in a topic file."""
     if topic.key_limit_count and (limits := list(all_limits(client, topic.name))):
         file.write_bytes(msgspec.json.encode(limits))
@@ -149,7 +149,7 @@ def _set_aside(file: Path, entry: _Entry) -> None:
         lines.write(_line(entry))
 
 
-def _settings(client: Client, topic: TopicAnswer) -> dict[str, Any]:
+def _settings(client: Client, topic: TopicResponse) -> dict[str, Any]:
     """Returns the topic as `falconq apply` takes it, and warns of what such a file can't express."""
     from falconq_cluster.server.gateway.parsing.consumer_settings import ConsumerBody
     from falconq_cluster.server.gateway.parsing.schedule_settings import ScheduleBody
@@ -191,7 +191,7 @@ def _for_yaml(document: dict[str, Any]) -> bytes:
 
 
 def _write_messages(
-    client: Client, topic: TopicAnswer, consumers: Sequence[str], flows: ExportedFlows, directory: Path
+    client: Client, topic: TopicResponse, consumers: Sequence[str], flows: ExportedFlows, directory: Path
 ) -> tuple[int, int]:
     """Returns the numbers of due and of delayed messages. A message that becomes due meanwhile is written only once."""
     from falconq_cluster.server.machine.format.records import ANSWER
@@ -295,7 +295,7 @@ def _look_up(client: Client, topic: str, message_id: str, unsettled_by: str | No
     return job if msgspec.json.decode(fields["state"]) in UNSETTLED else None
 
 
-def _kept(client: Client, topic: TopicAnswer, message_id: str) -> JobInfo | None:
+def _kept(client: Client, topic: TopicResponse, message_id: str) -> JobInfo | None:
     """Looks the job up, unless the topic stores no outcomes, so that no job has a flow or `keepOutcomeMs`."""
     return _look_up(client, topic.name, message_id) if topic.outcome_bytes else None
 

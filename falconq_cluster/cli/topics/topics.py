@@ -29,7 +29,7 @@ from falconq_cluster.common.setting_spellings import settings_of_arguments
 
 if TYPE_CHECKING:
     from falconq_cluster.client import Client
-    from falconq_cluster.client.answers import Topic as TopicAnswer
+    from falconq_cluster.client.answers import Topic as TopicResponse
 
 
 app = App(help="List, create, change and delete topics.")
@@ -78,7 +78,7 @@ def of_topics[T](
     client: Client,
     topic: str | None,
     read: Callable[[Client, str], list[T]],
-    count_in: Callable[[TopicAnswer], int],
+    count_in: Callable[[TopicResponse], int],
 ) -> Iterator[list[T]]:
     """Yields what `read` finds in one topic, or in all topics if `topic` is None.
 
@@ -109,7 +109,7 @@ def _stop_if_missing(missing: list[str]) -> None:
         raise stop(f"the topics of {', '.join(missing)} are missing; 'falconq shard list' shows why", EXIT_UNAVAILABLE)
 
 
-def _reachable_topics(client: Client, timeout_s: float) -> tuple[list[TopicAnswer], list[str]]:
+def _reachable_topics(client: Client, timeout_s: float) -> tuple[list[TopicResponse], list[str]]:
     """Returns the topics of the available shards, and the names of the other shards."""
     from falconq_cluster.client.errors import ProblemError
 
@@ -126,7 +126,7 @@ def _reachable_topics(client: Client, timeout_s: float) -> tuple[list[TopicAnswe
     return [by_name[name] for name in sorted(by_name)], [each.name for each in shards if each.name not in serving]
 
 
-def _topics_of(client: Client, shard: str | None) -> list[TopicAnswer]:
+def _topics_of(client: Client, shard: str | None) -> list[TopicResponse]:
     found = page = client.topics(count=PAGE, fresh=True, shard=shard)
     while len(page) == PAGE:
         page = client.topics(after=page[-1].name, count=PAGE, fresh=True, shard=shard)
@@ -134,7 +134,7 @@ def _topics_of(client: Client, shard: str | None) -> list[TopicAnswer]:
     return found
 
 
-def _show_topics(found: list[TopicAnswer]) -> None:
+def _show_topics(found: list[TopicResponse]) -> None:
     usual = ("topic", "partitions", "levels", "messages", "bytes", "outcome bytes", "dead letters")
     rows: list[list[object]] = [
         [
@@ -160,13 +160,13 @@ def _show_topics(found: list[TopicAnswer]) -> None:
     table([*usual, *shown], rows, shorten=("topic", "levels"))
 
 
-def _dropping(topic: TopicAnswer) -> str | None:
+def _dropping(topic: TopicResponse) -> str | None:
     """Returns the topic's `overflow` if that removes unfinished messages."""
     overflow: str | None = topic.settings.get("overflow")
     return None if overflow == "reject" else overflow
 
 
-def _room_of(topic: TopicAnswer) -> dict[str, object]:
+def _room_of(topic: TopicResponse) -> dict[str, object]:
     """Returns the facts that only some topics have: their fill, lost dead letters, and keys with their own limits."""
     facts = {
         "fill": fill_text(topic.fill),
@@ -204,7 +204,7 @@ def show_topic(topic: Topic, *, as_json: AsJson = False, connection: Connection)
         _show_queue(found, queue)
 
 
-def _show_queue(topic: TopicAnswer, queue: dict[str, Any]) -> None:
+def _show_queue(topic: TopicResponse, queue: dict[str, Any]) -> None:
     counts = f"{queue['visible']} visible, {queue['inFlight']} in flight, {queue['delayed']} delayed"
     target = queue["deadLetterQueue"]
     facts = {

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.answers import Response
 from falconq_cluster.client.calls import topics
 from falconq_cluster.client.calls.building import path, reads_field
 from falconq_cluster.client.connections.exchange import Call, Reply
@@ -18,7 +18,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.common.only_consumer import DEFAULT, SHOWN_NAMES_MAX, UNNAMED
 
 
-class _Name(Answer, frozen=True):
+class _Name(Response, frozen=True):
     consumer: str
 
 

@@ -5,7 +5,7 @@ from functools import partial
 
 from msgspec.structs import force_setattr
 
-from falconq_cluster.client.answers import Answer, Batch, Message
+from falconq_cluster.client.answers import Batch, Message, Response
 from falconq_cluster.client.calls.building import JSON, body, listed, new_id, path, reads_messages
 from falconq_cluster.client.calls.only_consumer import for_default_consumer
 from falconq_cluster.client.calls.values import Duration, milliseconds
@@ -17,7 +17,7 @@ _PULL_RETRY = {"Pull-Retry": "true"}
 """This header asks again for the leases of a pull whose response was lost."""
 
 
-class _Deliveries(Answer, frozen=True):
+class _Deliveries(Response, frozen=True):
     deliveries: list[Message]
 
 

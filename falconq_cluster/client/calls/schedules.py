@@ -2,7 +2,7 @@
 
 from typing import Any, Literal
 
-from falconq_cluster.client.answers import Answer, Schedule
+from falconq_cluster.client.answers import Response, Schedule
 from falconq_cluster.client.calls.building import JSON, body, key_header, nothing, path, reads_field, reads_messages
 from falconq_cluster.client.calls.messages import encode_message, new_message
 from falconq_cluster.client.calls.values import Duration, Key, milliseconds
@@ -10,11 +10,11 @@ from falconq_cluster.client.connections.exchange import Call, Reply
 from falconq_cluster.client.log import log
 
 
-class _Schedules(Answer, frozen=True):
+class _Schedules(Response, frozen=True):
     schedules: list[Schedule]
 
 
-class _Named(Answer, frozen=True):
+class _Named(Response, frozen=True):
     topic: str
     schedule: str
 

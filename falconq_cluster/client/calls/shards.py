@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 import msgspec
 
-from falconq_cluster.client.answers import Answer
+from falconq_cluster.client.answers import Response
 from falconq_cluster.client.calls.building import JSON, body, listed, nothing, path, reads, reads_field
 from falconq_cluster.client.connections.exchange import Call
 
 
-class ShardMember(Answer, frozen=True):
+class ShardMember(Response, frozen=True):
     """A member of a shard, with its addresses for other shards and for clients."""
 
     id: str
@@ -20,7 +20,7 @@ class ShardMember(Answer, frozen=True):
     """Its address for clients, or None if that is unknown."""
 
 
-class Split(Answer, frozen=True):
+class Split(Response, frozen=True):
     """An unfinished split of an earlier release, which keeps its families paused until `remove_shard` aborts it."""
 
     source: str = msgspec.field(name="from")
@@ -29,7 +29,7 @@ class Split(Answer, frozen=True):
     """The paused families."""
 
 
-class ShardStatus(Answer, frozen=True):
+class ShardStatus(Response, frozen=True):
     """What a member of a shard reports."""
 
     node: str
@@ -50,7 +50,7 @@ class ShardStatus(Answer, frozen=True):
     """The time since the member's copy of the directory of shards was last known to be up to date."""
 
 
-class Move(Answer, frozen=True):
+class Move(Response, frozen=True):
     """Families that are moving together."""
 
     families: list[str]
@@ -67,7 +67,7 @@ class Move(Answer, frozen=True):
     """Why the last attempt failed. Unless the move has failed, the shard tries again by itself."""
 
 
-class Shard(Answer, frozen=True):
+class Shard(Response, frozen=True):
     """A shard, as the cluster's directory of shards and families records it."""
 
     name: str
@@ -90,7 +90,7 @@ class Shard(Answer, frozen=True):
     """The moves into the shard that are running or have failed, without their sizes. A long list is cut off."""
 
 
-class PendingShard(Answer, frozen=True):
+class PendingShard(Response, frozen=True):
     """A running shard that has not been added or accepted."""
 
     name: str
@@ -101,7 +101,7 @@ class PendingShard(Answer, frozen=True):
     """The address of one of its members for other shards, or None."""
 
 
-class Shards(Answer, frozen=True):
+class Shards(Response, frozen=True):
     """All shards of a cluster."""
 
     position: int
@@ -122,7 +122,7 @@ class Shards(Answer, frozen=True):
         return next((shard for shard in self.shards if shard.name == name), None)
 
 
-class Home(Answer, frozen=True):
+class Home(Response, frozen=True):
     """The shard that holds a family's topics."""
 
     family: str
@@ -135,7 +135,7 @@ class Home(Answer, frozen=True):
     """The shard to which it is moving, or None."""
 
 
-class Family(Answer, frozen=True):
+class Family(Response, frozen=True):
     """The size of a family."""
 
     family: str
