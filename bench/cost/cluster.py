@@ -22,7 +22,7 @@ from bench.servers import MEMBERS
 
 Process = product_module("server.process")._Process  # noqa: SLF001
 load_settings = product_module("server.config.settings").load_settings
-raise_limit = product_module("server.node.open_files").raise_limit
+raise_limit = product_module("server.process").raise_limit
 configure_logging = product_module("server.telemetry").configure_logging
 product_module("server.sqs.endpoint")  # A node would import it later.
 
