@@ -26,8 +26,9 @@ async def merged(documents: Sequence[Document], warn: Warn) -> Declaration:
         else:
             queues[each.queue] = each
         await asyncio.sleep(0)
-    # A topic for dead letters can only be created after the topic that sends them.
-    others.sort(key=lambda each: each.topic.endswith(DEAD_SUFFIX))
+    # A topic for dead letters can only be created after the topic that sends them. Schedules come last, because one
+    # would otherwise create its `onFailure` topic without the declared settings.
+    others.sort(key=lambda each: (each.schedule is not None, each.topic.endswith(DEAD_SUFFIX)))
     _refuse_contradictions(list(queues.values()), others)
     order = await in_order({name: each.settings for name, each in queues.items()})
     sets = dict.fromkeys(each.schedule_set for each in documents if each.schedule_set is not None)

@@ -137,7 +137,7 @@ def _document(name: str, value: Any, to_object: Callable[[list[tuple[str, Any]]]
     if isinstance(value, str) and value:
         try:
             value = json.loads(value, object_pairs_hook=to_object)
-        except ValueError as error:
+        except (ValueError, RecursionError) as error:
             raise ValueError(f"{quoted(value)} is neither a mapping nor JSON") from error
     if not value:
         return ""

@@ -38,6 +38,8 @@ THINGS_MAX = 20_000
 """A declaration has at most this many topics, consumers, schedules and queues."""
 SOURCE_LENGTH = msgspec.Meta(max_length=4096)
 _SET = "scheduleSet"
+_SET_LENGTH_MAX = 200
+"""Each schedule of the set gets a copy of its name, so a long one would multiply the size of the response."""
 _SECTIONS = ("topics", "queues", _SET)
 _PARTS_OF_TOPICS = ("consumer", "consumers", "schedules")
 _CONVERTED_OF_SCHEDULES = ("everyMs", "ttlMs", "keepOutcomeMs", "skipIfUnsettled", "partitionID")
@@ -70,8 +72,8 @@ async def _document(body: DocumentBody, numbers: Iterator[int], warn: Warn) -> D
     """`numbers` counts the things of all documents."""
     sections = _sections(body.content)
     set_name = typed_value(sections.get(_SET, NULL), _SET)
-    if _SET in sections and not (isinstance(set_name, str) and set_name):
-        raise ValueError(f"{_SET} must be a name, such as that of the application")
+    if _SET in sections and not (isinstance(set_name, str) and 0 < len(set_name) <= _SET_LENGTH_MAX):
+        raise ValueError(f"{_SET} must be a name of at most {_SET_LENGTH_MAX} characters, such as the application's")
     found = []
     for wanted in _things(sections, set_name, warn):
         if next(numbers) > THINGS_MAX:

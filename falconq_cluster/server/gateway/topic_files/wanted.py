@@ -66,7 +66,7 @@ class Declaration:
     """Each dead-letter queue comes before its sources. Queues are made first, because only a queue that creates its
     topic may set that topic's retention and fairness."""
     others: list[Wanted]
-    """Each topic comes before its consumers and schedules."""
+    """Each topic comes before its consumers, and all topics come before the schedules."""
     schedule_sets: tuple[str, ...]
     """The sets that they declare completely. A schedule's header names its set."""
 

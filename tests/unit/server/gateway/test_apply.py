@@ -52,6 +52,31 @@ async def test_a_mistake_names_its_document_and_changes_nothing(rig, monkeypatch
     assert reason in problem["detail"]
 
 
+def with_schedule(**more):
+    return {"schedules": {"nightly": {"cron": "0 2 * * *", "message": "go", **more}}}
+
+
+async def test_a_schedule_leaves_its_failure_topic_as_a_later_line_declares_it(rig):
+    failures = {"levels": ["normal", "urgent"], "consumers": {"mail": {}}}
+    content = {"topics": {"reports": with_schedule(onFailure="failures"), "failures": failures}}
+    assert (await apply(rig, content))[0] == 200
+    async with rig.session.get(f"{rig.url}/v1/topics/failures") as response:
+        topic = await response.json()
+    assert (topic["levels"], topic.get("workQueue")) == (["normal", "urgent"], None)
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        ({"topics": {"t": with_schedule()}, "scheduleSet": "s" * 201}, "at most 200 characters"),
+        ({"queues": {"q": {"Policy": "[" * 100_000}}}, "neither a mapping nor JSON"),
+    ],
+)
+async def test_what_would_fail_later_or_fill_the_memory_is_refused_first(rig, content, reason):
+    status, problem = await apply(rig, content)
+    assert (status, reason in problem["detail"], names(rig)) == (400, True, [])
+
+
 async def test_a_token_learns_nothing_of_a_topic_that_it_may_not_see(guarded):
     own = guarded.tokens.give("own", "manage:own")
     assert (await apply(guarded, {"topics": {"hidden": {}}}, headers=guarded.tokens.give("all", "admin")))[0] == 200
