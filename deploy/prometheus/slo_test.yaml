@@ -11,7 +11,7 @@ tests:
         values: 0+30x120
       - series: falconq_http_requests_total{job="falconq", instance="b", method="POST", route="/v1/topics/{topic}/messages:batch", status="201"}
         values: 0+15x120
-      - series: falconq_http_requests_total{job="falconq", instance="b", method="POST", route="/v1/topics/{topic}/messages", status="503"}
+      - series: falconq_http_requests_total{job="falconq", instance="b", method="POST", route="/v1/topics/{topic}/messages:wait", status="503"}
         values: 0+15x120
       - series: falconq_http_requests_total{job="falconq", instance="b", method="GET", route="/v1/topics/{topic}/messages", status="503"}
         values: 0+60x120
@@ -34,6 +34,7 @@ tests:
           - {labels: '{job="falconq", record="namespace_job:falconq_failed_publishes:ratio_rate1h"}', value: 0.25}
           - {labels: '{job="falconq", record="namespace_job:falconq_failed_publishes:ratio_rate6h"}', value: 0.25}
           - {labels: '{job="falconq", record="namespace_job:falconq_failed_publishes:ratio_rate3d"}', value: 0.25}
+          - {labels: '{job="falconq", record="namespace_job:falconq_timed_publishes:rate5m"}', value: 1}
           - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:rate5m"}', value: 0.25}
           - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:ratio_rate5m"}', value: 0.25}
           - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:ratio_rate30m"}', value: 0.25}
@@ -58,6 +59,7 @@ tests:
         exp_samples:
           - {labels: '{job="falconq", record="namespace_job:falconq_publishes:rate5m"}', value: 1}
           - {labels: '{job="falconq", record="namespace_job:falconq_failed_publishes:rate5m"}', value: 0.25}
+          - {labels: '{job="falconq", record="namespace_job:falconq_timed_publishes:rate5m"}', value: 1}
           - {labels: '{job="falconq", record="namespace_job:falconq_slow_publishes:rate5m"}', value: 0.5}
 
   - name: After six good hours 2 % fail for two hours; somebody is woken within one, and it is over half an hour after the last failure

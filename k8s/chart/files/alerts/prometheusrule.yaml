@@ -597,14 +597,17 @@ spec:
     - name: falconq-publishes
       rules:
         - record: namespace_job:falconq_publishes:rate5m
-          expr: sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)"}[5m]))
+          expr: sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|messages:wait|sink|stream)"}[5m]))
         - record: namespace_job:falconq_failed_publishes:rate5m
           expr: >-
-            sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)",status=~"5.."}[5m]))
+            sum by (namespace, job) (rate(falconq_http_requests_total{method="POST",route=~".*/(publish|messages|messages:batch|messages:wait|sink|stream)",status=~"5.."}[5m]))
             or 0 * namespace_job:falconq_publishes:rate5m
+        # A publish that waits for its job has no meaningful latency.
+        - record: namespace_job:falconq_timed_publishes:rate5m
+          expr: sum by (namespace, job) (rate(falconq_http_latency_seconds_count{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)"}[5m]))
         - record: namespace_job:falconq_slow_publishes:rate5m
           expr: >-
-            sum by (namespace, job) (rate(falconq_http_latency_seconds_count{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)"}[5m]))
+            namespace_job:falconq_timed_publishes:rate5m
             - sum by (namespace, job) (rate(falconq_http_latency_seconds_bucket{method="POST",route=~".*/(publish|messages|messages:batch|sink|stream)",le="0.25"}[5m]))
         # Shares of all publishes. Less than one in ten seconds count as one in ten seconds: a single failure at night wakes nobody.
         - record: namespace_job:falconq_failed_publishes:ratio_rate5m
@@ -618,15 +621,15 @@ spec:
         - record: namespace_job:falconq_failed_publishes:ratio_rate3d
           expr: avg_over_time(namespace_job:falconq_failed_publishes:rate5m[3d]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[3d]), 0.1)
         - record: namespace_job:falconq_slow_publishes:ratio_rate5m
-          expr: namespace_job:falconq_slow_publishes:rate5m / clamp_min(namespace_job:falconq_publishes:rate5m, 0.1)
+          expr: namespace_job:falconq_slow_publishes:rate5m / clamp_min(namespace_job:falconq_timed_publishes:rate5m, 0.1)
         - record: namespace_job:falconq_slow_publishes:ratio_rate30m
-          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[30m]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[30m]), 0.1)
+          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[30m]) / clamp_min(avg_over_time(namespace_job:falconq_timed_publishes:rate5m[30m]), 0.1)
         - record: namespace_job:falconq_slow_publishes:ratio_rate1h
-          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[1h]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[1h]), 0.1)
+          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[1h]) / clamp_min(avg_over_time(namespace_job:falconq_timed_publishes:rate5m[1h]), 0.1)
         - record: namespace_job:falconq_slow_publishes:ratio_rate6h
-          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[6h]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[6h]), 0.1)
+          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[6h]) / clamp_min(avg_over_time(namespace_job:falconq_timed_publishes:rate5m[6h]), 0.1)
         - record: namespace_job:falconq_slow_publishes:ratio_rate3d
-          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[3d]) / clamp_min(avg_over_time(namespace_job:falconq_publishes:rate5m[3d]), 0.1)
+          expr: avg_over_time(namespace_job:falconq_slow_publishes:rate5m[3d]) / clamp_min(avg_over_time(namespace_job:falconq_timed_publishes:rate5m[3d]), 0.1)
         - alert: FalconQPublishesFail
           expr: >-
             (namespace_job:falconq_failed_publishes:ratio_rate1h > 14.4 * 0.001 and namespace_job:falconq_failed_publishes:ratio_rate5m > 14.4 * 0.001)
