@@ -24,7 +24,7 @@ DEFAULTS = {
     "defaultPriority": "normal",
     "keepOutcomeMs": 3_600_000,
 }
-LOG = DEFAULTS | {"workQueue": None, "retention": {"ms": 1_209_600_000, "bytes": 1 << 20}}
+LOG = DEFAULTS | {"workQueue": None, "keepOutcomeMs": None, "retention": {"ms": 1_209_600_000, "bytes": 1 << 20}}
 
 
 @pytest.fixture
