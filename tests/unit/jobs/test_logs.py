@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass
 
 import pytest
+import urllib3
 
 from falconq_cluster.client import Client, Handlers, NewMessage, Queue, Spread
 from falconq_cluster.client.calls.pulls import next_batch
@@ -154,3 +155,13 @@ def test_a_batch_handler_gets_only_the_jobs_that_pass(client):
 def test_a_mistaken_filter_is_refused_before_the_worker_starts(client, topic, consumer, only, reason):
     with pytest.raises(ValueError, match=reason):
         client.worker(topic, consumer, only=only)
+
+
+def test_a_large_batch_without_a_key_stores_nothing_unless_all_of_it_has_room(client, url):
+    client.put_topic("t", {"retention": {"messages": 4000}})
+
+    def append(count):
+        return urllib3.request("POST", f"{url}/v1/topics/t/stream", json=list(range(count)), retries=False).status
+
+    assert (append(2500), append(2000), client.topic("t").stored_count) == (204, 429, 2500)
+    assert (append(1500), client.topic("t").stored_count) == (204, 4000)

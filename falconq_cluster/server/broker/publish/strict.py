@@ -5,7 +5,8 @@ for a log entry is first validated against its topic, and is then halved until i
 after the other, and the first refusal ends the batch.
 
 The parts are numbered like the nodes of a heap: the whole batch is 1, and the halves of part n are 2n and 2n + 1. A
-part's idempotency key has that number, so a retry stores only the parts that are missing.
+part's idempotency key has that number, so a retry stores only the parts that are missing. Without a key, each retry
+would store the first parts again, so such a batch begins only if the topic has room for all of it.
 """
 
 from dataclasses import dataclass
@@ -23,8 +24,10 @@ from falconq_cluster.server.broker.api.publish import (
     key_of_part,
 )
 from falconq_cluster.server.broker.engine import BrokerEngine
+from falconq_cluster.server.broker.proposals.waiters import error_of
 from falconq_cluster.server.broker.publish.planner import RECORD_BATCHES_MAX, Planner
 from falconq_cluster.server.broker.publish.submission import Done, Submission
+from falconq_cluster.server.machine.commands.base import Refused
 
 PART_BYTES_MAX = 3 * 1024 * 1024
 """The rest of a log entry is left for trace contexts. They don't count here, because a retry may have other ones."""
@@ -97,8 +100,15 @@ class StrictSubmission:
     def _validated(self, result: PublishResult | FalconQError) -> None:
         if isinstance(result, FalconQError):
             self._finish(result)
+        elif (refusal := self._refusal_of_room()) is not None:
+            self._finish(error_of(refusal))
         else:
             self._submit_next()
+
+    def _refusal_of_room(self) -> Refused | None:
+        if self._batch.idempotency_key is not None:
+            return None
+        return self._engine.views().refusal_of_room(self._batch.topic, self._records)
 
     def _submit_next(self) -> None:
         while self._is_too_large(self._waiting[-1]):

@@ -100,6 +100,13 @@ def refusal_of_results(tx: Transaction, topic: TopicState | None) -> Refused | N
     return _full(tx, topic, "bytes", Usage(topic.config.retention.bytes, size, 0, size), size)
 
 
+def refusal_of_new_work(tx: Transaction, topic: TopicState, part: Part) -> Refused | None:
+    """Returns a refusal if a topic that drops nothing has no room for this publish. It changes nothing."""
+    if topic.config.overflow != REJECT:
+        return None
+    return _refusal(tx, topic, [part], part.count if topic.later.keep_outcome_ms else 0, NEW_WORK)
+
+
 def refusal_of_remains(tx: Transaction, topic: TopicState) -> Refused | None:
     """Returns a refusal if the topic would exceed a limit even after its workers had finished all jobs that are due."""
     if any(each.remains + each.delayed > each.most for each in _refusing_limits(tx.state, topic)):

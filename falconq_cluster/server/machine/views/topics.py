@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from falconq_cluster.server.machine.commands.append import Part
+from falconq_cluster.server.machine.commands.base import Refused
 from falconq_cluster.server.machine.commands.capacity import Capacity
 from falconq_cluster.server.machine.commands.key_limits import KEY_LIMIT_BYTES
 from falconq_cluster.server.machine.delivery.consumers import in_flight_max_of
@@ -26,11 +28,13 @@ from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.operations.homes import is_foreign
 from falconq_cluster.server.machine.operations.topics import dead_letter_count
 from falconq_cluster.server.machine.operations.work_queues import dead_letters_of
+from falconq_cluster.server.machine.room.admission import refusal_of_new_work
 from falconq_cluster.server.machine.room.credit import claim_of_forward
 from falconq_cluster.server.machine.room.rule import Claim, TopicSizes
 from falconq_cluster.server.machine.state.levels import PartitionState, first_undelivered
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.server.machine.stored_settings import TopicConfig
+from falconq_cluster.server.machine.transaction import Transaction
 from falconq_cluster.server.machine.views.consumers import ConsumerViews
 from falconq_cluster.server.machine.views.jobs import JobViews
 from falconq_cluster.server.machine.views.keys import deliverable_count
@@ -281,6 +285,14 @@ class Views(StoredMessages):
         topic = self._topic(name)
         state = None if topic is None else topic.consumers.get(consumer)
         return topic is not None and state is not None and (state.rates is not None or topic.key_rate_count > 0)
+
+    def refusal_of_room(self, name: str, records: Sequence[bytes]) -> Refused | None:
+        """Returns why the topic has no room for all of these messages now, if it exists and drops nothing."""
+        topic, machine = self._topic(name), self._machine
+        if topic is None:
+            return None
+        tx = Transaction(self.state, self._reader, machine.limits, 0, self.log_time_ms, machine.elapsed_ms)
+        return refusal_of_new_work(tx, topic, Part(0, 0, len(records), b"".join(records)))
 
     def is_rate_limited(self, name: str, consumer: str, elapsed_ms: int) -> bool:
         """Whether a delivery rate keeps messages of the consumer back at this elapsed time."""
