@@ -280,3 +280,14 @@ def test_postponed_jobs_are_listed_with_their_key_and_hold_it_back_only_if_it_is
         job.postpone(HOUR)
     [key] = client.keys("t", "c").keys
     assert (key.partition_key, key.waiting, key.postponed, key.waits_for) == ("acme", 7, 3, waits_for)
+
+
+def test_a_drain_waits_for_a_rate_of_one_second_after_a_key_has_been_paused(client):
+    client.put_consumer("t", "c", {"ratePerKey": "2/s"})
+    client.publish("t", 0, partition_key="acme")
+    [paused] = client.pull("t", "c")
+    client.settle("t", "c", postpone=[Postponement(paused.lease.id, "1h", pause="key")])
+    client.publish_batch("t", [NewMessage(number, partition_key="birch") for number in range(4)])
+    worker = client.worker("t", "c")
+    worker.handler(lambda _: None)
+    assert worker.drain() == 4

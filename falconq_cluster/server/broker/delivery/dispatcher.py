@@ -347,8 +347,9 @@ class Dispatcher:
             views, raft = self._engine.views(), self._engine.raft
             found = poll.deliveries(views, None, raft.applied_index)
             # The rate limit may have ended only after the poll last looked for a message. So report `rate_limited` if
-            # the limit applied a moment ago.
-            is_limited = views.is_rate_limited(*poll.consumer, raft.elapsed_ms() - RETURN_MS_MAX)
+            # the limit applies now, or did a moment ago.
+            now_ms = raft.elapsed_ms()
+            is_limited = any(views.is_rate_limited(*poll.consumer, at_ms) for at_ms in (now_ms, now_ms - RETURN_MS_MAX))
             if is_limited and isinstance(found, Deliveries) and found.reason == EMPTY:
                 found = replace(found, reason=RATE_LIMITED)
             poll.finish(found)
