@@ -14,6 +14,7 @@ from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.broker.api.consumers import ConsumerRequest
 from falconq_cluster.server.broker.consumers import set_operation
 from falconq_cluster.server.broker.dry_runs import scratch_transaction
+from falconq_cluster.server.broker.schedules.cron import check_steps
 from falconq_cluster.server.broker.schedules.runs import part_of
 from falconq_cluster.server.broker.settings_copies import TopicCopy, add_consumer_copy, add_topic_copy, copy_settings
 from falconq_cluster.server.broker.settings_operations import topic_operation, why_not_dead_letter_topic
@@ -27,7 +28,7 @@ from falconq_cluster.server.gateway.parsing.topic_settings import read_settings
 from falconq_cluster.server.gateway.topic_files.cluster import Cluster
 from falconq_cluster.server.gateway.topic_files.queues import TAGS, attributes_of
 from falconq_cluster.server.gateway.topic_files.reading import DEPTH_MAX
-from falconq_cluster.server.gateway.topic_files.wanted import Change, Wanted
+from falconq_cluster.server.gateway.topic_files.wanted import Change
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
 from falconq_cluster.server.machine.commands.sqs import NO_QUEUE, SetQueue
 from falconq_cluster.server.machine.commands.topics import ANY_VERSION, SetTopic
@@ -104,7 +105,7 @@ class Trial:
             return "its topic has just been deleted; try again"
         if wanted.consumer is not None:
             return await self._set_consumer(topic, wanted.consumer, change)
-        return _schedule_refusal(topic, wanted)
+        return _schedule_refusal(topic, change)
 
     async def _set_topic(self, change: Change) -> str | None:
         name = change.wanted.topic
@@ -183,13 +184,17 @@ class Trial:
         return topics.get(name)
 
 
-def _schedule_refusal(topic: TopicState, wanted: Wanted) -> str | None:
+def _schedule_refusal(topic: TopicState, change: Change) -> str | None:
+    wanted = change.wanted
     assert wanted.schedule is not None
     if topic.is_dead_letters:
         return f"topic {topic.name!r} holds dead letters, so it can't have a schedule"
     body = msgspec.json.encode(wanted.schedule_settings(topic.config.levels))
     try:
-        part_of(topic, wanted.schedule, read_schedule(body, depth_max=DEPTH_MAX).message, 0)
+        settings = read_schedule(body, depth_max=DEPTH_MAX)
+        part_of(topic, wanted.schedule, settings.message, 0)
+        if settings.timing.cron != (change.before or {}).get("cron"):
+            check_steps(settings.timing.cron)
     except FalconQError as error:
         return error.message
     return None

@@ -69,6 +69,7 @@ async def test_a_schedule_leaves_its_failure_topic_as_a_later_line_declares_it(r
     ("content", "reason"),
     [
         ({"topics": {"t": with_schedule()}, "scheduleSet": "s" * 201}, "at most 200 characters"),
+        ({"topics": {"t": with_schedule(cron="*/90 * * * *")}}, "*/90"),
         ({"queues": {"q": {"Policy": "[" * 100_000}}}, "neither a mapping nor JSON"),
     ],
 )
