@@ -16,11 +16,17 @@ NO_ROLE = "(no role for it)"
 
 
 def flow_of(client: Client, topic: str, job_id: str, consumer: str | None = None) -> FlowProgress | None:
-    """Returns the flow of a first job that has steps or waits behind a flow, or else None. A token may see none."""
+    """Returns the flow of a first job that has steps or waits behind a flow, or else None.
+
+    Raises: Forbidden if the token may see the job, but not its steps.
+    """
     from falconq_cluster.client.errors import ConsumerNotFound, Forbidden, MessageNotFound, PreconditionFailed
 
-    with suppress(ConsumerNotFound, Forbidden, MessageNotFound, PreconditionFailed):
-        job = client.job(topic, job_id)
+    with suppress(ConsumerNotFound, MessageNotFound, PreconditionFailed):
+        try:
+            job = client.job(topic, job_id)
+        except Forbidden:
+            return None
         has_steps = any(each.forwarded or each.final_job for each in (job, *job.consumers))
         if (has_steps or job.awaits == "flow") and job.forwarded_by is None:
             return client.flow_progress(topic, job_id, consumer=consumer)

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from falconq_cluster.cli.jobs.flows import flow_of, show_progress
+from falconq_cluster.cli.jobs.flows import NO_ROLE, flow_of, show_progress
 from falconq_cluster.cli.jobs.job_texts import (
     age_text,
     awaited_text,
@@ -22,7 +22,7 @@ from falconq_cluster.cli.shell.responses import steps_fields, stored_job
 from falconq_cluster.cli.shell.tables import fields, table
 
 if TYPE_CHECKING:
-    from falconq_cluster.client import JobStep, JobSteps
+    from falconq_cluster.client import Client, FlowProgress, JobStep, JobSteps
 
 _TOLD_FOR_EACH_CONSUMER = frozenset(
     {"tries", "nextTryAt", "error", "traceback", "reason", "leaseExpired", "startedAt", "runningMs", "worker"}
@@ -74,7 +74,7 @@ def show_job(
             return
         target = path("v1", "topics", topic, "messages", message_id, consumer=consumer, partitionKey=key)
         found = client.ask(stored_job(target))
-        flow = flow_of(client, topic, message_id, consumer) if found["keepOutcomeMs"] else None
+        flow = _visible_flow(client, topic, message_id, consumer) if found["keepOutcomeMs"] else None
     if as_json:
         print_json(found if flow is None else found | {"flow": flow})
         return
@@ -82,6 +82,16 @@ def show_job(
         show_progress(flow, as_json=False)
         echo("", "first job:")
     _show_one(found)
+
+
+def _visible_flow(client: Client, topic: str, job_id: str, consumer: str | None) -> FlowProgress | None:
+    from falconq_cluster.client.errors import Forbidden
+
+    try:
+        return flow_of(client, topic, job_id, consumer)
+    except Forbidden as refusal:
+        warn(f"this is only the first job of a flow, whose status can't be shown: {refusal}")
+        return None
 
 
 def _show_one(found: dict[str, Any]) -> None:
@@ -203,11 +213,12 @@ def _details(job: dict[str, Any]) -> dict[str, object]:
         "lease": "expired before its worker settled it" if job.get("leaseExpired") else None,
         "redriven": f"{counted(count, 'time')}, last as {job.get('currentId')}" if count else None,
         "ended at": job.get("endedAt"),
-        "forwarded": later and f"{counted(len(later['ids']), 'job')} to topic {later['topic']}; --steps shows them",
+        "forwarded": later
+        and f"{counted(len(later['ids']), 'job')} to topic {later['topic'] or NO_ROLE}; --steps shows them",
         "postponed for": job.get("postponedFor"),
         "paused": (pause := job.get("pause")) and f"until {pause['until']}: {pause['reason'] or 'no reason was given'}",
         "replaced by": job.get("replacedBy"),
-        "final job": final and f"{final['id']} in topic {final['topic']}",
+        "final job": final and f"{final['id']} in topic {final['topic'] or NO_ROLE}",
         "result": job.get("result"),
         "no result": job.get("resultError"),
         "dead letter": letter and f"{letter['id']} in topic {letter['topic']}",

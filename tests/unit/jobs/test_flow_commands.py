@@ -143,3 +143,11 @@ def test_an_export_takes_the_keep_times_from_a_list_of_jobs(url, client, tmp_pat
     found = {each["message"]: each.get("keepOutcomeMs") for each in map(json.loads, lines)}
     assert found == {"unkept": None, "kept": HOUR_MS, "later": 2 * HOUR_MS}
     assert not any("/messages/" in each for each in targets)
+
+
+def test_a_flow_whose_steps_the_token_may_not_see_is_not_taken_for_a_job_that_has_succeeded(album, steps):
+    token = album.client.create_token("deploy", [f"manage:{album.albums}", f"consume:{album.albums}"]).token
+    for verb, exit_code in (("show", 0), ("retry", EXIT_REFUSED)):
+        words = ["job", verb, album.albums, "--unique-key", "doc-7", "--url", album.urls[0]]
+        done = CliRunner().invoke(app, words, env={"FALCONQ_TOKEN": token})
+        assert (done.exit_code, "lacks the role" in done.output) == (exit_code, True), done.output
