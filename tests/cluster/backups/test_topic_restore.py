@@ -87,7 +87,7 @@ async def declared(client):
     consumers = await client.consumers("orders", fresh=True)
     schedules = await client.schedules("orders", fresh=True)
     return (
-        (await client.topic("orders")).settings | {"dedupeWindowMs": None},
+        (await client.topic("orders")).settings | {"dedupeWindowMs": 0},
         [(each.consumer, each.lease_ms, each.ordering, each.rate, each.expire_after_ms) for each in consumers],
         [(each.schedule, each.cron, each.time_zone, each.message, each.priority, each.headers) for each in schedules],
     )

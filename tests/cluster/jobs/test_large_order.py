@@ -41,7 +41,7 @@ def test_the_invoice_of_ten_thousand_items_names_the_two_hundred_bad_ones_throug
             stack.callback(worker.stop)
         first = billing.ORDERS.publish(client, order, partition_key="acme").id
         # A repeated order must be recognised for as long as its job is known.
-        window_ms = client.topic(billing.ORDERS.name).settings.get("dedupeWindowMs", LASTING_MS)
+        window_ms = client.topic(billing.ORDERS.name).settings["dedupeWindowMs"] or LASTING_MS
         assert window_ms >= client.job(billing.ORDERS.name, first).keep_outcome_ms
 
         def flow():

@@ -37,10 +37,10 @@ def repeats(client, topic, key):
 def test_chosen_keys_last_a_day_unless_a_window_is_set_and_fill_no_quota(node, clock, client):
     node.start(**clock.environment)
     generated = new_key()
-    assert "dedupeWindowMs" not in client.put_topic("notices").settings
+    assert client.put_topic("notices").settings["dedupeWindowMs"] == 0
     assert client.put_topic("brief", {"dedupeWindowMs": "5m"}).settings["dedupeWindowMs"] == 300_000
     client.put_topic("reset", {"dedupeWindowMs": "5m"})
-    assert "dedupeWindowMs" not in client.put_topic("reset", {"dedupeWindowMs": 0}).settings
+    assert client.put_topic("reset", {"dedupeWindowMs": 0}).settings["dedupeWindowMs"] == 0
     uses = [("notices", "order-17"), ("reset", "order-17"), ("notices", generated), ("brief", "order-17")]
     assert not any(repeats(client, *use) for use in uses)
     secret = client.create_token("small", ["publish:limited"], quotas={"rememberedKeys": 2}).token

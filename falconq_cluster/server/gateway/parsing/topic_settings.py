@@ -328,7 +328,6 @@ _DECLARED = (
         values.whole_number_or_zero(bounds.DEDUPE_WINDOW_MS_MIN, bounds.DEDUPE_WINDOW_MS_MAX),
         "How long a repeated publish is recognized as a duplicate, in ms. With 0, that is a day for an idempotency key "
         "that a program has chosen, and five minutes otherwise. A change applies to later publishes.",
-        is_always_shown=False,
         attribute="dedupe_window_ms",
     ),
     Setting(

@@ -24,7 +24,6 @@ from falconq_cluster.server.machine.state.sqs_queues import topic_of
 from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, REJECT
 
 _HIDDEN_DEFAULTS = {each.name: each.default for each in LATER_TOPIC_DEFAULTS.declared().values() if not each.default}
-_HIDDEN_DEFAULTS["dedupeWindowMs"] = 0  # Only a flag of this setting is among the later ones.
 
 
 class Comparison:
