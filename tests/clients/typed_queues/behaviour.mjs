@@ -195,6 +195,7 @@ const cases = {
     for (const onFailure of [new Queue("steps"), new Queue("events", { log: true }), "failed", REVIEWS]) {
       assert.throws(() => new Queue("steps", { onFailure }), /TypeError: .*onFailure/);
     }
+    assert.throws(() => new Queue("events", { log: true, onFailure: new Queue("failed") }), /fails by itself/);
     const STEPS = new Queue("steps", { onFailure: new Queue("failed") });
     handlers.on(UPLOADS, (job) => {
       assert.throws(() => job.forward("steps", [{ message: 1, onFailure: "failed" }]), /can't have onFailure/);

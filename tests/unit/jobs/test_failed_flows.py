@@ -5,6 +5,7 @@ import json
 import pytest
 import urllib3
 
+from falconq_cluster.client import Queue
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN
 
@@ -212,3 +213,26 @@ def test_a_list_by_status_has_the_flows_that_the_whole_list_shows_with_it(album)
     assert [status for _, status in whole] == ["running", "running", "failed", "failed", "succeeded"]
     for status in ("running", "succeeded", "failed", "cancelled"):
         assert listed(f"?status={status}") == [each for each in whole if each[1] == status]
+
+
+@pytest.mark.parametrize("end", ["cancelled", "deleted", "retried"])
+def test_a_flow_outlives_its_keep_time_for_its_notice_unless_a_retry_has_succeeded(album, end):
+    reported = publish(album, keepOutcomeMs=1000)
+    album.take(album.albums)[0].reject("it is broken")
+    notice(album)
+    if end == "cancelled":
+        album.client.cancel_flow(album.albums, reported)
+    elif end == "deleted":
+        album.client.purge_dead_letters(album.albums)
+    else:
+        album.client.retry_flow(album.albums, reported)
+        album.complete(*album.take(album.albums))
+    plain = publish(album, keepOutcomeMs=4000)
+    album.complete(*album.take(album.albums))
+    wait_for("the later job is forgotten", lambda: progress(album, plain).get("code") == "message_not_found")
+    assert progress(album, reported).get("code") == ("message_not_found" if end == "retried" else None)
+
+
+def test_a_log_cannot_have_a_queue_for_failures():
+    with pytest.raises(ValueError, match="each of its subscribers fails by itself"):
+        Queue("events", int, log=True, on_failure=Queue(FAILURES, int))
