@@ -243,3 +243,41 @@ def test_a_final_job_is_not_started_by_hand_while_an_earlier_job_holds_its_key(a
     assert split(album, slow) is None
     final = album.client.job(album.albums, failed).final_job.id
     assert album.client.retry_jobs(album.zips, "c", [final]).count == 0
+
+
+@pytest.mark.parametrize("edit", ["before", "after", None])
+def test_an_answer_follows_a_job_that_has_yielded_only_to_the_same_body(album, edit):
+    publish(album)
+    [first] = album.take(album.albums)
+    publish(album, "seen")
+    [seen] = album.take(album.albums)
+    ask(album, first)
+    if edit == "before":
+        publish(album, "unseen")
+    assert ask(album, seen) == "lease_lost"
+    if edit == "after":
+        publish(album, "unseen")
+    if edit is None:
+        answer(album, True, job_id=seen.id)
+    else:
+        with pytest.raises(PreconditionFailed, match="another message"):
+            answer(album, True, job_id=seen.id)
+    answer(album, 0, job_id=first.id)
+    album.complete(*album.take(album.photos))
+    ask(album, *album.take(album.albums))
+    if edit is not None:
+        answer(album, False)
+    [step] = album.take(album.photos)
+    assert (step.message, step.headers["falconq-answer"]) == (("unseen", "false") if edit else ("seen", "true"))
+
+
+def test_a_key_that_was_cancelled_has_not_ended_while_a_step_of_its_flow_runs(album):
+    publish(album)
+    split(album, *album.take(album.albums))
+    [step] = album.take(album.photos)
+    behind = publish(album).id
+    assert not album.client.cancel_flow(album.albums, unique_key="doc-7").ended
+    wait_for("the job behind the flow is gone", lambda: waits_for(album, behind)[0] == "cancelled")
+    assert not album.client.flow_progress(album.albums, unique_key="doc-7").ended
+    album.complete(step)
+    assert album.client.flow_progress(album.albums, unique_key="doc-7", wait_ms=20_000).ended

@@ -27,6 +27,8 @@ class KeyJobs(msgspec.Struct, frozen=True, kw_only=True):
     """The job before the latest one, which may still wait."""
     holder: MessageId | None
     """The first job of the running flow that holds the key, unless that was cancelled."""
+    stopping: MessageId | None
+    """The first job of a flow that still runs, although it was cancelled by the key together with the latest job."""
     predecessor: MessageId | None
     """The first job of a flow that has let the job behind it go within the last `REPEAT_MS`."""
 

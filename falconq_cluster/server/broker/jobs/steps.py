@@ -39,7 +39,7 @@ from falconq_cluster.server.machine.commands.flows import AnswerFlow, CancelFlow
 from falconq_cluster.server.machine.delivery.flows import is_job_id
 from falconq_cluster.server.machine.format.flow_rows import Awaited, QuestionRow, Steps
 from falconq_cluster.server.machine.operations.homes import misplaced
-from falconq_cluster.server.machine.operations.questions import ENDED
+from falconq_cluster.server.machine.operations.questions import ENDED, too_late
 from falconq_cluster.server.machine.versions import WHOLE_FLOWS_VERSION
 from falconq_cluster.server.machine.views.jobs import JobView
 from falconq_cluster.server.machine.views.steps import WORK_MAX, OpenQuestion, Path, Seen, StepViews, Walk
@@ -79,6 +79,14 @@ class StepLookups:
             return job_id
         job = self._lookups.views().follow(topic, job_id.log_index, job_id.number, None)
         return job_id if job is None or job.keep_ms else MessageId.of(job.together.id)
+
+    def check_is_answerable(self, topic: str, job_id: MessageId) -> None:
+        """Refuses an answer for a job whose successor has another body, which nobody may have seen."""
+        found = self._engine.views().state.topics.get(topic)
+        if found is None or not is_job_id(job_id.log_index, job_id.number):
+            return
+        if self.views(None).has_other_successor(JobRef(topic, found.receipt_number, job_id.log_index, job_id.number)):
+            raise error_of(too_late("cancelled", "a job with another message has replaced this one"))
 
     def flow_key(self, first: JobRef | None) -> str | None:
         return flow_key_of(self.views(None), first)

@@ -21,7 +21,7 @@ from falconq_cluster.server.machine.events import FlowTaskAdded
 from falconq_cluster.server.machine.format import keys
 from falconq_cluster.server.machine.format.flow_rows import Awaited, Flow, FlowState, FlowTaskRow, Steps
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS, PAGE_SIZE, FactsRow, JobRun, JobsRow, Stored
-from falconq_cluster.server.machine.format.pages import mask_of, with_entry
+from falconq_cluster.server.machine.format.pages import mask_of, member_of, with_entry
 from falconq_cluster.server.machine.format.row_codec import decode_row, encode_row
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
@@ -73,6 +73,13 @@ def note_successor(tx: Transaction, first: JobRef, successor: JobRef) -> None:
     if kept_job(tx, first) is not None:
         facts = tx.job_pages.change(facts_key(tx.state.topics[first.topic], first.log_index, first.number), FactsRow)
         facts.successors = with_entry(facts.successors, first.number, successor)
+
+
+def note_changed(tx: Transaction, job: JobRef) -> None:
+    """Notes that the job no longer has the body of all jobs whose successor it may be."""
+    if kept_job(tx, job) is not None:
+        facts = tx.job_pages.change(facts_key(tx.state.topics[job.topic], job.log_index, job.number), FactsRow)
+        facts.changed |= 1 << member_of(job.number)
 
 
 def flow_named(tx: Transaction, topic: TopicState, log_index: int, number: int) -> JobRef:

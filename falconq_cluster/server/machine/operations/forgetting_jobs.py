@@ -115,8 +115,8 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
     count, key = 0, keys.job_key(keys.JOB_FACTS, topic.number, *page)
     facts = tx.job_pages.read(key, FactsRow)
     # `facts.awaited` needs no check: only a final job has an item there, and it is in `facts.flows` too. Likewise,
-    # `joints` and `questions` go with `flows`, `lives` and `starts` with `flow_states`, and `successors` with
-    # `unique_keys`.
+    # `joints` and `questions` go with `flows`, `lives` and `starts` with `flow_states`, and `successors` and `changed`
+    # with `unique_keys`.
     if facts.keys or facts.job_ids or facts.sources or facts.flows or facts.flow_states or facts.unique_keys:
         facts, count = tx.job_pages.change(key, FactsRow), 1
         facts.keys = [each for each in facts.keys if not members >> each[0] & 1]
@@ -128,6 +128,7 @@ def _forget_facts(tx: Transaction, topic: TopicState, page: Page, members: int) 
         facts.lives = tuple(each for each in facts.lives if not members >> each[0] & 1)
         facts.starts = tuple(each for each in facts.starts if not members >> each[0] & 1)
         facts.successors = tuple(each for each in facts.successors if not members >> each[0] & 1)
+        facts.changed &= ~members
         facts.joints = tuple((rest, final) for own, final in facts.joints if (rest := own & ~members))
         facts.unique_keys = tuple(each for each in facts.unique_keys if not members >> each[0] & 1)
         facts.questions = tuple(each for each in facts.questions if not members >> each[0] & 1)

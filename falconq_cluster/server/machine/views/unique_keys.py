@@ -60,13 +60,20 @@ class UniqueKeyViews:
 
     def holder(self, found: FoundKey) -> JobRef | None:
         """Returns the first job of the running flow that holds the key, unless that was cancelled."""
+        return self._running_holder(found, is_cancelled=False)
+
+    def stopping(self, found: FoundKey) -> JobRef | None:
+        """Returns the first job of the flow that still runs after a cancellation by key, until the key's next job."""
+        return self._running_holder(found, is_cancelled=True) if found.latest <= found.row.cancelled_to else None
+
+    def _running_holder(self, found: FoundKey, *, is_cancelled: bool) -> JobRef | None:
         if not found.row.holder:
             return None
         first = JobRef(self._topic.name, self._topic.receipt_number, *found.row.holder)
         facts = facts_of(self._jobs.machine.state, self._reader, first)
         life = facts.life_of(first.number)
         is_running = life is not None and life.phase is Phase.RUNNING
-        return first if is_running and not (facts.state_of(first.number) or NO_STATE).is_cancelled else None
+        return first if is_running and (facts.state_of(first.number) or NO_STATE).is_cancelled == is_cancelled else None
 
     def _row(self, name: str) -> UniqueRow | None:
         value = self._reader.get(keys.unique_key(self._topic.number, name))

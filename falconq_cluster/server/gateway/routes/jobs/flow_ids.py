@@ -28,14 +28,14 @@ UNIQUE_KEY = Text(
 async def first_job(service: Broker, request: Request, consumer: str | None = None, wait_ms: int = 0) -> LookupRequest:
     """Returns the lookup of the job with the request's id, or of its key's latest job. Raises: FalconQError."""
     key = await _named_key(service, request)
-    job_id = read_message_id(request.variable("id")) if key is None else key.latest
+    job_id = read_message_id(request.variable("id")) if key is None else key.stopping or key.latest
     return _lookup(service, request, job_id, consumer, wait_ms)
 
 
 async def live_flow(service: Broker, request: Request) -> tuple[LookupRequest, KeyJobs | None]:
     """Works like `first_job`, but prefers the flow that holds the key. It also returns the jobs of that key."""
     key = await _named_key(service, request)
-    job_id = read_message_id(request.variable("id")) if key is None else key.holder or key.latest
+    job_id = read_message_id(request.variable("id")) if key is None else key.holder or key.stopping or key.latest
     return _lookup(service, request, job_id, None, 0), key
 
 

@@ -23,7 +23,7 @@ from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
 from falconq_cluster.server.gateway.routes.base import Routes
 from falconq_cluster.server.gateway.routes.consuming.ack import LeaseId
-from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY
+from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, read_message_id
 from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, live_flow
 from falconq_cluster.server.gateway.routes.publish import PROBLEMS_OF_PUBLISHES
 from falconq_cluster.server.machine.commands.flows import ANSWER_BYTES_MAX, KEEP_FLOW_MS, QUESTION_NAME_CHARS_MAX
@@ -127,6 +127,8 @@ class QuestionRoutes(Routes):
         await self._wait_min_index(request)
         await self._confirm_token(request)
         job, key = await live_flow(self._service, request)
+        if key is None:
+            self._service.steps.check_is_answerable(job.topic, read_message_id(request.variable("id")))
         asked = AnswerRequest(job, topic, body.name, answer.decode(), key)
         done = await self._service.steps.answer(asked, request.caller)
         response = Response(encode(QuestionAnsweredAnswer(job.topic, str(job.id), done.is_asked)), index=done.index)
