@@ -101,13 +101,15 @@ format: $(VENV)/.installed ## Lay out the code
 reference: $(VENV)/.installed ## Generate the manual's reference from the source
 	$(BIN)/python -m tools.site.generate
 
-typescript-types: $(VENV)/.installed ## Generate the TypeScript client's types; needs npm
-	test -x clients/typescript/node_modules/.bin/openapi-typescript || (cd clients/typescript && npm install --silent)
-	$(BIN)/python -m tests.clients.typescript_types
-	$(BIN)/python -m tools.site.typescript_reference
+NPM_INSTALL := test -x clients/typescript/node_modules/.bin/openapi-typescript || (cd clients/typescript && npm install --silent)
 
-site: $(VENV)/.installed ## Build the manual into build/site
-	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
+typescript-types: $(VENV)/.installed ## Generate the TypeScript client's types; needs npm
+	$(NPM_INSTALL)
+	$(BIN)/python -m tests.clients.typescript_types
+
+site: $(VENV)/.installed ## Build the manual into build/site; its TypeScript API needs npm
+	$(NPM_INSTALL) || echo "npm is missing or has failed, so the site lacks the TypeScript reference." >&2
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --quiet
 
 # This does not install the project, because the old lock file may contradict pyproject.toml. PySyncObj has no wheel.
 lock: COMPILE = $(BIN)/uv pip compile --universal --python-version 3.14 --only-binary :all: --no-binary pysyncobj \

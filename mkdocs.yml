@@ -1,4 +1,4 @@
-# The site of docs/. `make site` builds it; nothing in it is fetched from the network, neither then nor when it is read.
+# The site of docs/. `make site` builds it. Its pages fetch nothing from the network when they are read.
 site_name: FalconQ Cluster
 docs_dir: docs
 site_dir: build/site

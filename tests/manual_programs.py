@@ -6,6 +6,7 @@ import sys
 
 from tests.deploy.tools import ROOT, tool
 from tests.tutorial import FENCED, INDENTED, activated, programs, shell, tutorial, wheel  # noqa: F401 (fixtures)
+from tools.site.generate import site_text
 
 IMPORTED = re.compile(r"^(?:from|import) (\w+)(?=[\w.]*(?: import |$))", re.MULTILINE)
 
@@ -14,7 +15,7 @@ def test_a_page_names_each_package_that_its_programs_need_beside_the_product(whe
     listing = "import importlib.metadata as m; print(*m.packages_distributions())"
     installed = shell(f"python -c '{listing}'", tmp_path, activated(wheel.parent, wheel)).split()
     for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
-        prose = INDENTED.sub("", FENCED.sub("", page.read_text())).lower()
+        prose = INDENTED.sub("", FENCED.sub("", site_text(page))).lower()
         needed = set(IMPORTED.findall("".join(programs(page)))) - {*sys.stdlib_module_names, *installed}
         assert {name for name in needed if name not in prose} == set(), page
 

@@ -20,6 +20,7 @@ from tests.cluster.support.processes import LIKE_MACOS, free_ports
 from tests.cluster.support.waiting import wait_for
 from tests.deploy.tools import ROOT, built, run, running, tool
 from tests.plain_http import call
+from tools.site.generate import site_text
 
 INSTALL_SECONDS = 600
 FENCED = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -76,7 +77,7 @@ def programs_without_fence(text):
 
 
 def programs(page):
-    text = page.read_text()
+    text = site_text(page)
     return FENCED.findall(text) + programs_without_fence(text)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, expect
 
+from tests.clients.tools import modules_with
 from tests.e2e.browser import browsing, shared_loop
 
 ROOT = Path(__file__).parents[2]
@@ -67,3 +68,12 @@ def test_links_to_files_beside_the_documents_lead_to_pages_with_them(site: Path)
     ):
         assert f'href="{target}.html' in (site / f"{page}.html").read_text()
         assert (site / page).parent.joinpath(f"{target}.html").exists()
+
+
+def test_the_site_has_the_python_reference(site: Path) -> None:
+    assert 'id="clientpublish"' in (site / "reference/python-client.html").read_text()
+
+
+def test_the_site_has_the_typescript_reference_if_the_compiler_is_installed(site: Path) -> None:
+    modules_with("typescript")
+    assert 'id="workeroptions"' in (site / "reference/typescript-client.html").read_text()

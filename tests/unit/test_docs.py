@@ -4,6 +4,8 @@ import json
 import re
 import tomllib
 from dataclasses import asdict
+from functools import cache
+from pathlib import Path
 from typing import get_args
 
 import aiohttp
@@ -29,6 +31,12 @@ CODE_PATH = re.compile(r"`([a-z_.][\w./-]*/[\w.-]*)`")
 OF_THE_CODE = ("CONTRIBUTING.md", "architecture.md", "changing.md")
 """Other pages name folders of their readers, too."""
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
+
+
+@cache
+def site_text(page: Path) -> str:
+    """A page with its generated text. The TypeScript reference needs npm, so the site's build checks its links."""
+    return page.read_text() if page.name == "typescript-client.md" else generate.site_text(page)
 
 
 def test_the_generated_parts_of_the_manual_are_up_to_date() -> None:
@@ -86,7 +94,7 @@ async def test_the_example_of_an_error_is_what_a_node_answers() -> None:
 
 
 async def test_every_field_parameter_and_header_is_documented() -> None:
-    text = "\n".join(path.read_text() for path in DOCS.rglob("*.md"))
+    text = "\n".join(site_text(path) for path in DOCS.rglob("*.md"))
     async with running_gateway() as rig:
         operations = [route.operation(method) for route in rig.gateway.router.routes for method in route.methods]
     parameters = [each.name for operation in operations for each in (*operation.parameters, *operation.headers)]
@@ -111,7 +119,7 @@ def bodies_in(kind: object, found: set[type[msgspec.Struct]]) -> None:
 
 
 async def test_every_field_of_every_body_is_named_in_a_guide() -> None:
-    text = "\n".join(path.read_text() for path in DOCS.rglob("*.md"))
+    text = "\n".join(site_text(path) for path in DOCS.rglob("*.md"))
     async with running_gateway() as rig:
         operations = [route.operation(method) for route in rig.gateway.router.routes for method in route.methods]
     bodies: set[type[msgspec.Struct]] = set()
@@ -134,7 +142,9 @@ async def test_every_field_of_every_body_is_named_in_a_guide() -> None:
 
 
 def test_the_clients_reference_explains_every_field() -> None:
-    assert re.findall(r"^\| `(\w+)` \|.*\| +\|$", (DOCS / "reference/python-client.md").read_text(), re.MULTILINE) == []
+    text = site_text(DOCS / "reference/python-client.md")
+    assert "| `delivery_count` |" in text
+    assert re.findall(r"^\| `(\w+)` \|.*\| +\|$", text, re.MULTILINE) == []
 
 
 def test_the_tutorial_shows_the_files_of_its_application() -> None:
@@ -145,13 +155,13 @@ def test_the_tutorial_shows_the_files_of_its_application() -> None:
 
 
 def test_all_methods_are_in_the_clients_reference() -> None:
-    text = (DOCS / "reference/python-client.md").read_text()
+    text = site_text(DOCS / "reference/python-client.md")
     assert not [name for name in vars(Client) if name[0] != "_" and f"Client.{name}\n" not in text]
 
 
 def test_links_between_documents_lead_somewhere() -> None:
     for document in DOCUMENTS:
-        for target in LINK.findall(document.read_text()):
+        for target in LINK.findall(document.read_text() + site_text(document)):
             assert (document.parent / target).exists(), f"{document.name} links to {target}"
 
 
@@ -183,7 +193,7 @@ def test_paths_of_code_in_documents_exist() -> None:
     for document in DOCUMENTS:
         if document.name == "CHANGELOG.md":
             continue  # It tells of older trees.
-        for path in CODE_PATH.findall(document.read_text()):
+        for path in CODE_PATH.findall(site_text(document)):
             if not path.endswith(".py") and not (path.endswith("/") and document.name in OF_THE_CODE):
                 continue
             found += 1
@@ -198,8 +208,8 @@ def slug(heading: str) -> str:
 
 
 def test_anchors_of_links_are_headings() -> None:
-    found = [(document, *link) for document in DOCUMENTS for link in ANCHOR.findall(document.read_text())]
+    found = [(document, *link) for document in DOCUMENTS for link in ANCHOR.findall(site_text(document))]
     assert found
     for document, target, anchor in found:
-        page = document.parent / target if target else document
-        assert anchor in {slug(heading) for heading in HEADING.findall(page.read_text())}, f"{document.name}: {anchor}"
+        page = (document.parent / target).resolve() if target else document
+        assert anchor in {slug(heading) for heading in HEADING.findall(site_text(page))}, f"{document.name}: {anchor}"

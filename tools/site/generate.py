@@ -1,17 +1,27 @@
 """Writes the parts of the manual that come from the source. Run it with `make reference`.
 
 A page marks each such part with a comment that names it, and ends it with another. The text around them is written by
-hand. The Python reference is generated as a whole.
+hand.
+
+The largest parts are not committed. In their place, a page has a few sentences for the readers of the repository,
+which `site_text` replaces when the site is built.
 """
 
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 from deploy.prometheus import copy_alerts
-from tools.site import client_reference, tables
+from tools.site import client_reference, tables, typescript_reference
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n.*?^<!-- end -->\n", re.MULTILINE | re.DOTALL)
+SITE_PART = re.compile(r"^<!-- on the site -->\n.*?^<!-- end -->\n", re.MULTILINE | re.DOTALL)
+SITE_PARTS: dict[Path, Callable[[], str | None]] = {
+    DOCS / "reference/python-client.md": client_reference.page,
+    DOCS / "reference/typescript-client.md": typescript_reference.installed_page,
+}
+"""What writes the part that a page has only on the site. None means that a tool is missing, and keeps the page."""
 
 
 def pages() -> dict[Path, str]:
@@ -23,8 +33,18 @@ def pages() -> dict[Path, str]:
         "reference/http.md": {"routes": tables.routes(), "original routes": tables.original_routes()},
         "operate/alerts.md": {"alerts": copy_alerts.sections()},
     }
-    filled = {DOCS / name: with_parts((DOCS / name).read_text(), texts) for name, texts in parts.items()}
-    return filled | {DOCS / "reference/python-client.md": client_reference.page()}
+    return {DOCS / name: with_parts((DOCS / name).read_text(), texts) for name, texts in parts.items()}
+
+
+def site_text(path: Path) -> str:
+    """Returns any page as the site has it. Raises: ValueError if it should mark a place for its part, and does not."""
+    text = path.read_text()
+    write = SITE_PARTS.get(path.resolve())
+    part = write() if write else None
+    if part is None:
+        return text
+    before, after = SITE_PART.split(text)
+    return before + part + after
 
 
 def with_parts(page: str, parts: dict[str, str]) -> str:

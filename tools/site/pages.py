@@ -1,4 +1,4 @@
-"""The site from docs/: its navigation, its links and the weights of its search.
+"""The site from docs/: its generated references, its navigation, its links and the weights of its search.
 
 Rules: docs/README.md is the index, and its lists are the navigation. A link that leaves docs/ leads to a page with
 that file, so that the same links work on a code host and on the site.
@@ -6,10 +6,13 @@ that file, so that the same links work on a code host and on the site.
 
 import posixpath
 import re
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mkdocs.structure.files import File, Files, InclusionLevel
+
+from tools.site import generate
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
@@ -23,6 +26,7 @@ PROGRAM = "---\nsearch: {{exclude: true}}\n---\n\n# {name}\n\n`{path}`\n\n~~~{ki
 SEARCH_BOOSTS = {"start": 3.0, "guides": 2.0, "operate": 2.0, "clients": 1.0, "reference": 0.3, "internals": 0.3}
 """A word such as "retry" should find its guide before the many entries of the reference that are named after it."""
 LINK = re.compile(r"\[([^\]]+)\]\((?!https?:|#)([^)#]+)(#[^)]*)?\)")
+site_text = cache(generate.site_text)
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -44,8 +48,8 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
     waiting = [DOCS + page.src_uri for page in files.documentation_pages()]
     seen = set(waiting)
     while waiting:
-        text = (ROOT / waiting[-1]).read_text()
         source = waiting.pop()
+        text = site_text(ROOT / source)
         if not source.startswith(DOCS):
             page = (
                 text
@@ -58,6 +62,11 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
             new = {path for path in linked if not path.startswith(DOCS) and (ROOT / path).is_file()}
             seen |= new
             waiting += new
+
+
+def on_page_read_source(page: Page, **_: object) -> str | None:
+    """Gives a page the part that is not committed. None lets MkDocs read a page that is made of another file."""
+    return None if page.file.src_uri.startswith(OTHERS) else site_text(ROOT / DOCS / page.file.src_uri)
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:

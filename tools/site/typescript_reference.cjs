@@ -1,4 +1,4 @@
-// Prints the body of docs/reference/typescript-client.md, from the client's declarations and their comments.
+// Prints the body of the TypeScript reference, from the client's declarations and their comments.
 // Its arguments are the folder of the TypeScript compiler and the client's index.ts.
 const [compiler, index] = process.argv.slice(2);
 const ts = require(compiler);

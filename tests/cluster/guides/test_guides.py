@@ -16,6 +16,7 @@ from tests.cluster.support.clients import Http
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.pages import DOCS
 from tests.cluster.support.sqs import open_endpoints
+from tools.site.generate import site_text
 
 OWN_TESTS = {
     "guides/recipes.md": follow_recipes,
@@ -39,7 +40,7 @@ EXAMPLE = re.compile(r"^```(python|ts|sh)$", re.MULTILINE)
 GUIDES = [
     page
     for page in PAGES
-    if page in OWN_TESTS or (page not in TESTED_ELSEWHERE and EXAMPLE.search((DOCS / page).read_text()))
+    if page in OWN_TESTS or (page not in TESTED_ELSEWHERE and EXAMPLE.search(site_text(DOCS / page)))
 ]
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("curl", "jq")]

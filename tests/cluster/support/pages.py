@@ -13,6 +13,7 @@ from pathlib import Path
 from tests.cluster.support.harness import Cluster
 from tests.cluster.support.processes import node_environment
 from tests.cluster.support.waiting import DEADLINE_SECONDS
+from tools.site.generate import site_text
 
 DOCS = Path(__file__).parents[3] / "docs"
 FENCED = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -20,7 +21,7 @@ FENCED = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 def fenced(page: str, cluster: Cluster) -> list[tuple[str, str]]:
     """Returns the language and text of each fenced code block of a page, in order."""
-    return FENCED.findall(with_ports((DOCS / page).read_text(), cluster))
+    return FENCED.findall(with_ports(site_text(DOCS / page), cluster))
 
 
 def production_topic_defaults() -> dict[str, object]:
