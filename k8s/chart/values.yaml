@@ -1,4 +1,4 @@
-# docs/operate/helm.md explains these values. The chart creates each secret once, unless existingSecret names your own.
+# docs/operate/helm.md has the procedures. The chart creates each secret once, unless existingSecret names your own.
 
 # The name of the Service, and the prefix of all other names. It defaults to the release's name, followed by the chart's
 # name unless it contains that already.
@@ -73,6 +73,7 @@ tokens:
   declared: {}
 
 # TLS for clients and between nodes. By default the chart creates a CA and a certificate.
+# TLS takes memory, so with the default limit it lowers connections_max to 2,000, unless settings has that.
 tls:
   enabled: false
   # A secret with the keys "tls.crt", "tls.key" and "ca.crt".
@@ -91,7 +92,8 @@ sqs:
   # A secret with the key "secret", from which the key pairs derive.
   existingSecret: ""
 
-# A ServiceMonitor and the alerts, for the Prometheus Operator.
+# A ServiceMonitor and the alerts, for the Prometheus Operator. The metrics get the label job=NAME.
+# If tokens are on, declare one named metrics, with the role metrics.
 monitoring:
   enabled: false
   # The labels by which your Prometheus selects them, such as {release: prometheus}.
@@ -137,6 +139,7 @@ objectStorage:
   # For example {eks.amazonaws.com/role-arn: ARN}. NAME-backup gets them, and so does NAME while restoreFrom is set.
   serviceAccountAnnotations: {}
   # The egress rules that lead to the storage. By default, they allow the endpoint's port at any address.
+  # Replace them if the storage is a Service whose pods listen on another port.
   egress: []
 
 service:
