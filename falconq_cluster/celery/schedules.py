@@ -73,7 +73,28 @@ def sync_beat_schedule(app: Any, *, set_name: str | None = None) -> list[Schedul
     """Makes the application's schedules equal to its `beat_schedule`, and returns them.
 
     They form a set, whose other schedules are deleted. By default, its name is made of the application's name and the
-    topic of its default queue.
+    topic of its default queue. If you rename either, pass the set's old name as `set_name`.
+
+    If you call it from `worker_ready`, a worker with the old code that restarts during a rollout brings the old
+    schedules back, and Celery only logs an invalid entry. If either matters, call it from your deployment script.
+
+    The schedules differ from `celery beat` in these ways:
+    - An interval counts from when it was first declared. A `relative` one runs on whole minutes, hours or days.
+    - `expires` and `countdown` count from each run, also when the task's decorator has them. The cluster drops a run
+      that expires before a worker takes it.
+    - Headers that a tracer or `before_task_publish` adds are left out, because they belong to one call. Give constant
+      ones in the option `headers`.
+    - If a task's class overrides `apply_async`, that method is called only once, by this function, which warns.
+    - The classes of celery-once and celery-singleton take a lock in `apply_async`. Their method is not called at all,
+      so the lock does not guard the runs. If another class takes a lock there, set the entry's option
+      `call_apply_async` to false, or the declaration takes a lock that only a run can free.
+    - With `beat_cron_starting_deadline`, the runs of a `crontab` that an outage has missed are left out.
+
+    These can't be carried over:
+    - `solar`, a schedule class of your own, `nowfun`, `BeatLazyFunc`, `last_run_at` and a fixed `task_id`;
+    - an interval below a second, and an interval with `relative=True` that does not divide an hour or a day evenly;
+    - a `crontab` that restricts both day fields, if its weekdays don't include Sunday and its first day of the month is
+      between the 2nd and the 7th, as for Tuesday with the days `2-8`.
 
     Raises: ValueError, before any schedule is changed, with every entry that can't be carried over; ProblemError.
     """
@@ -115,6 +136,8 @@ def put_schedule(
 
     The options are those of `Client.put_schedule`. A `crontab` has Celery's meaning and the application's time zone,
     whereas a string has cron's meaning and is in UTC by default.
+    If you route the task to another queue and declare the schedule again, the old schedule stays in the old queue, and
+    the task runs twice each time until you delete that one.
     Raises: ValueError; ProblemError if the cluster refuses it.
     """
     if signature.subtask_type:

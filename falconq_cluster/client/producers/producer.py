@@ -38,7 +38,24 @@ Ask = Callable[[Call[Failures]], Failures]
 
 
 class Producer:
-    """Publishes to one topic from one thread. `with` sends the remaining messages at the end."""
+    """Publishes to one topic from one thread. `with` sends the remaining messages at the end.
+
+    `publish` waits while a batch is being sent. Each batch that fails is logged at once, and the next flush raises the
+    first error. A block that fails with an exception of its own keeps that exception, but `sys.exit(0)` does not hide a
+    producer's error.
+
+    To get the outcome of each message instead, pass a callback `on_delivery(message, error)`, whose `error` is None if
+    the message is stored. It is called in your thread, during a later `publish` or flush.
+
+    The normal end of the program flushes too, and its exit code is 120 if a message has failed by then. A signal that
+    kills the program, such as an unhandled SIGTERM, flushes nothing.
+
+    In a child process of `multiprocessing`, a pool or a fork, use the producer in a `with` block to get batches.
+    Outside one, each `publish` flushes and raises its own error, because the end of such a process can't report it.
+
+    With `exactly_once=False`, it puts less load on the nodes, but a message may then be stored twice after a failure.
+    The producer of an `AsyncClient` waits once the messages that are not stored yet take `memory_bytes_max` (32 MiB).
+    """
 
     def __init__(
         self,
