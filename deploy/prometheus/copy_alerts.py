@@ -12,6 +12,10 @@ RULE = ROOT / "k8s/chart/files/alerts/prometheusrule.yaml"
 VARIABLE = re.compile(r"\{\{ \$(?:labels\.(\w+)|value).*?\}\}")
 QUERIED = re.compile(r" \{\{- range .*\{\{ end \}\}")
 """The part of a description that Prometheus fills from a query when the alert fires."""
+LEGEND = """\
+"Warning after 5m" means that the alert has the severity `warning`, and fires once its condition has held for
+five minutes. Words in italics stand for the names and numbers that Prometheus fills in.
+"""
 RULE_HEAD = """\
 # Made by deploy/prometheus/copy_alerts.py from alerts.yaml and slo.yaml: a chart can read only its own files.
 apiVersion: monitoring.coreos.com/v1
@@ -55,9 +59,9 @@ def section_of(rule: dict[str, Any]) -> str:
 
 
 def sections() -> str:
-    """The sections of all alerts, which `make reference` writes to the guide."""
+    """The sections of all alerts, which `make site` writes to the guide."""
     rules = [rule for group in yaml.safe_load(source())["groups"] for rule in group["rules"]]
-    return "\n".join(section_of(rule) for rule in rules if "alert" in rule)
+    return "\n".join([LEGEND, *(section_of(rule) for rule in rules if "alert" in rule)])
 
 
 if __name__ == "__main__":

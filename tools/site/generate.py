@@ -20,6 +20,9 @@ SITE_PART = re.compile(r"^<!-- on the site -->\n.*?^<!-- end -->\n", re.MULTILIN
 SITE_PARTS: dict[Path, Callable[[], str | None]] = {
     DOCS / "reference/python-client.md": client_reference.page,
     DOCS / "reference/typescript-client.md": typescript_reference.installed_page,
+    DOCS / "reference/http.md": tables.routes,
+    DOCS / "reference/metrics.md": tables.metrics,
+    DOCS / "operate/alerts.md": copy_alerts.sections,
 }
 """What writes the part that a page has only on the site. None means that a tool is missing, and keeps the page."""
 
@@ -29,9 +32,7 @@ def pages() -> dict[Path, str]:
     parts = {
         "reference/configuration.md": tables.settings() | {"limits": tables.fixed_limits()},
         "reference/errors.md": {"errors": tables.errors()},
-        "reference/metrics.md": {"metrics": tables.metrics()},
-        "reference/http.md": {"routes": tables.routes(), "original routes": tables.original_routes()},
-        "operate/alerts.md": {"alerts": copy_alerts.sections()},
+        "reference/http.md": {"original routes": tables.original_routes()},
     }
     return {DOCS / name: with_parts((DOCS / name).read_text(), texts) for name, texts in parts.items()}
 

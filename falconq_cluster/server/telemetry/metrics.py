@@ -2,7 +2,7 @@
 
 Rules:
 - A metric is `falconq_<noun>_<unit>[_total]`, with labels of few values. Metrics of consensus and storage have the
-  label `shard`. `make reference` writes the help texts to docs/reference/metrics.md.
+  label `shard`. `make site` writes the help texts to docs/reference/metrics.md.
 """
 
 from collections.abc import Callable, Iterable, Iterator
