@@ -9,6 +9,7 @@ which `site_text` replaces when the site is built.
 
 import re
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 from deploy.prometheus import copy_alerts
@@ -40,12 +41,16 @@ def pages() -> dict[Path, str]:
 def site_text(path: Path) -> str:
     """Returns any page as the site has it. Raises: ValueError if it should mark a place for its part, and does not."""
     text = path.read_text()
-    write = SITE_PARTS.get(path.resolve())
-    part = write() if write else None
+    part = _site_part(path.resolve())
     if part is None:
         return text
     before, after = SITE_PART.split(text)
     return before + part + after
+
+
+@cache
+def _site_part(path: Path) -> str | None:
+    return SITE_PARTS[path]() if path in SITE_PARTS else None
 
 
 def with_parts(page: str, parts: dict[str, str]) -> str:

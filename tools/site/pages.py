@@ -6,13 +6,12 @@ that file, so that the same links work on a code host and on the site.
 
 import posixpath
 import re
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mkdocs.structure.files import File, Files, InclusionLevel
 
-from tools.site import generate
+from tools.site.generate import site_text
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
@@ -26,7 +25,6 @@ PROGRAM = "---\nsearch: {{exclude: true}}\n---\n\n# {name}\n\n`{path}`\n\n~~~{ki
 SEARCH_BOOSTS = {"start": 3.0, "guides": 2.0, "operate": 2.0, "clients": 1.0, "reference": 0.3, "internals": 0.3}
 """A word such as "retry" should find its guide before the many entries of the reference that are named after it."""
 LINK = re.compile(r"\[([^\]]+)\]\((?!https?:|#)([^)#]+)(#[^)]*)?\)")
-site_text = cache(generate.site_text)
 
 
 def on_config(config: MkDocsConfig) -> None:
