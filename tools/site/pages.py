@@ -1,4 +1,4 @@
-"""The site from docs/: its navigation, its links and the weights of its search.
+"""The site from docs/: its generated references, its navigation, its links and the weights of its search.
 
 Rules: docs/README.md is the index, and its lists are the navigation. A link that leaves docs/ leads to a page with
 that file, so that the same links work on a code host and on the site.
@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mkdocs.structure.files import File, Files, InclusionLevel
+
+from tools.site.generate import site_text
 
 if TYPE_CHECKING:
     from mkdocs.config.defaults import MkDocsConfig
@@ -44,8 +46,8 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
     waiting = [DOCS + page.src_uri for page in files.documentation_pages()]
     seen = set(waiting)
     while waiting:
-        text = (ROOT / waiting[-1]).read_text()
         source = waiting.pop()
+        text = site_text(ROOT / source)
         if not source.startswith(DOCS):
             page = (
                 text
@@ -58,6 +60,11 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
             new = {path for path in linked if not path.startswith(DOCS) and (ROOT / path).is_file()}
             seen |= new
             waiting += new
+
+
+def on_page_read_source(page: Page, **_: object) -> str | None:
+    """Gives a page the part that is not committed. None lets MkDocs read a page that is made of another file."""
+    return None if page.file.src_uri.startswith(OTHERS) else site_text(ROOT / DOCS / page.file.src_uri)
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
