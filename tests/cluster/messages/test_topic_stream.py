@@ -157,6 +157,12 @@ async def test_after_a_restore_only_the_offsets_within_the_backup_are_valid(make
         assert values(client.stream("orders", start=saved.offset)) == [1]
         with pytest.raises(OffsetGone, match="older backup"):
             list(client.stream("orders", start=lost.offset))
+        fill(client, "orders", [3, 4])
+        with pytest.raises(OffsetGone, match="older backup"):
+            list(client.stream("orders", start=lost.offset))
+        (restored,) = client.stream("orders", start=saved.offset)
+        fill(client, "orders", [5])
+        assert (values([restored]), values(client.stream("orders", start=restored.offset))) == ([1, 3, 4], [5])
 
 
 async def test_with_a_thousand_followers_a_publish_takes_one_log_entry(tmp_path):

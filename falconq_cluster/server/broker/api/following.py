@@ -15,6 +15,8 @@ class StreamPosition(msgspec.Struct, frozen=True, gc=False):
     """The next offset of each partition, without trailing zeros. A partition that is not listed starts at 0."""
     skips_removed: bool = False
     """Whether the reader began at the oldest message, and has not yet passed everything that was removed."""
+    restored_index: int = 0
+    """The topic's last restore when the reader got this position, or 0."""
 
     def offset_in(self, partition: int) -> int:
         return self.offsets[partition] if partition < len(self.offsets) else 0
@@ -25,7 +27,8 @@ class StreamPosition(msgspec.Struct, frozen=True, gc=False):
         created_ms, created_index = self.creation
         offsets = ".".join(map(str, self.offsets)) or "0"
         mark = "_r" if self.skips_removed else ""
-        return f"{sum(self.offsets):019}_{created_ms:x}-{created_index:x}_{offsets}{mark}"
+        restore = f"-{self.restored_index:x}" if self.restored_index else ""
+        return f"{sum(self.offsets):019}_{created_ms:x}-{created_index:x}{restore}_{offsets}{mark}"
 
 
 type StreamStart = StreamPosition | Start

@@ -1,6 +1,7 @@
 """Finds positions in a topic's stream, and checks that a reader can continue at one without missing a message."""
 
 from collections.abc import Sequence
+from itertools import zip_longest
 
 from msgspec.structs import replace
 
@@ -20,14 +21,14 @@ def position_at(topic: TopicState, offsets: Sequence[int], *, skips_removed: boo
     listed = list(offsets)
     while listed and not listed[-1]:  # Adding a partition must not change any position.
         listed.pop()
-    position = StreamPosition(creation_of(topic), tuple(listed))
+    position = StreamPosition(creation_of(topic), tuple(listed), restored_index=topic.restored_index)
     if skips_removed and _missing_after(topic, position):
         return replace(position, skips_removed=True)
     return position
 
 
 def beginning_of(topic: TopicState) -> StreamPosition:
-    return StreamPosition(creation_of(topic), (), skips_removed=True)
+    return StreamPosition(creation_of(topic), (), skips_removed=True, restored_index=topic.restored_index)
 
 
 def end_of(topic: TopicState) -> StreamPosition:
@@ -38,7 +39,12 @@ def has_reached(topic: TopicState, position: StreamPosition) -> bool:
     """Whether the position is one of this topic, and this node has every message before it."""
     if position.creation != creation_of(topic) or len(position.offsets) > len(topic.partitions):
         return False
-    return all(position.offset_in(each.number) <= each.next_offset for each in topic.partitions)
+    if position.restored_index != topic.restored_index and topic.restored_index:
+        # Beyond these ends, the reader has seen lost messages, whose offsets now belong to other ones.
+        ends = topic.restored_ends
+    else:
+        ends = tuple(each.next_offset for each in topic.partitions)
+    return all(offset <= end for offset, end in zip_longest(position.offsets, ends, fillvalue=0))
 
 
 def check_reached(topic: TopicState, position: StreamPosition) -> None:
@@ -46,7 +52,7 @@ def check_reached(topic: TopicState, position: StreamPosition) -> None:
     if has_reached(topic, position):
         return
     if position.creation == creation_of(topic):
-        reason = f"lies beyond the end of topic {topic.name!r}, which may have been restored from an older backup"
+        reason = f"lies beyond the messages of topic {topic.name!r}, which may have been restored from an older backup"
     else:
         reason = f"is from another topic, or from a topic {topic.name!r} that has been deleted since"
     raise _gone(f"the offset {reason}; read this topic from its beginning", beginning_of(topic))

@@ -207,6 +207,10 @@ class TopicRow(Row, frozen=False):  # type: ignore[misc]
     created_index: int = 0
     """The ids of its messages have at least this index. It is 0 for a topic from before cluster version 15."""
     left_behind: LeftBehind | None = None
+    restored_index: int = 0
+    """This names a log's last restore or recovery, which reuses the offsets of what was lost. It is 0 before one."""
+    restored_ends: tuple[int, ...] = ()
+    """The next offset of each partition at that time."""
 
     def is_awaited(self, elapsed_ms: int) -> bool:
         """Whether an open flow may need one of its jobs in order to end."""
