@@ -6,6 +6,7 @@ import pytest
 import urllib3
 
 from falconq_cluster.client import Queue
+from falconq_cluster.server.broker.upkeep.flows import FlowRunner
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN
 
@@ -236,3 +237,29 @@ def test_a_flow_outlives_its_keep_time_for_its_notice_unless_a_retry_has_succeed
 def test_a_log_cannot_have_a_queue_for_failures():
     with pytest.raises(ValueError, match="each of its subscribers fails by itself"):
         Queue("events", int, log=True, on_failure=Queue(FAILURES, int))
+
+
+def test_a_flow_holds_its_key_until_its_notice_has_found_room(album):
+    album.client.put_topic(FAILURES, {"workQueue": True, "retention": {"messages": 1}})
+    album.client.publish(FAILURES, "other")
+    first = publish(album, uniqueKey="doc-7")
+    for step in split(album):
+        step.reject("it is broken")
+    publish(album, "again", uniqueKey="doc-7")
+    wait_for("the flow has failed", lambda: progress(album, first)["flowStatus"] == "failed")
+    assert not album.client.pull(album.albums, "c", wait_ms=1000)
+    album.take(FAILURES)[0].ack()
+    assert (notice(album)[0], album.take(album.albums)[0].message) == ("album", "again")
+
+
+def test_refused_notices_follow_without_the_periodic_scan_once_there_is_room(album, monkeypatch):
+    monkeypatch.setattr(FlowRunner, "_queue_next", lambda *_: True)
+    monkeypatch.setattr(FlowRunner, "_scan_fast", lambda _: None)
+    album.client.put_topic(FAILURES, {"workQueue": True, "retention": {"messages": 2}})
+    for number in range(6):
+        publish(album, number)
+    for job in album.take(album.albums, 6):
+        job.reject("it is broken")
+    wait_for("the topic is full", lambda: album.client.topic(FAILURES).stored_count == 2)
+    assert not album.client.pull(album.albums, "c", wait_ms=1000)
+    assert sorted(notice(album)[0] for _ in range(6)) == list(range(6))

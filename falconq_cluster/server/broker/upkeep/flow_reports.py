@@ -14,14 +14,17 @@ from falconq_cluster.server.machine.state.state import State
 from falconq_cluster.server.machine.views.steps import Seen, StepViews, Walk
 
 TEXT_CHARS_MAX = 1000
+CAUSE_BYTES = 300
+"""About this much is added to a notice for its cause."""
 _NO_FAILURES = "acked", "cancelled", "unknown"
 
 
 class Report:
-    def __init__(self, first: JobRef, topic: str) -> None:
-        """`topic` is the one that gets the notice."""
+    def __init__(self, first: JobRef, topic: str, size_bytes: int) -> None:
+        """`topic` is the one that gets the notice, whose message has this size."""
         self._first = first
-        self._topic = topic
+        self.topic = topic
+        self.size_bytes = size_bytes
         self._walk = Walk(Steps.of(first))
         self._tally = Tally()
 
@@ -37,7 +40,7 @@ class Report:
         if tally.cause is None or not tally.has_ended or tally.status in _NO_FAILURES:
             return None
         cause = _cause(first, steps.follow(tally.cause))
-        target = state.topics.get(self._topic)
+        target = state.topics.get(self.topic)
         if target is None:  # The state machine then keeps the flow as failed, until the topic exists again.
             return FlowFailure(first, cause, partition=0, level=0, routed_by=0)
         count = target.config.partitions
