@@ -260,7 +260,7 @@ def test_an_answer_follows_a_job_that_has_yielded_only_to_the_same_body(album, e
     if edit is None:
         answer(album, True, job_id=seen.id)
     else:
-        with pytest.raises(PreconditionFailed, match="another message"):
+        with pytest.raises(PreconditionFailed, match=r"another message|cancelled|ended"):
             answer(album, True, job_id=seen.id)
     answer(album, 0, job_id=first.id)
     album.complete(*album.take(album.photos))
@@ -281,3 +281,13 @@ def test_a_key_that_was_cancelled_has_not_ended_while_a_step_of_its_flow_runs(al
     assert not album.client.flow_progress(album.albums, unique_key="doc-7").ended
     album.complete(step)
     assert album.client.flow_progress(album.albums, unique_key="doc-7", wait_ms=20_000).ended
+
+
+@pytest.mark.parametrize(("order", "expected"), [("123", ["3"]), ("132", ["3"]), ("213", ["3"]), ("312", [])])
+def test_of_the_revisions_that_run_at_once_the_latest_one_asks_last(album, order, expected):
+    running = {}
+    for revision in "123":
+        publish(album, revision)
+        [running[revision]] = album.take(album.albums)
+    assert [ask(album, running[each]) for each in order] == [None, "lease_lost", "lease_lost"]
+    assert [each.message for each in album.client.jobs(album.albums, "c", "delayed")] == expected

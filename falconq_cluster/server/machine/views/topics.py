@@ -288,9 +288,10 @@ class Views(StoredMessages):
 
     def refusal_of_room(self, name: str, records: Sequence[bytes]) -> Refused | None:
         """Returns why the topic has no room for all of these messages now, if it exists and drops nothing."""
-        topic, machine = self._topic(name), self._machine
+        topic = self._topic(name)
         if topic is None:
             return None
+        machine = self._machine
         tx = Transaction(self.state, self._reader, machine.limits, 0, self.log_time_ms, machine.elapsed_ms)
         return refusal_of_new_work(tx, topic, Part(0, 0, len(records), b"".join(records)))
 

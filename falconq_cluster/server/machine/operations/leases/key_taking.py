@@ -2,7 +2,8 @@
 
 If the key is free, the flow takes it, and cancels the key's failed flow. If another flow holds it, the job *yields*: it
 is cancelled, and its message is published again, so that it waits behind that flow. A flow that asks absorbs a job with
-the same body instead, so that a double click gets one verdict.
+the same body instead, so that a double click gets one verdict. And since a verdict is about one body, only the key's
+latest job waits behind such a flow.
 """
 
 from typing import NamedTuple
@@ -78,10 +79,12 @@ class KeyTaker(NamedTuple):
         holder = holder_of(tx, self.key.topic, row)
         if holder is None or self.id <= row.cancelled_to:
             return None
-        if digest_of_body(self.record) == row.holder_digest and has_asked(tx, holder):
+        is_asking = has_asked(tx, holder)
+        if is_asking and digest_of_body(self.record) == row.holder_digest:
             _absorb(tx, self.key, self.first, holder)
             return None
-        return None if self.id < row.replacing else self._publish_again(tx)
+        superseding = (row.log_index, row.number) if is_asking else row.replacing
+        return None if self.id < superseding else self._publish_again(tx)
 
     def _publish_again(self, tx: Transaction) -> Refused | None:
         operation = AppendUnique(

@@ -5,7 +5,7 @@ It requires this:
 - A first job that names a final job or asks takes its key, and never while another flow that has taken it is running.
 - A publish during that flow waits behind it. It stays there only while the flow runs, and gets its own times back.
 - A job yields only to another holder or to a cancellation by key. Its message then waits, unless it is superseded,
-  another job waits, or the holder has asked and has the same body.
+  another job waits, or the holder has asked and either has the same body or the key has a newer job.
 - After a cancellation by key, no earlier job takes the key.
 """
 
@@ -117,11 +117,12 @@ class HeldKeys:
         if key is not None and key.holder is not first:
             assert not self.is_held(tx, key), f"{first.message} runs again beside {key.holder.message}"
 
-    def check_yielded(self, key, first, *, has_successor):
+    def check_yielded(self, key, first, *, has_successor, has_holder_asked):
         self.counts["yielded keys"] += 1
         is_stopped = first in key.stopped or (key.stopped and first not in key.jobs)
         assert is_stopped or key.holder not in (None, first), f"{first.message} has yielded a key that nobody holds"
         is_superseded = first.message.id < key.replacing_id or first not in key.jobs
+        is_superseded |= has_holder_asked and any(first.message.id < each.message.id for each in key.jobs)
         assert has_successor or is_stopped or is_superseded, f"{first.message} has yielded, and its message is lost"
 
     def cancel(self, tx, key, latest):

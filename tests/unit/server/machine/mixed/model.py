@@ -601,7 +601,10 @@ class Model:
     def follow_yield(self, taker, refusal):
         first, key = self._first_and_key(taker)
         if refusal is None:
-            self.held_keys.check_yielded(key, first, has_successor=first in self._successors)
+            has_asked = any(flow is key.holder and each.step for (flow, *_), each in self.questions.all.items())
+            self.held_keys.check_yielded(
+                key, first, has_successor=first in self._successors, has_holder_asked=has_asked
+            )
         self._successors.clear()
 
     def follow_publish_again(self, operation, _too_many, result):
