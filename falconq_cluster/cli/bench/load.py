@@ -35,7 +35,7 @@ WATCH_S = 0.1
 LOOK_S = 0.5
 TIMER_S = 0.002
 """A timer of our own event loop may be this late without the delay counting toward the request's latency."""
-NO_ANSWER, TIMED_OUT, NOT_SENT = "no_response", "timed_out", "not_sent"
+NO_ANSWER, TIMED_OUT, NOT_SENT = "no_answer", "timed_out", "not_sent"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,8 @@ from falconq_cluster.client.connections.verdict import Done, Failed, judge
 from tests.unit.client.script import LOST, REFUSED, problem, reply
 
 PUBLISH, READ, PURGE = messages.publish("t", 1), topics.topics(), topics.purge_topic("t")
-DELETE, ACK = topics.delete_topic("t"), settlements.settle_one("t", "c", "ack", "1")
+DELETE = topics.delete_topic("t")
+ACK = settlements.settle_one("t", "c", "ack", "1")
 LEASE_LOST = problem("lease_lost", details={"ok": 0, "failed": [{"id": "1", "code": "lease_lost"}]})
 SHARD_SILENT = problem("unknown_outcome", details={"shard": "shard-1"})
 SIGN_IN = Reply(200, {"content-type": "text/html"}, b"")

@@ -14,7 +14,8 @@ from falconq_cluster.client.connections.retries import exchange
 from falconq_cluster.client.connections.silence import SAMPLES_MAX, SOLE_QUIET_S, RequestWatch, quiet_s
 from tests.unit.client.script import LOST, REFUSED, SILENCE, Script, problem, reply
 
-PUBLISH, PULL = messages.publish("t", 1), pulls.pull("t", "c")
+PUBLISH = messages.publish("t", 1)
+PULL = pulls.pull("t", "c")
 PUBLISHED = reply({"topic": "t"}, status=201)
 
 
@@ -149,7 +150,8 @@ def test_an_overdue_publish_is_repeated_and_the_next_one_waits_longer():
 
 
 def test_a_pull_from_several_topics_leaves_a_silent_node_and_asks_again_for_its_leases():
-    scene, call = Scene([SILENCE]), pulls.pull_topics(["t"], "c")
+    scene = Scene([SILENCE])
+    call = pulls.pull_topics(["t"], "c")
     scene.probe = lambda _: reply({})
     scene.play(call, [LOST, reply({"deliveries": []})])
     first, second = (send.call.headers for send in scene.sent)

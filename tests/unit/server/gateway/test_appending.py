@@ -160,5 +160,5 @@ async def test_only_an_append_takes_the_token_as_a_password_and_no_response_asks
 async def test_the_refusal_of_a_later_part_is_returned_so_that_the_relay_does_not_repeat_the_request():
     http = Http()
     await http.ask(Sent("PUT", "/v1/topics/orders", {"retention": {"messages": 700}}))
-    response = await http.whole_answer(Sent("POST", PATH, list(range(1002))))
+    response = await http.whole_answer(Sent("POST", PATH, list(range(1002)), headers={"Idempotency-Key": "k"}))
     assert (response.status, json.loads(response.body)["details"]["stored"]) == (429, [[0, 500]])

@@ -59,7 +59,7 @@ def test_settings_of_a_topic_that_are_put_back_change_nothing(given: TopicSettin
         shown = msgspec.structs.replace(
             LATER_TOPIC_DEFAULTS, default_priority=None, is_work_queue=None, keep_outcome_ms=None, crashes_max=None
         )
-        shown = msgspec.structs.replace(shown, has_default_window_by_choice=False if given.dedupe_window_ms else None)
+        shown = msgspec.structs.replace(shown, has_default_window_by_choice=False)
         assert later == (shown if data == body else LaterTopicSettings())
         again = node.result(SetTopic(0, "t", 0, is_change=False, given=settings))
         assert not isinstance(again, Refused)

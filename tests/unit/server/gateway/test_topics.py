@@ -19,6 +19,7 @@ SHOWN = {
     "leaseMs": 30_000,
     "maxInFlight": 1_000,
     "maxDeliveries": 20,
+    "dedupeWindowMs": 0,
     "deadLetterTopic": "orders.dead",
     "retry": {"minMs": 1000, "maxMs": 300_000, "factor": 2},
     "retention": {"ms": 1_209_600_000},
