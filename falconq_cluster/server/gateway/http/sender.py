@@ -26,6 +26,8 @@ The second number applies while unread responses nearly fill `unread_bytes_max`.
 
 One check is not enough, because the node itself may have been too busy to write since the previous one.
 """
+CHECKS_PER_DOWNLOAD = 30 * CHECKS_PER_STALL
+"""A download may stall this long, because a backup's reader pauses while it uploads parts to object storage."""
 STREAM_COPIES, STREAM_SOURCE_BYTES = 3, 393_216
 """A stream whose client does not read is estimated to hold this many copies of its current part, plus these bytes.
 
@@ -56,15 +58,18 @@ class Sender:
         self._work.spend(began_ns)
         if connection.writing_paused:
             with self._in_progress(connection):
-                await self._finish(connection, unwritten, sum(map(len, parts)))
+                await self._finish(connection, unwritten, sum(map(len, parts)), CHECKS_PER_STALL)
 
-    async def write_part(self, connection: ClientConnection, part: bytes) -> None:
+    async def write_part(self, connection: ClientConnection, part: bytes, *, is_download: bool) -> None:
         """Writes a part of a stream, whose request already counts as in progress. Raises: as `write`."""
         unwritten = _begin(connection, (part,))
         if connection.writing_paused:
-            await self._finish(connection, unwritten, STREAM_COPIES * len(part) + STREAM_SOURCE_BYTES)
+            checks_max = CHECKS_PER_DOWNLOAD if is_download else CHECKS_PER_STALL
+            await self._finish(connection, unwritten, STREAM_COPIES * len(part) + STREAM_SOURCE_BYTES, checks_max)
 
-    async def _finish(self, connection: ClientConnection, unwritten: deque[memoryview], held_bytes: int) -> None:
+    async def _finish(
+        self, connection: ClientConnection, unwritten: deque[memoryview], held_bytes: int, checks_max: int
+    ) -> None:
         """Writes the rest as the client reads it. `held_bytes` count toward the response budget until then."""
         transport = _transport_of(connection)
         if self._budget.is_overdrawn:
@@ -82,7 +87,7 @@ class Sender:
                     stalled_checks += 1
                     if mark - (left := left_bytes()) >= LEAST_BYTES:
                         mark, stalled_checks = left, 0
-                    elif stalled_checks >= (CHECKS_WHEN_FULL if self._budget.is_nearly_full else CHECKS_PER_STALL):
+                    elif stalled_checks >= (CHECKS_WHEN_FULL if self._budget.is_nearly_full else checks_max):
                         raise ConnectionResetError("the client has stopped reading")
                 writing.result()
             except ConnectionError:

@@ -245,7 +245,8 @@ class WireStream(WireResponse):
                 await self._write(b"0\r\n\r\n")
 
     async def _write(self, data: bytes) -> None:
-        await self._sender.write_part(cast(BudgetedConnection, self._wire_request.protocol), data)
+        connection = cast(BudgetedConnection, self._wire_request.protocol)
+        await self._sender.write_part(connection, data, is_download=self._response.content_type != EVENT_STREAM)
 
 
 APART_BYTES = 65_536

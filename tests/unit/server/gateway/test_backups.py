@@ -53,6 +53,14 @@ async def test_a_client_that_takes_nothing_is_cut_off() -> None:
         response.close()
 
 
+async def test_a_reader_may_pause_for_longer_than_a_request_may_take() -> None:
+    async with running_gateway(request_timeout_ms=200) as rig:
+        rig.node.backup_parts = [bytes(100_000)] * 300
+        async with rig.session.get(rig.url + PATH) as response:
+            await asyncio.sleep(0.6)
+            assert len(await response.read()) == 30_000_000
+
+
 async def test_a_backup_breaks_off_when_the_node_stops() -> None:
     async with running_gateway() as rig:
         rig.node.backup_parts = Endless()
