@@ -2072,7 +2072,7 @@ export interface components {
              * Format: int64
              * @description How long a repeated publish is recognized as a duplicate, in ms. With 0, that is a day for an idempotency key that a program has chosen, and five minutes otherwise. A change applies to later publishes.
              */
-            dedupeWindowMs?: number;
+            dedupeWindowMs: number;
             /** @description Whether a pull creates a missing consumer. In a work queue it creates only the first one, and `default` even if this is off. */
             autoCreateConsumers: boolean;
             /**
