@@ -66,7 +66,7 @@ async function largestPull(letters, ofConsumer) {
     assert.ok(jobs.length <= 8);
     return jobs.map(() => 0);
   };
-  handlers.on(WORDS, handle, { batch: 8, concurrency: 4 });
+  handlers.on(WORDS, handle, { batch: 8, concurrency: 4, leaseAhead: false });
   assert.equal(await handlers.drain(new Client(url, { fetch: counting })), 600);
   return Math.max(...counts);
 }
@@ -336,6 +336,26 @@ const cases = {
     await WORDS.publishBatch(client, ["b", ...Array(40).fill("a")]);
     await client.putConsumer(topic, { batchSize: 4 });
     await whileRunning(() => until(() => count === 41));
+  },
+
+  async quick_batches_are_leased_ahead_and_released() {
+    const { promise: goOn, resolve } = Promise.withResolvers();
+    let callCount = 0;
+    const handle = async (jobs) => {
+      if (++callCount > 500) await goOn;
+      return jobs.map(() => 0);
+    };
+    handlers.on(WORDS, handle, { batch: 4, concurrency: 2 });
+    await WORDS.publishBatch(client, Array(3000).fill("a"));
+    const index = async () => Number((await client.publish("marks", 0)).index);
+    const before = await index();
+    const draining = handlers.drain(client);
+    const running = () => Array.fromAsync(client.jobs(topic, { status: "running" }));
+    await until(async () => callCount === 502 && (await running()).length === 8);
+    const entryCount = (await index()) - before;
+    resolve();
+    assert.equal(await draining, 3000);
+    assert.ok(entryCount < 250, "that many pulls would be needed for two calls each");
   },
 
   async wrong_options_are_refused() {

@@ -2,14 +2,16 @@
 
 import asyncio
 import itertools
+import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from falconq_cluster.client import AsyncClient, Client, Handlers, Job, Queue, RejectMessage, Spread
+from falconq_cluster.client.errors import ConsumerNotFound
 from falconq_cluster.testing import drain_flow, make_job
 from tests.clients.workers.link import link
 from tests.cluster.support.single import single_node
@@ -88,7 +90,7 @@ def test_a_batch_fails_unless_its_handler_returns_an_item_for_each_job(client, w
 def test_a_pull_serves_all_free_calls_only_behind_full_batches(node, client, words, first_letters, settings, count_max):
     client.put_consumer(words.name, "default", settings)
     client.put_topic(words.name, {"fairness": "key"})
-    handlers, sizes = Handlers(concurrency=4), []
+    handlers, sizes = Handlers(concurrency=4, lease_ahead=False), []
     handlers.on(words, batch=8)(lambda jobs: sizes.append(len(jobs)) or [0] * len(jobs))
     words.publish_batch(client, [*first_letters] * (600 // len(first_letters)))
     with link(node.http_port) as counting, Client(counting.url, timeout_s=DEADLINE_SECONDS) as linked:
@@ -227,3 +229,33 @@ async def test_a_key_s_own_limit_counts_calls(node, client, words):
     async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as other, asyncio.timeout(DEADLINE_SECONDS):
         assert await handlers.drain(other) == 48
     assert peaks == {"a": 3, "b": 1}
+
+
+def test_quick_batches_are_leased_ahead_and_released_once_the_handler_is_slow(client, words):
+    words.publish_batch(client, ["a"] * 3000)
+    calls, go_on = itertools.count(), threading.Event()
+    worker = client.worker(words.name, batch=4, concurrency=2)
+
+    @worker.handler
+    def handle(_jobs):
+        if next(calls) >= 500:
+            go_on.wait(DEADLINE_SECONDS)
+
+    before = int(client.publish("marks", 0).index)
+    with ThreadPoolExecutor(1) as threads:
+        draining = threads.submit(worker.drain)
+        try:
+            wait_for("only two calls' jobs are leased", lambda: _counts(client, words) == (8, 992))
+            entry_count = int(client.publish("marks", 0).index) - before
+        finally:
+            go_on.set()
+        assert draining.result() == 3000
+    assert entry_count < 250  # That many pulls would be needed for two calls each.
+
+
+def _counts(client, queue):
+    """Returns the numbers of leased and of waiting jobs."""
+    with suppress(ConsumerNotFound):
+        running = list(client.jobs(queue.name, status="running"))
+        return len(running), len(list(client.jobs(queue.name, status="waiting")))
+    return None

@@ -65,7 +65,7 @@ export class Worker<T = unknown> {
       stopTimeoutMs: inRange("stopTimeoutMs", stopTimeoutMs, 0),
       timeLimitMs: timeLimitMs === undefined ? Number.POSITIVE_INFINITY : inRange("timeLimitMs", timeLimitMs, 1),
       warnAfterMs: inRange("warnAfterMs", warnAfterMs, 1),
-      leaseAhead: leaseAhead && options.batch === undefined,
+      leaseAhead,
       batching: batchingOf(options),
       only: options.only === undefined ? undefined : headerFilter(options.only),
       storedResult: source.storedResult,

@@ -4,7 +4,8 @@ A batch is the jobs of one partition key from one pull. No job is leased while a
 caught up rests before its next pull, and the jobs gather in the topic, where any worker can take them.
 
 A pull is for one batch, since its jobs may have many keys, or be retries, and then need many calls. Only behind a
-backlog that has just filled all batches of a pull is the next one for all free calls.
+backlog that has just filled all batches of a pull is the next one for all free calls, and for those that a quick
+handler will make next (`leasing/ahead.py`).
 
 With the consumer's `batchSize`, each pull is the turn of one key. A short batch then says nothing about the other keys,
 so the worker has caught up only when a key comes round again with no full batch in between.

@@ -109,9 +109,19 @@ class Dispatcher:
         """The number of unfinished jobs, without those whose forwards wait for room in this worker's own topics."""
         return len(self._unfinished) - self.forwards.aside_count
 
-    def call_count(self, batch_size: int) -> int:
-        """Returns how much of a batch handler's concurrency is in use. Jobs that are being forwarded count too."""
-        return max(len(self._batches), math.ceil(self.placed_count / batch_size))
+    @property
+    def call_count(self) -> int:
+        """The number of the handler's calls that wait or run. Jobs that are being forwarded count too."""
+        return max(len(self._batches), math.ceil(self.placed_count / self._state.options.call_size))
+
+    @property
+    def _ahead_count(self) -> int:
+        """How many calls' worth of jobs are leased beyond the concurrency.
+
+        A pull with more keys than free calls does not count. Releasing its rest would repeat with each pull.
+        """
+        options = self._state.options
+        return math.ceil(self.placed_count / options.call_size) - options.concurrency
 
     def receive(self, jobs: Sequence[Job]) -> None:
         """Begins the jobs of one pull, except for those that must wait for an earlier one of their ordered key."""
@@ -133,15 +143,15 @@ class Dispatcher:
             self.record([(job, Released()) for job in jobs[count:]])
             if not (jobs := jobs[:count]):
                 return
-        if self._batching is not None:
+        self._ahead.pace.begun(now)
+        if self._batching is None:
+            self.runner.begin(jobs)
+        else:
             batches = batches_of(jobs, self._batching)
             self._batches.update(map(id, batches))
             self.has_full_batches = len(jobs) == len(batches) * self._batching.size
             self.runner.begin(batches)
-            return
-        self._ahead.pace.begun(now)
-        self.runner.begin(jobs)
-        if self._overdue is None and self.placed_count > self._state.options.concurrency:
+        if self._overdue is None and self._ahead_count > 0:
             self._overdue = asyncio.get_running_loop().call_later(OVERDUE_S, self._release_overdue)
 
     def _without_refused(self, jobs: Sequence[Job]) -> Sequence[Job]:
@@ -160,18 +170,18 @@ class Dispatcher:
         """Releases the jobs that were leased ahead if the first of them has waited for too long."""
         self.collect()
         self._overdue = None
-        ahead_count = self.placed_count - self._state.options.concurrency
         try:
             since = self._unfinished[jobs_of(self.runner.waiting[0])[0].lease.id]
         except IndexError:
             return
-        if ahead_count <= 0:
+        if self._ahead_count <= 0:
             return
         if (left_s := since + OVERDUE_S - time.monotonic()) > 0:
             self._overdue = asyncio.get_running_loop().call_later(left_s, self._release_overdue)
         else:
             self._ahead.pace.forget()
-            self.record([(work, Released()) for work in self.runner.take_waiting(ahead_count)])
+            while self._ahead_count > 0 and (taken := self.runner.take_waiting(self._ahead_count)):
+                self.record([(work, Released()) for work in taken])
 
     def collect(self) -> None:
         if self._collecting is not None:

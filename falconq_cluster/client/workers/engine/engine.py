@@ -53,14 +53,16 @@ class Engine:
         self.plan, self.state = plan, RunState(plan, host, is_draining=is_draining)
         self._settings = Settings(self.state)
         self._keeper = Keeper(self.state, self._settings.lease_ms)
-        may_lease_ahead = plan.options.lease_ahead and plan.options.batching is None
-        ahead = Ahead(self._settings.ahead_count_max, concurrency=plan.options.concurrency, is_enabled=may_lease_ahead)
+        ahead = Ahead(self._calls_ahead_max, concurrency=plan.options.concurrency, is_enabled=plan.options.lease_ahead)
         self._dispatcher = Dispatcher(self.state, self._settings, self._keeper, ahead)
         self._puller = Puller(self, self.state, self._settings, self._keeper, ahead, self._dispatcher)
         self._stopping = Stopping(self.state, self._keeper, self._dispatcher, self._puller)
         self.ended: Future[None] = Future()
         """This future is completed by `run_engines` once the run has ended."""
         self.ended.set_running_or_notify_cancel()  # Somebody who stops waiting for it can't cancel it now.
+
+    def _calls_ahead_max(self, now: float) -> int:
+        return self._settings.ahead_count_max(now) // self.state.options.call_size
 
     @property
     def is_ready(self) -> bool:

@@ -183,15 +183,15 @@ class Puller:
         return since + (SPREAD_PAUSING_S if self._state.is_spread else PAUSING_S) - time.monotonic()
 
     def _room(self) -> tuple[int, int]:
-        """Returns how many jobs to pull now, and how many the worker may hold beyond its concurrency."""
-        options, ahead_count = self._state.options, self._ahead.count(time.monotonic())
-        if (batching := options.batching) is None:
-            count = options.concurrency + ahead_count - self._dispatcher.placed_count - self._requested_count
-        else:
-            count = batching.size * self._batch_count(batching.size)
+        """Returns how many jobs to pull now, and for how many calls the worker may lease beyond its concurrency."""
+        options = self._state.options
+        calls_max = self._calls_per_pull_max()
+        ahead_count = self._ahead.count(time.monotonic()) if options.batching is None or calls_max > 1 else 0
+        used_count = self._dispatcher.call_count + self._requested_count // options.call_size
+        count = min(max(options.concurrency + ahead_count - used_count, 0), calls_max)
         # Pull once half of the jobs leased in advance have started. The rest keep the handlers busy meanwhile.
-        is_enough = count >= min(ahead_count // 2, options.pull_max)
-        if count > 0 and self._skipped_count:
+        is_enough = count >= min(ahead_count // 2, calls_max)
+        if count > 0 and self._skipped_count and options.batching is None:
             count += self._ahead.count_with_skipped(self._skipped_count, time.monotonic()) - ahead_count
         if (PROCESS.is_isolating and not self._state.is_draining) or self._dispatcher.forwards.is_full:
             is_enough = False
@@ -199,15 +199,18 @@ class Puller:
             # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
             if leases.is_congested and not (leases.is_failing and self._state.is_spread):
                 is_enough = False
-        return min(count, options.pull_max, self._state.host.jobs_left) if is_enough else 0, ahead_count
+        return min(
+            count * options.call_size, options.pull_max, self._state.host.jobs_left
+        ) if is_enough else 0, ahead_count
 
-    def _batch_count(self, size: int) -> int:
-        """Returns how many batches to pull now. Each must start at once, or a rate's spacing would be lost."""
-        options, count_max = self._state.options, 1
-        if self._has_backlog and self._dispatcher.has_full_batches:
-            count_max = max(min(self._settings.ahead_count_max(time.monotonic()), options.pull_max) // size, 1)
-        free_count = max(options.concurrency - self._dispatcher.call_count(size), 0)
-        return min(free_count, count_max)
+    def _calls_per_pull_max(self) -> int:
+        """A pull is for one batch, unless a backlog fills all batches and the settings allow leasing ahead."""
+        options = self._state.options
+        if options.batching is None:
+            return options.pull_max
+        if not (self._has_backlog and self._dispatcher.has_full_batches):
+            return 1
+        return max(min(self._settings.ahead_count_max(time.monotonic()), options.pull_max) // options.call_size, 1)
 
     async def _next_jobs(self, last: Pulled, count: int, *, is_ahead: bool) -> Pulled:
         """Pulls up to `count` jobs, and sends acks in the same request if it can.

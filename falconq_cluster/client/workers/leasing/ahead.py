@@ -2,7 +2,7 @@
 
 It leases as many as it will start in the next `AHEAD_S`. Those jobs are *leased ahead*. The estimate uses the rate at
 which handlers have ended while the worker had work. The concurrency divided by a job's duration would be far too high
-for CPU-bound handlers, which don't run in parallel.
+for CPU-bound handlers, which don't run in parallel. For a batch handler, all numbers here count calls instead of jobs.
 """
 
 import math
