@@ -156,7 +156,7 @@ partitions: $(VENV)/.installed ## Measure what a sick node costs its clients; ne
 	    --target build/chaos/partitions-$$members $(ARGS) || exit 1; done
 
 controls: $(VENV)/.installed ## Compare overload and slowness with REV; needs root
-	$(BIN)/python -m chaos run $(call ROW_FILES,controls) --against $(or $(REV),f79abf6e) $(if $(SECONDS),--seconds $(SECONDS)) \
+	$(BIN)/python -m chaos run $(call ROW_FILES,controls) --against $(or $(REV),HEAD) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  --target build/chaos/controls $(ARGS)
 
 stress: $(VENV)/.installed ## Offer the most messages for SECONDS, and kill leaders
