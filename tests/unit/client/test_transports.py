@@ -154,6 +154,17 @@ async def test_a_request_whose_bytes_move_is_not_given_up(monkeypatch: pytest.Mo
     assert await asyncio.gather(*cases) == [1] * 4
 
 
+async def test_an_upload_goes_on_after_its_event_loop_was_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retries, "TRY_S", 2.0)
+    async with serving() as (server, url):
+        with link(int(url.rpartition(":")[2]), bits_per_second=16e6) as slow:
+            publishing = asyncio.create_task(publish_with(AsyncClient, slow.url, "x" * 3_000_000))
+            await asyncio.sleep(0.2)
+            time.sleep(2.1)  # noqa: ASYNC251
+            await publishing
+        assert len(server.requests) == 1
+
+
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_one_dead_connection_closes_the_other_idle_ones(kind: type, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retries, "TRY_S", 3600.0)
