@@ -1,7 +1,6 @@
 """Which tests `make test` and each stage of `.ci/run` run. `make test-all` runs every test.
 
-A test belongs to the short suite if it lies in one of the `SHORT` paths, does not test one of the project's own
-`TOOLS`, and has none of these marks:
+A test belongs to the short suite if it lies in one of the `SHORT` paths, and has none of these marks:
 
 - `@pytest.mark.slow`: it takes more than a second of CPU time, or ten seconds with real nodes. A few tests that
   cover much, such as the kills of a leader, stay without the mark.
@@ -11,7 +10,8 @@ A test belongs to the short suite if it lies in one of the `SHORT` paths, does n
 The short suite needs only Python. To keep that true on every machine, its tests find no program on the PATH except
 those of the virtual environment, and a skip counts as a failure. CI runs it as a user without root.
 
-Every other test belongs to the one stage that tests/ci/stages.py gives its file.
+Every other test belongs to the one stage that tests/ci/stages.py gives its file. The other unit tests are in the
+stage `unit`, which every plain run of CI has.
 """
 
 import os
@@ -27,7 +27,33 @@ ROOT = Path(__file__).parent
 SHORT = [
     ROOT / name
     for name in (
-        "unit",
+        # The architecture, the manual and the stored data of every release.
+        "unit/test_architecture.py",
+        "unit/test_dependencies.py",
+        "unit/test_docs.py",
+        "unit/server/node/test_stored_versions.py",
+        # Each layer of a node, from its disk to its routes.
+        "unit/common",
+        "unit/server/config",
+        "unit/server/storage",
+        "unit/server/raft/test_election.py",
+        "unit/server/raft/test_voting.py",
+        "unit/server/machine/storage",
+        "unit/server/machine/publishing",
+        "unit/server/machine/jobs",
+        "unit/server/broker/test_publishing.py",
+        "unit/server/broker/test_leases.py",
+        "unit/server/gateway/test_routes.py",
+        "unit/server/gateway/test_access.py",
+        "unit/server/sqs",
+        # The clients, and flows on a node in memory.
+        "unit/celery",
+        "unit/client/test_exchange.py",
+        "unit/client/test_round_trip.py",
+        "unit/client/test_worker.py",
+        "unit/jobs/test_queues.py",
+        "unit/jobs/test_questions.py",
+        # The simulation, and real nodes.
         "sim/test_stories.py",
         "cluster/client/test_basics.py",
         "cluster/commands/test_commands.py",
@@ -37,7 +63,6 @@ SHORT = [
         "cluster/messages/test_publishing.py",
     )
 ]
-TOOLS = [ROOT / "unit" / name for name in ("bench", "chaos", "ci", "soak", "stress")]
 MARKS = ("slow", "needs", "root")
 ADVICE = "`make test` needs only Python and skips nothing. tests/suites.py says how to mark a test that needs more."
 
@@ -60,7 +85,7 @@ def stage_of_file(path: Path) -> str:
 
 
 def is_short_path(path: Path) -> bool:
-    return any(map(path.is_relative_to, SHORT)) and not any(map(path.is_relative_to, TOOLS))
+    return any(map(path.is_relative_to, SHORT))
 
 
 def home_of(item: pytest.Item) -> str:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 FIXED_SET = (
-    # The README's test command, which also opens the stored data of every release, and the slow unit tests.
+    # The README's test command, which also opens the stored data of every release, and the other unit tests.
     *("test", "unit"),
     # The simulation and the model.
     *("seeds", "model"),
@@ -288,7 +288,7 @@ OWN = (
     ),
     Stage(
         name="unit",
-        about="The unit tests that are slow, or need a program or root",
+        about="The unit tests that `make test` leaves out",
         tests=("tests/unit", "tests/unit/bench/test_response_counts.py", "tests/unit/soak/test_routes.py"),
         slots=HALF,
         packages=(*BASICS, *COMPILER, "strace", "openssl"),

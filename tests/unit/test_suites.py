@@ -41,9 +41,9 @@ def test_unmarked_program(): assert shutil.which("sh")
 
 def outcomes(folder, *words):
     """Runs pytest in a small project that has this project's plugin."""
-    (folder / "tests/unit").mkdir(parents=True)
+    (folder / "tests/unit/common").mkdir(parents=True)
     shutil.copy(suites.__file__, folder / "tests/copied_suites.py")
-    (folder / "tests/unit/test_a.py").write_text(TESTS)
+    (folder / "tests/unit/common/test_a.py").write_text(TESTS)
     for file, name in (("test_b", "elsewhere"), ("e2e/test_c", "page"), ("e2e/test_site", "site")):
         (folder / f"tests/{file}.py").parent.mkdir(exist_ok=True)
         (folder / f"tests/{file}.py").write_text(f"def test_{name}(): pass")
