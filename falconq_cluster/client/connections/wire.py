@@ -29,6 +29,8 @@ IDLE_S = 30.0
 SILENT_S = 30.0
 """A stream counts as broken after this long without a byte. An event stream sends a heartbeat every 10 s."""
 PART_BYTES = 65_536
+NOTSENT_LOWAT = {"linux": 25, "darwin": 0x201}.get(sys.platform)
+"""The number of `TCP_NOTSENT_LOWAT`, whose name is missing in builds of Python for old Linux systems."""
 FINAL_STATUS_MIN = 200
 RETRANSMITS_AT, RETRANSMITS_MIN = 2, 2
 """The offset of the retransmission count in Linux's `tcp_info`, and the count from which packets count as lost."""
@@ -41,8 +43,9 @@ def prepare_socket(connected: Any) -> None:
     # Without this option, the last packet of a request could wait for an acknowledgement.
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # The system would otherwise take megabytes at once, and a slow upload would look like a silent node.
-    with suppress(AttributeError, OSError):
-        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 2 * PART_BYTES)  # type: ignore[attr-defined,unused-ignore]
+    if NOTSENT_LOWAT is not None:
+        with suppress(OSError):
+            connected.setsockopt(socket.IPPROTO_TCP, NOTSENT_LOWAT, 2 * PART_BYTES)
 
 
 def _loses_packets(connected: Any) -> bool:

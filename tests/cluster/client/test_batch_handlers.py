@@ -90,7 +90,8 @@ def test_a_batch_fails_unless_its_handler_returns_an_item_for_each_job(client, w
 def test_a_pull_serves_all_free_calls_only_behind_full_batches(node, client, words, first_letters, settings, count_max):
     client.put_consumer(words.name, "default", settings)
     client.put_topic(words.name, {"fairness": "key"})
-    handlers, sizes = Handlers(concurrency=4, lease_ahead=False), []
+    handlers = Handlers(concurrency=4, lease_ahead=False)
+    sizes = []
     handlers.on(words, batch=8)(lambda jobs: sizes.append(len(jobs)) or [0] * len(jobs))
     words.publish_batch(client, [*first_letters] * (600 // len(first_letters)))
     with link(node.http_port) as counting, Client(counting.url, timeout_s=DEADLINE_SECONDS) as linked:
@@ -233,7 +234,8 @@ async def test_a_key_s_own_limit_counts_calls(node, client, words):
 
 def test_quick_batches_are_leased_ahead_and_released_once_the_handler_is_slow(client, words):
     words.publish_batch(client, ["a"] * 3000)
-    calls, go_on = itertools.count(), threading.Event()
+    calls = itertools.count()
+    go_on = threading.Event()
     worker = client.worker(words.name, batch=4, concurrency=2)
 
     @worker.handler
