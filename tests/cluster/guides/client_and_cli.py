@@ -89,7 +89,7 @@ async def follow_cli(cluster: Cluster, tmp_path: Path) -> None:
         "retried 1 job",
         "printer +acked +1",
         r"~ topic images\n    partitions: 2 -> 4\n~ consumer images/builder\n    leaseMs: 60000 -> 120000\n",
-        r"\+ schedule images/cleanup\n.*\n.*\n\+ topic",
+        r"\+ topic pages\n.*\n\+ schedule images/cleanup\n",
         "no changes\n(n2 is now the leader|nothing was changed, because the member was already the leader)",
         "cluster.backup is intact",
     ):

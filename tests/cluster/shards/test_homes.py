@@ -450,6 +450,7 @@ async def test_a_relayed_batch_or_append_has_the_status_of_its_refusal(shards: S
     lenient = await shards.call(node, "POST", f"{path}/messages:batch", faulty, headers=AS_ADMIN | LENIENT)
     assert [each.get("code") for each in lenient.body["results"]] == [None, "unknown_priority"]
     headers = {"Authorization": f"Basic {b64encode(f'shipper:{ADMIN}'.encode()).decode()}", "Content-Encoding": "gzip"}
+    headers["Idempotency-Key"] = "k"  # Without one, no part of the batch would be stored.
     body = gzip.compress(b"{}\n" * 1002)
     refused = await shards.http.call("POST", f"{node.url}{path}/stream", data=body, headers=headers)
     assert (refused.status, refused.headers["FalconQ-Shard"]) == (429, "shard-2")
