@@ -132,7 +132,9 @@ async def test_a_batch_is_split_if_its_bytes_or_its_record_batches_exceed_one_en
 
 async def test_the_refusal_of_a_later_part_says_what_is_stored(topic: Queue):
     await topic.put(partitions=3, retention={"messages": 1500})
-    refused = await topic.send("POST", BATCH, envelopes(4000))
+    without_key = await topic.send("POST", BATCH, envelopes(4000))
+    assert (without_key.status, await count_of(topic)) == (429, 0)
+    refused = await topic.send("POST", STREAM, list(range(4000)), KEY)
     assert (refused.status, refused.body["details"]["stored"]) == (429, [[0, 999]])
     assert refused.body["detail"].startswith("only 1000 of 4000 messages are stored")
     assert await count_of(topic) == 1000
