@@ -9,7 +9,8 @@ some runs the topic has no room for a while.
 - It still runs after the faults, and no schedule stays far ahead.
 - No leader gives the tenant more runs than its rate allows.
 - No schedule publishes twice for one time, and each run keeps its outcome for as long as its schedule says.
-- A schedule with `skipIfUnsettled` waits for the steps of its previous run.
+- A schedule with `skipIfUnsettled` waits for the steps of its previous run, whose outcome it keeps for a day by
+default.
 - No second has more deliveries than a rate and its burst allow, in total or for one key.
 """
 
@@ -45,7 +46,7 @@ from falconq_cluster.server.machine.events import SchedulesRan
 from falconq_cluster.server.machine.format.records import iter_records, pack_record
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.server.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION, WHOLE_FLOWS_VERSION
 from falconq_cluster.server.machine.views.jobs import ENDED
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
@@ -54,6 +55,7 @@ from tests.sim.clients.workload import Workload, ignore
 from tests.sim.world.time import US_PER_MS, Violation
 
 TOPIC, CONSUMER = "timers", "limited"
+DAY_MS = 86_400_000
 STEADY, CHANGED, SPLIT = "steady", ("ash", "elm"), "split"
 TENANT, OF_TENANT = ScheduleOwner("tenant"), ("tenant-1", "tenant-2", "tenant-3")
 TENANT_QUOTAS = OwnerQuotas(Quotas(publishes_per_second=1), (TOPIC,))
@@ -251,11 +253,14 @@ class Schedules(Workload):
                 raise Violation(f"a run of {SPLIT} was published beside {step}")
 
     def _check_keeping(self, applied, views, name):
-        last_id = views.state.topics[TOPIC].schedules[name].last_id
+        row = views.state.topics[TOPIC].schedules[name]
+        last_id = row.last_id
         if last_id and last_id[0] == applied.index + views.state.imports.id_shift:
             job = views.jobs(applied.elapsed_ms).follow(TOPIC, *last_id, None)
-            if (0 if job is None else job.keep_ms) != self._keeps_ms[name]:
-                raise Violation(f"{name} keeps outcomes for {self._keeps_ms[name]} ms, and its run is {job}")
+            waits_for_flow = row.options.skips_while_unsettled and views.version >= WHOLE_FLOWS_VERSION
+            keep_ms = self._keeps_ms[name] or (DAY_MS if waits_for_flow else 0)
+            if (0 if job is None else job.keep_ms) != keep_ms:
+                raise Violation(f"{name} keeps outcomes for {keep_ms} ms, and its run is {job}")
 
     def _ran_for_tenant(self, applied):
         """Its rate of one in a second allows a burst of one, and a run whenever something is left."""
