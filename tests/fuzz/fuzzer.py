@@ -29,7 +29,7 @@ from schemathesis.core.failures import FailureGroup
 from schemathesis.core.result import Ok as Made
 from schemathesis.specs.openapi.checks import negative_data_rejection
 
-from tests.fuzz.pools import CONSUMERS, KEEPING, MADE_TOPICS, OF_KEPT_JOBS, QUEUE, REJECTING, Pools
+from tests.fuzz.pools import ANSWERED, CONSUMERS, KEEPING, MADE_TOPICS, OF_KEPT_JOBS, QUEUE, REJECTING, Pools
 from tests.unit.server.gateway.described import Described
 
 REQUEST_SECONDS = 15.0
@@ -61,6 +61,7 @@ ALWAYS_REFUSED = frozenset(
         "acceptShard",
         "addShard",
         "adoptShards",
+        "changeTokenRoles",
         "listFamilies",
         "listMoves",
         "moveFamilies",
@@ -85,6 +86,8 @@ DELAYED: list[dict[str, Any]] = [{"message": number, "delayMs": 600_000} for num
 KEPT: list[dict[str, Any]] = [
     {"message": number, "uniqueKey": f"key-{number}", "keepOutcomeMs": 3_600_000} for number in range(3)
 ]
+ASKING = "asking"
+"""The topic of the flows that ask. No generated request names it."""
 TIMING = {"cron": "0 0 29 2 *"}
 AGES = frozenset(("oldestAgeMs",))
 """They are of the moment of asking, not of an index."""
@@ -199,6 +202,8 @@ class Fuzzer:
                         strategy = st.tuples(strategy, st.sampled_from(["n1", "n2", "n3", None])).map(_to_member)
                     elif operation.path.endswith("/forward"):
                         strategy = st.tuples(strategy, st.sampled_from([None, *self._pools.held])).map(_of_held_message)
+                    elif name == "reopenQuestion":
+                        strategy = st.tuples(strategy, st.sampled_from([*self._answered(), None])).map(_of_answered)
                 self._run(strategy, count)
 
     def _prepare(self) -> None:
@@ -224,6 +229,19 @@ class Fuzzer:
         """Publishes a few unique jobs with kept outcomes, and returns the key and id of each."""
         results = self._do(f"/v1/topics/{KEEPING}/messages:batch", KEPT).get("results", [])
         return [(job["uniqueKey"], each["id"]) for job, each in zip(KEPT, results, strict=False) if "id" in each]
+
+    def _answered(self) -> list[str]:
+        """Asks and answers a question in a few flows, and returns the leases of their steps."""
+        topic = f"/v1/topics/{ASKING}"
+        leases: list[str] = []
+        self._do(f"{topic}/messages:batch", [{"message": number, "keepOutcomeMs": 3_600_000} for number in range(3)])
+        for job in self._do(f"{topic}/consumers/c/pull", {"max": 3}).get("deliveries", []):
+            question = {"topic": ANSWERED, "messages": DELAYED[:1], "questions": [""]}
+            self._do(f"{topic}/consumers/c/forward", {"ack": [job["lease"]["id"]], **question})
+            self._do(f"{topic}/messages/{job['id']}/steps/answer", {"topic": ANSWERED, "answer": True})
+            pulled = self._do(f"/v1/topics/{ANSWERED}/consumers/{CONSUMERS[0]}/pull", {})
+            leases += [each["lease"]["id"] for each in (pulled or {}).get("deliveries", [])]
+        return leases
 
     def _do(self, path: str, body: object, method: str = "POST") -> Any:
         """The answer of the first node that has one."""
@@ -398,6 +416,15 @@ def _of_held_message(drawn: tuple[Request, tuple[str, str, str] | None]) -> Requ
         topic, consumer, lease = held
         case.path_parameters = {"topic": topic, "consumer": consumer}
         case.body = {"ack": [lease], "topic": MADE_TOPICS[0], "messages": [{"message": lease}]}
+    return case
+
+
+def _of_answered(drawn: tuple[Request, str | None]) -> Request:
+    """Gives the request the lease of a question's step that has its answer."""
+    case, lease = drawn
+    if lease is not None:
+        case.path_parameters = {"topic": ANSWERED, "consumer": CONSUMERS[0]}
+        case.body = {"lease": lease, "error": "it is mistyped"}
     return case
 
 

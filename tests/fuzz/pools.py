@@ -17,6 +17,8 @@ KEEPING = "kept"
 """The topic of unique jobs with kept outcomes."""
 OF_KEPT_JOBS = ("/unique", "/steps", "/steps/progress", "/steps/cancel", "/steps/retry", "/steps/answer")
 """Only the paths that end like this have that topic in their pool, so no request consumes or deletes it."""
+ANSWERED = "answered"
+"""The topic of questions that have their answers. Only the route that reopens one has it in its pool."""
 CONSUMERS = ("billing", "audit")
 LEARNED_MAX = 12
 """The latest ones: older ones are of topics that are gone."""
@@ -90,6 +92,8 @@ class Pools:
                     parameter["schema"] = self._beside(name, parameter["schema"])
                     if name == "topic" and path.endswith(OF_KEPT_JOBS):
                         parameter["schema"]["enum"].append(KEEPING)
+                    if name == "topic" and path.endswith("/reopen"):
+                        parameter["schema"]["enum"].append(ANSWERED)
                     if name == "FalconQ-Min-Index":
                         parameter["schema"]["maximum"] = MIN_INDEX_MAX
         for schema in pooled["components"]["schemas"].values():
