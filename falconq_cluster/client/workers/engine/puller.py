@@ -199,9 +199,9 @@ class Puller:
             # A topic whose shard is down must not stop the others, and it gets no further jobs meanwhile.
             if leases.is_congested and not (leases.is_failing and self._state.is_spread):
                 is_enough = False
-        return min(
-            count * options.call_size, options.pull_max, self._state.host.jobs_left
-        ) if is_enough else 0, ahead_count
+        if not is_enough:
+            return 0, ahead_count
+        return min(count * options.call_size, options.pull_max, self._state.host.jobs_left), ahead_count
 
     def _calls_per_pull_max(self) -> int:
         """A pull is for one batch, unless a backlog fills all batches and the settings allow leasing ahead."""
