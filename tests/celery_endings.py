@@ -19,7 +19,11 @@ from tests.cluster.support.single import single_node
 from tests.cluster.support.task_apps.work import ROOT
 from tests.cluster.support.waiting import wait_for
 
-pytestmark = pytest.mark.needs("redis-server")
+pytestmark = [
+    pytest.mark.needs("redis-server"),
+    # The Redis transport of kombu 5.4 passes an argument that newer releases of redis-py deprecate.
+    pytest.mark.filterwarnings("ignore:Call to 'get_connection' function:DeprecationWarning:kombu.transport.redis"),
+]
 
 POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
 INTERRUPTING = "prefork,gevent,eventlet" if celery.VERSION >= (5, 5) else "prefork"
