@@ -5,6 +5,7 @@ docs/guides/topics.md and docs/guides/queues.md:
 
 - A message has at most one lease at a time, and is never delivered again after it was acknowledged.
 - No new message is skipped, and a pull returns as many messages as its limits allow.
+- A new consumer gets the originals of the messages that were redriven before it began, and not their copies (P35).
 - Every delivery follows the topic's scheduling policy.
 - A settlement takes effect if and only if it names the message's current lease.
 - A message that was rejected or ran out of deliveries is dead-lettered once, and a redrive returns it once.
@@ -34,6 +35,7 @@ from falconq_cluster.server.machine.commands.topics import TopicSet
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS, Applied
 from falconq_cluster.server.machine.operations.dead_letters import dead_letters as dead_letter_headers
 from falconq_cluster.server.machine.stored_settings import AGED, WEIGHTED, TopicConfig
+from falconq_cluster.server.machine.versions import HISTORY_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.models.dead_letters import RedrivePace, buried_of
 from tests.sim.models.retries import drawing_position, drawn_wait_ms
@@ -82,6 +84,8 @@ class _InFlight:
 
 @dataclass(slots=True)
 class _Consumer:
+    earlier_retries: frozenset[Position] = frozenset()
+    """The redriven messages that existed when the consumer began."""
     passed: dict[LevelId, int] = field(default_factory=dict)
     """The number of messages that were delivered from each (partition, level)."""
     held: dict[Position, _InFlight] = field(default_factory=dict)
@@ -91,6 +95,12 @@ class _Consumer:
     """The number of deliveries from each level in the current round of the weighted policy."""
     again: set[int] = field(default_factory=set)
     """The levels in which a retry came after the last new message. Retries and new messages alternate."""
+
+    def own_part(self, partition: int, queue: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Returns the messages of a partition's level that this consumer gets."""
+        if not self.earlier_retries:
+            return queue
+        return [each for each in queue if (partition, each[0]) not in self.earlier_retries]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +122,14 @@ class _Topic:
     """The offset and log time of every message, by (partition, level)."""
     consumers: dict[str, _Consumer] = field(default_factory=dict)
     redrive: RedrivePace = field(default_factory=RedrivePace)
+    retries: set[Position] = field(default_factory=set)
+    """The redriven messages, since the cluster marks them as retries."""
+
+    def consumer(self, name: str) -> _Consumer:
+        """Returns the consumer, which begins with its first pull."""
+        if name not in self.consumers:
+            self.consumers[name] = _Consumer(frozenset(self.retries))
+        return self.consumers[name]
 
     def limit_ms(self, level: int) -> int:
         return dict(self.config.scheduler.overdue_after_ms).get(self.config.levels[level], FOREVER_MS)
@@ -162,6 +180,8 @@ class QueueModel:
                 back = [message for message in found if message.offset < end]
                 for message in back:
                     topic.queues.setdefault((partition, message.level), []).append((message.offset, self._now.log))
+                if views.state.cluster.version >= HISTORY_VERSION:
+                    topic.retries.update((partition, message.offset) for message in back)
                 if back:
                     topic.redrive.came_back(len(back), self._now.elapsed)
 
@@ -177,7 +197,7 @@ class QueueModel:
                 queue = topic.queues.setdefault((result.partition, result.level), [])
                 queue += [(result.base_offset + number, now.log) for number in range(result.count)]
             case Pull(), Pulled(is_replay=False):
-                consumer = topic.consumers.setdefault(result.consumer, _Consumer())
+                consumer = topic.consumer(result.consumer)
                 pull = _PullCheck(topic, consumer, now, operation.partition, 0, has_returned=False)
                 for message in _each(result.ranges):
                     pull.deliver(message)
@@ -198,7 +218,7 @@ class QueueModel:
                 pass
 
     def _leased(self, topic: _Topic, operation: LeasePull, result: Leased, now: Moment) -> None:
-        consumer = topic.consumers.setdefault(result.consumer, _Consumer())
+        consumer = topic.consumer(result.consumer)
         if result.ranges and result.expires_ms != now.log + operation.lease_ms:
             raise Violation(f"a lease of {operation.lease_ms} ms ends at {result.expires_ms}")
         until_ms = now.elapsed + operation.lease_ms
@@ -255,7 +275,9 @@ class QueueModel:
             for consumer_name, consumer in topic.consumers.items():
                 pending = [0] * len(topic.config.levels)
                 for level_id, queue in topic.queues.items():
-                    pending[level_id[1]] += len(queue) - consumer.passed.get(level_id, 0)
+                    pending[level_id[1]] += len(consumer.own_part(level_id[0], queue)) - consumer.passed.get(
+                        level_id, 0
+                    )
                 if views.pending(name, consumer_name) != pending:
                     raise Violation(f"{consumer_name} of {name} should have {pending} pending, but the machine differs")
 
@@ -323,7 +345,8 @@ class _PullCheck:
     def _heads(self) -> list[_Head]:
         """Returns the next new message of each partition and level, and each priority's next redeliveries."""
         heads = []
-        for (partition, level), queue in self._topic.queues.items():
+        for (partition, level), stored in self._topic.queues.items():
+            queue = self._consumer.own_part(partition, stored)
             passed = self._consumer.passed.get((partition, level), 0)
             if passed < len(queue) and level >= self._level_min and self._partition in (-1, partition):
                 offset, since_ms = queue[passed]

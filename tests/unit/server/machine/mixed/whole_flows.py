@@ -17,6 +17,7 @@ from falconq_cluster.server.machine.commands.flows import (
     CancelFlow,
     CancelKeyFlow,
     ForwardFlow,
+    ForwardSteps,
     ReopenQuestion,
 )
 from falconq_cluster.server.machine.format.job_rows import NO_RESULT
@@ -74,7 +75,8 @@ class WholeFlowRun(FlowRun):
         if is_first and chance > 0.7:
             return []
         if chance < (0.55 if is_first else 0.15):
-            return [claim, forward_of(w, consumer, [lease], ForwardFlow)]
+            kind = ForwardFlow if self._is_supported(ForwardFlow) else ForwardSteps
+            return [claim, forward_of(w, consumer, [lease], kind)]
         item, result = SettleItem(SettleKind.ACK, *lease), w.pick(*[b"1"] * 15, NO_RESULT + b"it is too large")
         if w.random.random() < 0.2:
             item, result = replace(item, kind=SettleKind.REJECT), b""

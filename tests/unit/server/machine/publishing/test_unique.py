@@ -4,11 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.append import AppendUnique, Part, Uniqueness
+from falconq_cluster.server.machine.commands.cluster import RaiseVersion
 from falconq_cluster.server.machine.commands.deliver import Settle, SettleItem, SettleKind
 from falconq_cluster.server.machine.commands.edit import CancelMessage
 from falconq_cluster.server.machine.commands.topics import EraseDeleted, PurgeWithDelayed
 from falconq_cluster.server.machine.format import keys
-from falconq_cluster.server.machine.format.records import pack_record
+from falconq_cluster.server.machine.format.records import UNIQUE_KEY, pack_record, write_headers
 from falconq_cluster.server.machine.limits import MachineLimits
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS
 from falconq_cluster.server.machine.operations.forgetting import needs_sweep
@@ -25,9 +26,9 @@ from falconq_cluster.server.machine.stored_settings import (
     TopicConfig,
 )
 from falconq_cluster.server.machine.transaction import Transaction
-from falconq_cluster.server.machine.versions import LATEST_VERSION
+from falconq_cluster.server.machine.versions import LATEST_VERSION, WHOLE_FLOWS_VERSION
 from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
-from tests.unit.server.machine.helpers import node_of_version, problems_of
+from tests.unit.server.machine.helpers import AT_ONCE, node_of_version, problems_of
 from tests.unit.server.machine.leasing import lease_pull, places
 from tests.unit.server.machine.scans import remove_settled_now, trim_now
 
@@ -100,6 +101,31 @@ def test_version_11_replaces_a_job_of_any_age_if_it_would_run_after_the_new_cont
     assert node.result(unique(2, within_ms=250, **new)).uniqueness is Uniqueness.REPLACED
     node.now_ms += 300
     assert node.result(unique(3, within_ms=250, **new)).uniqueness is Uniqueness.CREATED
+
+
+@pytest.mark.parametrize("upgraded_before", [2, 3])
+def test_a_job_from_before_version_15_stays_superseded_when_its_key_gets_further_jobs(upgraded_before):
+    node = node_with(version=WHOLE_FLOWS_VERSION - 1, retry=AT_ONCE)
+
+    def edit(number):
+        if number == upgraded_before:
+            node.result(RaiseVersion(WHOLE_FLOWS_VERSION))
+        record = pack_record(b"%d" % number, "acme", write_headers({UNIQUE_KEY: "k"}))
+        node.result(replace(unique(number), parts=[Part(0, 0, 1, record)]))
+
+    def lease(lease_ms):
+        leased = node.result(lease_pull(1, lease_ms=lease_ms))
+        return [each.message for each in node.views.read_ranges("t", [found.messages for found in leased.ranges])]
+
+    edit(0)
+    assert lease(1000) == [b"0"]
+    edit(1)
+    edit(2)
+    assert lease(60_000) == [b"2"]
+    edit(3)
+    node.now_ms += 2000
+    assert lease(60_000) + lease(60_000) + lease(60_000) == [b"3"]
+    assert problems_of(node) == []
 
 
 def test_the_limit_of_delayed_messages_refuses_only_what_adds_one():
