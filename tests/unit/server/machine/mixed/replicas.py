@@ -13,7 +13,7 @@ from falconq_cluster.server.machine.commands.capacity import UseReserve, WithinC
 from falconq_cluster.server.machine.commands.cluster import Tick
 from falconq_cluster.server.machine.commands.codec import ClientOperation
 from falconq_cluster.server.machine.commands.deliver import Leased, LeasedEach, Pulled, Settle, SettleKind
-from falconq_cluster.server.machine.commands.edit import ChangeMessage
+from falconq_cluster.server.machine.commands.edit import ChangeMessage, MessageChanged
 from falconq_cluster.server.machine.commands.flows import AdvanceFlows, AnswerFlow, CancelFlow, ForwardFlow
 from falconq_cluster.server.machine.commands.topics import NeedRoom
 from falconq_cluster.server.machine.events import DelayedAdded, InFlightChanged, JobsChanged
@@ -119,6 +119,8 @@ class Replicas:
             result = apply(tx, operation)
             if not isinstance(operation, Settle) or operation.items[0].kind is not SettleKind.ACK:
                 self.model.follow(tx, operation, result)
+            if isinstance(result, MessageChanged):
+                self.model.flows.waiting.pop(final, None)  # It is now a delayed job like any other.
             return result
 
         return {name: partial(followed, getattr(module, name)) for name in names}
