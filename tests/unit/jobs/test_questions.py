@@ -3,6 +3,8 @@
 import pytest
 
 from falconq_cluster.client.errors import PreconditionFailed
+from falconq_cluster.server.broker.api.publish import Options
+from falconq_cluster.server.broker.delivery import reopening
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN, is_forgotten
 
@@ -235,6 +237,14 @@ def test_a_reopened_question_times_out_with_its_old_answer_and_a_retry_reopens_i
     album.client.retry_flow(album.albums, first)
     assert (reopen(album), answer(album, True)) == (None, "ok")
     assert answers_seen(album) == [("", "true")]
+
+
+@pytest.mark.usefixtures("first")
+def test_a_question_that_times_out_while_its_reopening_is_on_the_way_has_timed_out(album, monkeypatch):
+    ask(album, "")
+    answer(album, "mistyped")
+    monkeypatch.setattr(reopening, "_timeout", lambda _request, _row, now_ms, **_: Options(due_ms=now_ms))
+    assert reopen(album) == "precondition_failed"
 
 
 @pytest.mark.usefixtures("first")

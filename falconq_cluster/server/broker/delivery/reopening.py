@@ -10,6 +10,7 @@ from falconq_cluster.server.machine.commands.flows import JobRef
 from falconq_cluster.server.machine.format.flow_rows import QuestionRow
 from falconq_cluster.server.machine.format.pages import member_of
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import own_headers
+from falconq_cluster.server.machine.operations.questions import timed_out_unread
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.steps import StepViews
 
@@ -58,6 +59,5 @@ def _timeout(request: ReopenRequest, row: QuestionRow, now_ms: int, *, is_redriv
     """The question keeps its deadline. After that, only a retry of its dead step reopens it, with a new timeout."""
     has_timed_out = bool(row.error) or 0 < row.due_ms <= now_ms
     if has_timed_out and not is_redriven:
-        text = f"the question has timed out with an answer that can't be read: {request.error}"
-        raise FalconQError("precondition_failed", f"{text}; retry its job to ask again")
+        raise FalconQError("precondition_failed", timed_out_unread(request.error))
     return Options(due_ms=row.due_ms) if row.due_ms > now_ms else Options(delay_ms=request.timeout_ms)

@@ -33,7 +33,7 @@ from falconq_cluster.server.machine.format.job_rows import (
 )
 from falconq_cluster.server.machine.format.keys import Kept, KeptKind
 from falconq_cluster.server.machine.format.topic_rows import Sweep
-from falconq_cluster.server.machine.operations.dead_letters.history import check_history, drop_needless
+from falconq_cluster.server.machine.operations.dead_letters.history import check_history, drop_needless, was_by
 from falconq_cluster.server.machine.operations.delayed.waiting import note_jobs_gone
 from falconq_cluster.server.machine.operations.forgetting_jobs import (
     SEEK_KEYS,
@@ -184,7 +184,7 @@ def _release_ends(tx: Transaction, topic: TopicState, at: Kept, ended_ms: int) -
     """
     key = keys.job_key(keys.JOB_ENDS, topic.number, at.log_index, at.number, at.consumer)
     ends = (end for end in tx.job_pages.read(key, EndsRow).ends if end.ending < Ending.DEAD)
-    members = sum(end.members for end in ends if end.until_ms <= tx.elapsed_ms or end.at_ms <= ended_ms)
+    members = sum(end.members for end in ends if end.until_ms <= tx.elapsed_ms or was_by(tx, end.at_ms, ended_ms))
     return release_ended(tx, topic, (at.log_index, at.number), at.consumer, members)
 
 
@@ -349,7 +349,7 @@ def _was_stored_before(tx: Transaction, topic: TopicState, sweep: Sweep, result:
 
 def _swept_members(tx: Transaction, topic: TopicState, sweep: Sweep, page: Page, row: JobsRow) -> tuple[int, int]:
     """Returns the jobs of the page that the sweep deletes, as a bit mask, and the cost of finding them."""
-    members = sum(run.members for run in row.runs if _was_removed_before(topic, run, sweep))
+    members = sum(run.members for run in row.runs if _was_removed_before(tx, topic, run, sweep))
     spared, cost = _spared(tx, topic, page, members)
     return members & ~spared, cost
 
@@ -364,10 +364,10 @@ def _spared(
     return still_kept(tx, topic, page, members, only_open=True)[0], len(tx.job_pages) - pages_before
 
 
-def _was_removed_before(topic: TopicState, run: JobRun, sweep: Sweep) -> bool:
+def _was_removed_before(tx: Transaction, topic: TopicState, run: JobRun, sweep: Sweep) -> bool:
     # Before cluster version 11 a purge recorded no time, so its jobs carry the later time of their erasure.
     is_untimed = run.removal is Removal.PURGED and not topic.purged_ms
-    return run.removal is not Removal.NONE and (is_untimed or run.removed_ms <= sweep.removed_ms)
+    return run.removal is not Removal.NONE and (is_untimed or was_by(tx, run.removed_ms, sweep.removed_ms))
 
 
 def _sweep_page(tx: Transaction, topic: TopicState, sweep: Sweep, at: Kept) -> tuple[Kept | None, int, bool]:

@@ -159,6 +159,11 @@ def refusal_of_question(
     return None
 
 
+def timed_out_unread(error: str) -> str:
+    """Returns why a question can't be reopened after its timeout. `error` says what is wrong with its answer."""
+    return f"the question has timed out with an answer that can't be read: {error}; retry its job to ask again"
+
+
 def ask(tx: Transaction, first: JobRef, step: JobRef, name: str, error: str = "") -> None:
     """Records a new delayed step as the flow's question of this name, and wakes it if its answer is there.
 

@@ -26,6 +26,7 @@ from falconq_cluster.server.machine.delivery.outcomes import (
     set_timer,
 )
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.cluster_rows import ClockRow
 from falconq_cluster.server.machine.format.consumer_rows import InFlightRow
 from falconq_cluster.server.machine.format.job_rows import (
     PAGE_BITS,
@@ -45,6 +46,7 @@ from falconq_cluster.server.machine.operations.delayed.waiting import LastKey, f
 from falconq_cluster.server.machine.operations.splitting import find_placed
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
 from falconq_cluster.server.machine.transaction import Transaction
+from falconq_cluster.server.machine.versions import STEPPED_SWEEPS_VERSION
 
 CHECK_MS_MIN = 600_000
 CHECK_MS_MAX = 86_400_000
@@ -178,6 +180,16 @@ def _look_at_page(tx: Transaction, topic: TopicState, message: Stored) -> None:
         set_timer(tx, topic, Kept(tx.elapsed_ms + 1, KeptKind.PAGE, *page))
 
 
+def sweeping_clock(tx: Transaction) -> ClockRow:
+    """Returns the steps of log time for which a sweep allows."""
+    return tx.state.clock if tx.state.cluster.version >= STEPPED_SWEEPS_VERSION else ClockRow()
+
+
+def was_by(tx: Transaction, stamp_ms: int, sweep_ms: int) -> bool:
+    """Whether something with this timestamp had happened by the log time of an operator's sweep."""
+    return sweeping_clock(tx).published_ms(stamp_ms, tx.log_time_ms) <= sweep_ms
+
+
 def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str], kept_to_ms: int) -> bool:
     """Deletes a history row ahead of its timer, and returns whether it did.
 
@@ -187,7 +199,8 @@ def drop_needless(tx: Transaction, topic: TopicState, job: tuple[int, int, str],
     dead = _read(tx, topic, *job)
     if dead is None:
         return False
-    left_ms = min(dead.died_ms - tx.log_time_ms, 0) + dead.keep_ms if dead.died_ms > kept_to_ms else 0
+    age_ms = max(sweeping_clock(tx).age_ms(dead.died_ms, tx.log_time_ms), 0)
+    left_ms = 0 if was_by(tx, dead.died_ms, kept_to_ms) else dead.keep_ms - age_ms
     if left_ms > 0 and (not tx.forgets_singly or dead.check_ms <= tx.elapsed_ms + left_ms):
         return False
     if _is_needed(tx, topic, job[2], dead):

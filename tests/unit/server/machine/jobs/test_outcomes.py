@@ -28,6 +28,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     RetryJobs,
     Settle,
     SettleItem,
+    SettleJobs,
     SettleKind,
     SettleWithDetails,
 )
@@ -604,6 +605,36 @@ def test_a_deletion_of_outcomes_spares_a_job_that_ends_after_the_clock_is_set_ba
     node.command(retention_command([], [scan.found], scan.gaps))
     jobs.upkeep()
     assert (jobs.topic.sweep, jobs.topic.retained_count, jobs.statuses([job])) == (None, 0, ["acked"])
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_deletion_of_outcomes_reaches_a_job_that_had_ended_before_the_clock_was_set_back(is_cancelled):
+    jobs = Jobs(retention=Retention(acked=True))
+    jobs.publish()
+    [position] = jobs.pull()
+    if is_cancelled:
+        jobs.act(CancelJobs, position)
+    jobs.settle(SettleKind.NACK if is_cancelled else SettleKind.ACK, position)
+    jobs.upkeep()
+    assert jobs.node.result(SetClockBack(0, HOUR_MS)) == Done()
+    jobs.node.result(DeleteOutcomes(0, "t"))
+    for _ in range(3):
+        jobs.upkeep(10)
+    assert jobs.topic.outcomes.size_bytes == 0
+
+
+def test_a_jump_of_the_clocks_does_not_end_the_history_of_a_cancelled_job():
+    jobs = Jobs(overflow=REJECT)
+    jobs.topic.config = replace(jobs.topic.config, retention=Retention(bytes=500, acked=True))
+    [job] = jobs.publish()
+    [position] = jobs.pull()
+    jobs.node.result(SettleJobs(0, "t", "c", [SettleItem(SettleKind.PROGRESS, *position, bytes(16))], [b"50"], {}))
+    jobs.act(CancelJobs, position)
+    jobs.settle(SettleKind.NACK, position)
+    jobs.node.step(2 * HOUR_MS)
+    for _ in range(2):
+        jobs.upkeep()
+    assert (jobs.topic.retained_count, jobs.state(job).progress) == (0, b"50")
 
 
 @pytest.mark.parametrize(("keep_ms", "status"), [(HOUR_MS, "skipped"), (0, "unknown")])
