@@ -1,8 +1,8 @@
 """Callers that publish jobs and ask any node for their outcomes, with the workers and an operator.
 
-Two consumers report progress, and each return a result of their own, fail, or forward the job. The operator retries,
-gives up, cancels, redrives and deletes outcomes. No caller may be told anything but what the log says
-(models/outcomes.py).
+Two consumers report progress and run times, and each return a result of their own, fail, or forward the job. The
+operator retries, gives up, cancels, redrives and deletes outcomes. No caller may be told anything but what the log
+says (models/outcomes.py).
 """
 
 from collections import deque
@@ -27,6 +27,7 @@ from falconq_cluster.server.machine.commands.deliver import (
     ForwardJobs,
     GiveUpJobs,
     LeasePull,
+    ReportRuns,
     RetryJobs,
     SettleItem,
     SettleJobs,
@@ -218,6 +219,9 @@ class Jobs(Workload):
             for kind, job in zip(kinds, jobs, strict=True)
         ]
         details = [b'"%b"' % self._clients.next_marker("r") for _ in items]
+        if self._random.random() < REPORTS:
+            runs = [(job.partition, job.offset, nonce, self._random.randrange(50)) for job in jobs]
+            self._submit(ReportRuns(0, TOPIC, consumer, runs), ignore)
         self._submit(SettleWithDetails(0, TOPIC, consumer, items, details), ignore, details[0].strip(b'"'))
 
     # The end of the run.
