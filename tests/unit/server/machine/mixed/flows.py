@@ -148,7 +148,8 @@ class Flows:
 
     def _count_steps(self, tx, operation, job, steps, final):
         first = first_of(job)
-        outer = (job if job.is_kept_late else job.first or job).outer_final or final
+        own = job if job.is_kept_late else job.first or job
+        outer = final if own.outer_final in (None, own) else own.outer_final  # No job waits for its own steps.
         for step in (each for each in [*steps, final] if each is not None and each.flow is first):
             step.outer_final = outer
         if outer is None or not tx.has_whole_flows:

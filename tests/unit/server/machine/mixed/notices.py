@@ -5,7 +5,8 @@ It requires this:
 - A notice has the latest message of its job, and goes to the topic which that names.
 - It comes only for a flow that has ended with a failure, and is not cancelled.
 - A second one comes only after the flow has run again.
-- A flow that has a dead letter to retry gets its notice, unless its topic can't take that.
+- A flow that has a dead letter to retry gets its notice, unless its topic can't take that. Only after a retry does it
+  need another.
 """
 
 import json
@@ -23,7 +24,7 @@ class Notices:
         self._reported = set()
         """The first jobs that have a notice, and whose flows can't have run since."""
         self._told = set()
-        """The first jobs that have a notice for the last death in their flows."""
+        """The first jobs that have had a notice since the last retry in their flows."""
         self.count = 0
 
     def accepted(self, tx, job, record, keep_ms):
@@ -36,9 +37,7 @@ class Notices:
     def may_run_again(self, job=None):
         """Notes a retry of this job, or without one, something that can revive any flow."""
         self._reported -= {first_of(job)} if job else self._reported
-
-    def died(self, job):
-        self._told.discard(first_of(job))
+        self._told -= {first_of(job)} if job else set()
 
     def published(self, tx, append):
         record = next(iter_records(append.parts[0].records))

@@ -242,7 +242,6 @@ class Outcomes:
                 old.first_ended_ms = min(old.first_ended_ms, tx.log_time_ms)
                 old.ends[name] = old.deaths[name] = End("dead", topic.consumers.get(name), tx.elapsed_ms, letter=new)
                 old.ends[name].keep_ms = old.keep_ms
-                self._notices.died(old)
                 self._ended(old, is_announced=True)
             elif new.topic is topic and topic.state.is_dead_letters:
                 self._put_back(old, new, headers[CONSUMER])

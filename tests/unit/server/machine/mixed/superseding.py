@@ -43,6 +43,11 @@ class Superseding:
         jobs = self._jobs[self._key_of[job]] if job in self._replacing else [job]
         return [each for each in jobs[: jobs.index(job)] if each.topic is job.topic]
 
+    def _overtaking_before_v15(self, topic, job):
+        """A job that was replaced before cluster version 15 keeps its rule: the partition key does not matter."""
+        names = [name for name in self._jobs if name[0] == topic.state.name and isinstance(name[1], tuple)]
+        return [each for name in names if name[1][0] == self._key_of[job][1] for each in self._jobs[name]]
+
     def delivered(self, topic, consumer, message):
         job = topic.jobs[message.id]
         if (job.first or job).topic is not topic:
@@ -85,7 +90,8 @@ class Superseding:
                 # A job from before cluster version 15 is also among the later jobs of its partition key.
                 own = self._jobs[topic.state.name, key] + self._jobs.get((topic.state.name, (key, message.key)), [])
                 later = [each for each in own if each.message.id > job.message.id]
-                is_overtaken = {*later} & received or (job, consumer.state.name) in self._ended
+                is_overtaken = {*later, *self._overtaking_before_v15(topic, job)} & received
+                is_overtaken = is_overtaken or (job, consumer.state.name) in self._ended
                 assert is_overtaken, f"{message} was cancelled, although nothing has overtaken it"
                 self._ended.add((job, consumer.state.name))
                 assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
