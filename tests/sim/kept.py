@@ -135,6 +135,7 @@ IN_PROOFS = [
     Kept(685530295, "A second idempotency key of the poisonous jobs' topic exceeded a limit of one key.", "poison"),
     Kept(1828400008, "The judge expected a history to go early, although no limit counted it.", "limits"),
     Kept(1945450511, "A question timed out during its reopening, and the worker got a wrong error.", "whole_flows"),
+    Kept(53, "Among other faults a question is seldom reopened, so `ReopenQuestion` never ran.", "whole_flows"),
     Kept(49, "Of a hundred fresh seeds none set log time back, so `SetClockBack` never ran.", "clock_reset"),
 ]
 """These found mistakes of the simulation, or are slow and also have a story. `make test-all` leaves them out."""
