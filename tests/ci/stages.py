@@ -515,7 +515,7 @@ LONG = (
         "The fault tests of real nodes, with publishers that never slow down",
         f"FULL_LOAD=1 {PYTEST} $(grep -rl --include='test_*.py' 'Publishers(' tests/cluster)",
         packages=REAL_NODES,
-        tools=("node",),
+        tools=("helm", "node", "weed"),
     ),
 )
 
