@@ -48,10 +48,12 @@ class AsyncEngine:
     async def propose_all(
         self, operations: Sequence[ClientOperation], deadline_ms: int
     ) -> list[ProposalResult | FalconQError]:
-        """Proposes one or more operations together, and returns their results.
+        """Proposes the operations together, and returns their results.
 
         An operation that is not accepted gets its error as its result.
         """
+        if not operations:
+            return []
         results: dict[int, ProposalResult | FalconQError] = {}
         waiters: list[Cancellable] = []
 

@@ -459,3 +459,12 @@ async def test_cancelling_a_job_of_the_only_reader_does_not_delete_a_dead_letter
     _, shown, _ = await ask(rig, "POST", f"{reader}/jobs/cancel", {"ids": [letter["id"]]}, **ADMIN)
     assert [each["code"] for each in shown["failed"]] == ["bad_request"]
     assert (await job(rig, name))["deadLetter"] == letter
+
+
+async def test_a_run_time_for_a_malformed_lease_does_not_hold_up_the_settlement(rig: Rig) -> None:
+    await publish(rig)
+    [delivery] = await pull(rig)
+    body = {"ack": [delivery["lease"]["id"]], "ranMs": {"no lease": 5}}
+    async with asyncio.timeout(20):
+        status, shown, _ = await ask(rig, "POST", f"{TOPIC}/consumers/c/ack", body, **ADMIN)
+    assert (status, shown["failed"]) == (200, [])
