@@ -83,6 +83,8 @@ class Worker:
     leases: list[tuple[int, int, bytes, str]] = field(default_factory=list)
     attempts: dict[str, tuple[int, list[str]]] = field(default_factory=dict)
     has_sought: bool = False
+    handed_before_seek: set[str] = field(default_factory=set)
+    """One of these that has died stays dead, unless the seek delivers it again."""
 
 
 class AmendingAndModel(RuleBasedStateMachine):
@@ -304,7 +306,9 @@ class AmendingAndModel(RuleBasedStateMachine):
         value = self.count % 7 if kind is StartKind.OFFSET else 0
         (result,) = self.send(Seek(0, "t", consumer, Start(kind, value))).results
         if not isinstance(result, Refused):
-            self.workers[consumer] = Worker(has_sought=True)
+            before = self.workers[consumer]
+            handed = before.handed | before.handed_before_seek
+            self.workers[consumer] = Worker(has_sought=True, handed_before_seek=handed)
 
     @rule(ms=st.sampled_from([1, 100, 400]))
     def time_passes_and_ripens(self, ms: int) -> None:
@@ -371,8 +375,10 @@ class AmendingAndModel(RuleBasedStateMachine):
             assert (view.message.message.decode(), view.message.id) == (known.text, name)
             assert (view.message.level, view.message.partition) == (known.level, known.partition)
             for part in view.consumers:
-                has_had = name in self.workers[part.consumer].handed
-                assert has_had or part.state in ("ready", "acked")
+                worker = self.workers[part.consumer]
+                has_had = name in worker.handed
+                is_still_dead = name in worker.handed_before_seek and part.state == "dead"
+                assert has_had or is_still_dead or part.state in ("ready", "acked")
                 assert not has_had or part.state != "ready" or part.deliveries
 
     def teardown(self) -> None:
