@@ -5,6 +5,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from falconq_cluster.server.machine.format import keys
+from falconq_cluster.server.machine.format.keys import RecordBatch
 from falconq_cluster.server.machine.format.records import JOB_ID, Record, read_batch_header, read_headers
 from falconq_cluster.server.machine.state.history import history_of
 from falconq_cluster.server.machine.state.levels import LevelState, PartitionState
@@ -53,6 +54,11 @@ def missing_from_time(partitions: Iterable[PartitionState], at_ms: int, now_ms: 
     return [
         Missing(number, each.removed_to) for number, each in histories if each.removed_to and at_ms <= each.removed_ms
     ]
+
+
+def holds_retries(topic: TopicState, batch: RecordBatch) -> bool:
+    """Before cluster version 15, a redrive marked its copies only if they were for one consumer."""
+    return (batch.is_retry or (batch.only_for > 0 and not topic.created_index)) and not batch.is_cancelled
 
 
 def originals_from(reader: Reader, topic: TopicState, partition: PartitionState, level: LevelState) -> MessageId:

@@ -150,12 +150,13 @@ class Flows:
         first = first_of(job)
         own = job if job.is_kept_late else job.first or job
         outer = final if own.outer_final in (None, own) else own.outer_final  # No job waits for its own steps.
+        new_count = sum(step.outer_final is None for step in steps)  # Several jobs may share their steps.
         for step in (each for each in [*steps, final] if each is not None and each.flow is first):
             step.outer_final = outer
         if outer is None or not tx.has_whole_flows:
             self._step_counts[first] += len(steps)
         elif self.is_known(tx, outer) and all(step.flow is first for step in steps):
-            self._step_counts[outer] += len(steps)
+            self._step_counts[outer] += new_count
             most = getattr(operation, "steps_max", NEVER_MS)
             assert not steps or self._step_counts[outer] <= most, f"{outer.message} waits for more than {most} steps"
 

@@ -86,11 +86,12 @@ def check_reads(topic, views):
     for partition in topic.state.partitions:
         published = [each for each in topic.messages.values() if each.partition == partition.number]
         stored = sorted((each for each in published if not each.is_gone), key=lambda each: each.offset)
-        history = [each for each in stored if not each.is_retry and not each.only_for]
+        is_old = topic.first_version < HISTORY_VERSION
+        history = [each for each in stored if not each.is_retry and not (each.only_for and is_old)]
         assert _read(topic, views, partition, Retries.NONE) == history, "a replay differs from what was published"
         shown = _read(topic, views, partition, Retries.WITHOUT_ORIGINAL)
         assert {each.body for each in shown} == {each.body for each in stored}, "an export would lose a retried job"
-        if topic.first_version < HISTORY_VERSION:
+        if is_old:
             continue
         if not any(each.is_gone for each in published):
             most = Counter(each.body for each in history)

@@ -237,6 +237,8 @@ class Delivery:
     alone_nonce: bytes = b""
     """The nonce of the lease under which its worker runs it alone."""
     is_cancelled: bool = False
+    is_released: bool = False
+    """Whether its worker has given it back at once. If it did not hold its key, it comes back without holding it."""
     progress: bytes = b""
     backoff_ms: int = 0
     """The most that the topic's retry policy may add to `until_ms`."""
@@ -951,7 +953,9 @@ class Model:
                 assert not operation.replaces, f"{operation} was dropped for the open question of {job.message}"
                 assert (result.id_index, result.first_id) == job.message.id
                 return
-            assert not self.flows.is_running(self._tx, job), f"{operation} has ignored a question of {job.message}"
+            has_holder_asked = holder is not None and self.questions.has_open(holder)
+            is_ignored = self.flows.is_running(self._tx, job) and not has_holder_asked
+            assert not is_ignored, f"{operation} has ignored a question of {job.message}"
         old = job and topic.with_id(job.message.id)
         is_over = operation.replaces and self._tx.elapsed_ms >= first_ms + operation.replace_within_ms
         is_over = is_over and is_waiting and not has_left and result.due_ms < NEVER_DUE_MS
@@ -1127,6 +1131,7 @@ class Model:
                     SettleKind.CRASH: 0,
                 }
                 held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
+                held.is_released = is_released or item.kind is SettleKind.RELEASE
                 held.backoff_ms = topic.state.config.retry.max_ms if item.ms < 0 else 0
 
     def hold_as_cancelled(self, consumer, message):
@@ -1518,7 +1523,9 @@ class Model:
                 consumer.rates[0].note(None, now_ms)
                 consumer.rates[1].note(consumer.group(message), now_ms)
             counts_running = self._version >= KEY_LIMITS_VERSION and not consumer.is_ordered(message)
-            if counts_running:
+            before = consumer.in_flight.get(message)
+            is_uncounted = before is not None and before.is_released and not before.holds_key
+            if counts_running and not is_uncounted:
                 limits.check_running(consumer, message, getattr(result, "nonce", b""), now_ms)
             assert not message.is_trimmed, f"{message} was delivered after its removal"
             assert not 0 < message.expires_ms <= self._tx.log_time_ms, f"{message} was delivered after its expiry"
@@ -1539,7 +1546,8 @@ class Model:
                 assert held.until_ms <= self._tx.elapsed_ms, f"{message} was redelivered in spite of {held}"
                 holders = holders[: holders.index(message)] if held.holds_key else []
                 consumer.turns.note_turn(message)
-                held.holds_key = held.holds_key or (counts_running and limits.has_any)
+                held.holds_key = held.holds_key or (counts_running and limits.has_any and not is_uncounted)
+                held.is_released = False
             if consumer.is_ordered(message):
                 earlier = [each for each in holders if not self._unsettled(topic, consumer, each).row.reason]
                 assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"

@@ -278,9 +278,11 @@ class Outcomes:
         self._notices.may_run_again(job)
         # After a seek the job may have died again, with another letter. After a seek of the dead letters, the same one
         # may be redriven again, and the job's history stays with the first copy.
-        if job.deaths[name].letter is letter and job.deaths[name].copy is None:
-            job.ends[name] = job.deaths[name]
-            job.ends[name].copy, job.ends[name].is_replayed, copy.keep_ms = copy, False, job.ends[name].keep_ms
+        if (death := job.deaths[name]).letter is letter and death.copy is None:
+            death.copy, death.is_replayed, copy.keep_ms = copy, False, death.keep_ms
+            # A death from before the job's outcome was kept does not replace a later end that is kept.
+            if death.keep_ms or name not in job.ends or not job.ends[name].keep_ms:
+                job.ends[name] = death
             self._ended(job, is_announced=True)
 
     def _exists(self, job):
@@ -304,7 +306,8 @@ class Outcomes:
                 what = f"job {job.message.id} of {topic} is {status} for {name}"
                 is_left_out = name not in states and name not in job.topic.consumers and not job.keep_ms
                 assert status in allowed or is_left_out, f"{what}, and not {sorted(allowed)}: {last.message}, {end}"
-                if status == "acked" and end is None and last.keep_ms and name in job.acked_by:
+                is_own = status == "acked" and (end is None or states[name].id == "{}.{}".format(*job.message.id))
+                if is_own and last.keep_ms and name in job.acked_by:
                     last, end = job, job.ends[name]  # Its own success stands beside another consumer's redrive.
                 if status == "acked" and last.keep_ms and not last.has_moved_on:
                     result, why = views.result(states[name])
@@ -415,6 +418,8 @@ class Outcomes:
         last = job
         if end is None:
             allowed = self._without_end(job, consumer, now_ms)
+            if message.is_retry and job.removal:
+                allowed |= {job.removal}  # Only the removed batch said that a consumer may pass it.
         elif end.copy is not None:
             last, end, allowed = self._after_redrive(end.copy, name, now_ms, elapsed_ms)
         else:

@@ -23,7 +23,8 @@ class Superseding:
 
         A topic that is created again shares the list, because a redrive brings it the jobs of the deleted one.
         """
-        self._replacing = set()
+        self._replacing = {}
+        """By job that replaces, whether a publish before cluster version 15 has made it so."""
         self._ended = set()
         """The jobs that were ended for a successor, each with its consumer's name. They stay so after a seek."""
         self.count = 0
@@ -36,12 +37,13 @@ class Superseding:
             self._key_of[job] = topic.state.name, key
             self._jobs.setdefault(self._key_of[job], []).append(job)
         if replaces:
-            self._replacing.add(job)
+            self._replacing.setdefault(job, isinstance(key, str))
 
     def _older(self, job):
         """Returns the jobs that this one replaces."""
         jobs = self._jobs[self._key_of[job]] if job in self._replacing else [job]
-        return [each for each in jobs[: jobs.index(job)] if each.topic is job.topic]
+        older = [each for each in jobs[: jobs.index(job)] if each.topic is job.topic]
+        return [each for each in older if self._replacing[job] or each.message.key == job.message.key]
 
     def _overtaking_before_v15(self, topic, job):
         """A job that was replaced before cluster version 15 keeps its rule: the partition key does not matter."""
@@ -94,7 +96,7 @@ class Superseding:
                 is_overtaken = is_overtaken or (job, consumer.state.name) in self._ended
                 assert is_overtaken, f"{message} was cancelled, although nothing has overtaken it"
                 self._ended.add((job, consumer.state.name))
-                assert {*later} & self._replacing, f"{message} was cancelled, although nothing has replaced it"
+                assert {*later} & self._replacing.keys(), f"{message} was cancelled, although nothing has replaced it"
                 self.count += 1
             elif not is_flow_cancelled:
                 continue

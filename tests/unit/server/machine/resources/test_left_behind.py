@@ -18,6 +18,7 @@ from falconq_cluster.server.machine.commands.topics import (
 )
 from falconq_cluster.server.machine.later_settings import LaterTopicSettings
 from falconq_cluster.server.machine.stored_settings import DROP_OLDEST, REJECT, Retention, TopicConfig, TopicSettings
+from falconq_cluster.server.machine.views.history import Retries
 from tests.unit.server.machine.dead_topics import LEVELS, lease, node_with, put, settle, stored
 from tests.unit.server.machine.helpers import Node, problems_of
 from tests.unit.server.machine.retention import refused
@@ -117,3 +118,16 @@ def test_the_dead_letter_topic_of_an_upgraded_work_queue_drops_nothing_once_it_g
     node.command(RaiseVersion(14), RaiseVersion(15))
     limit = TopicSettings(retention=Retention(messages=1))
     assert node.result(SetTopic(0, "t.dead", ANY_VERSION, True, limit)).config.overflow == REJECT
+
+
+@pytest.mark.parametrize("retries", [Retries.NONE, Retries.WITHOUT_ORIGINAL])
+def test_a_letter_of_a_deleted_topic_is_a_new_message_in_the_topic_that_redrives_it(retries):
+    node = node_with(dead_letter_topic="graves")
+    node.add_topic("other", TopicConfig(levels=LEVELS, dead_letter_topic="graves"))
+    node.publish('"foreign"', topic="other")
+    settle(node, SettleKind.REJECT, *(offset for _, offset in lease(node, topic="other")), topic="other")
+    node.command(DeleteTopic(0, "other", ANY_VERSION))
+    assert lease(node) == []
+    assert node.result(RedriveToFailed(0, "t", 0, 0)).count == 1
+    shown = node.views.peek("t", partition=0, offset=0, count=9, retries=retries)
+    assert [each.message for each in shown] == [b'"foreign"']
