@@ -41,6 +41,7 @@ PATCHES = (
     (JOB, "._worker_pid ._time_accepted ._soft_timeout ._timeout", ALL, "That needs the task's start and limits."),
     ("celery.concurrency.prefork:TaskPool", "_pool", ALL, "It leads to the pool of processes."),
     (CHILDREN, "flush ._busy_workers ._write_to", BEFORE_5_7, "After a lost connection, it forgets running tasks."),
+    (CHILDREN, "_track_child_process ._sentinel_poll", ALL, "A reconnect fails on a process that has ended."),
     (CHILDREN, "._result_handler", BEFORE_5_7, "It leads to the reader of results."),
     ("celery.concurrency.asynpool:ResultHandler", "_recv_message", BEFORE_5_7, "A shutdown loses a half-read result."),
     ("celery:Task", "signature_from_request", ALL, "A late RETRY must not hide the end of that retry."),

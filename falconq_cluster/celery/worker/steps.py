@@ -138,6 +138,7 @@ class ReleasePrefetched(bootsteps.StartStopStep):
         signals.worker_shutting_down.connect(self._stop_consuming)
         keep_running_tasks(worker.pool)
         read_results_whole(worker.pool)
+        skip_ended_processes(worker.pool)
         if isinstance(worker.pool, ThreadPool):
             _keep_futures_reachable(worker.pool)
 
@@ -158,6 +159,22 @@ class ReleasePrefetched(bootsteps.StartStopStep):
         consumer = getattr(self._worker.consumer, "task_consumer", None)
         if consumer is not None:
             consumer.channel.stop_consuming()
+
+
+def skip_ended_processes(pool: Any) -> None:
+    """Patches the prefork pool to reconnect although it has yet to replace a process that has ended.
+
+    The pool would try to watch that process again, and the error would end the worker.
+    """
+    children: Any = getattr(pool, "_pool", None)
+    if (track := getattr(children, "_track_child_process", None)) is None:
+        return
+
+    def track_unless_ended(process: Any, hub: Any) -> None:
+        if getattr(process, "_sentinel_poll", 0) is not None:
+            track(process, hub)
+
+    children._track_child_process = track_unless_ended  # noqa: SLF001
 
 
 def _keep_futures_reachable(pool: Any) -> None:

@@ -13,11 +13,13 @@ from uuid import uuid4
 import celery
 import pytest
 from celery import Celery, chain, chord, states
-from celery.concurrency.asynpool import ResultHandler
+from celery.concurrency.asynpool import AsynPool, ResultHandler
 from kombu import Exchange, Queue, pools
+from kombu.asynchronous import Hub
 from kombu.exceptions import OperationalError
 
 from falconq_cluster.celery.differences import read_results_whole
+from falconq_cluster.celery.worker.steps import skip_ended_processes
 from falconq_cluster.client import ProblemError
 from falconq_cluster.client.connections.transport import Transport
 from falconq_cluster.client.errors import DiskLow, QuotaExceeded, TopicFull
@@ -418,6 +420,23 @@ def test_a_prefork_pool_leaves_no_result_half_read():
     os.close(reader)
     os.close(writer)
     assert (pauses, results) == ([], ["the result"])
+
+
+def test_a_prefork_pool_reconnects_before_it_has_replaced_an_ended_process():
+    reader, writer = os.pipe()
+    children = object.__new__(AsynPool)
+    hub = Hub()
+    ended, running = (SimpleNamespace(_popen=SimpleNamespace(sentinel=reader)) for _ in range(2))
+    skip_ended_processes(SimpleNamespace(_pool=children))
+    children._track_child_process(ended, hub)
+    children._untrack_child_process(ended, hub)
+    for process in ended, running:
+        children._track_child_process(process, hub)
+    assert list(hub.readers) == [running._sentinel_poll]
+    children._untrack_child_process(running, hub)
+    hub.close()
+    os.close(reader)
+    os.close(writer)
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])

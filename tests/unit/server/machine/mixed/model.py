@@ -237,8 +237,6 @@ class Delivery:
     alone_nonce: bytes = b""
     """The nonce of the lease under which its worker runs it alone."""
     is_cancelled: bool = False
-    is_released: bool = False
-    """Whether its worker has given it back at once. If it did not hold its key, it comes back without holding it."""
     progress: bytes = b""
     backoff_ms: int = 0
     """The most that the topic's retry policy may add to `until_ms`."""
@@ -1131,7 +1129,6 @@ class Model:
                     SettleKind.CRASH: 0,
                 }
                 held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
-                held.is_released = is_released or item.kind is SettleKind.RELEASE
                 held.backoff_ms = topic.state.config.retry.max_ms if item.ms < 0 else 0
 
     def hold_as_cancelled(self, consumer, message):
@@ -1523,8 +1520,10 @@ class Model:
                 consumer.rates[0].note(None, now_ms)
                 consumer.rates[1].note(consumer.group(message), now_ms)
             counts_running = self._version >= KEY_LIMITS_VERSION and not consumer.is_ordered(message)
+            # A job that was first delivered before the topic had any limit may come back without being counted.
             before = consumer.in_flight.get(message)
-            is_uncounted = before is not None and before.is_released and not before.holds_key
+            after = consumer.state.in_flight.get(*message.position)
+            is_uncounted = before is not None and not before.holds_key and not (after and after.row.order_key)
             if counts_running and not is_uncounted:
                 limits.check_running(consumer, message, getattr(result, "nonce", b""), now_ms)
             assert not message.is_trimmed, f"{message} was delivered after its removal"
@@ -1547,7 +1546,6 @@ class Model:
                 holders = holders[: holders.index(message)] if held.holds_key else []
                 consumer.turns.note_turn(message)
                 held.holds_key = held.holds_key or (counts_running and limits.has_any and not is_uncounted)
-                held.is_released = False
             if consumer.is_ordered(message):
                 earlier = [each for each in holders if not self._unsettled(topic, consumer, each).row.reason]
                 assert all(each in messages[:index] for each in earlier), f"{message} has overtaken {earlier}"

@@ -279,7 +279,9 @@ class Outcomes:
         # After a seek the job may have died again, with another letter. After a seek of the dead letters, the same one
         # may be redriven again, and the job's history stays with the first copy.
         if (death := job.deaths[name]).letter is letter and death.copy is None:
-            death.copy, death.is_replayed, copy.keep_ms = copy, False, death.keep_ms
+            death.copy = copy
+            death.is_replayed = False
+            copy.keep_ms = death.keep_ms
             # A death from before the job's outcome was kept does not replace a later end that is kept.
             if death.keep_ms or name not in job.ends or not job.ends[name].keep_ms:
                 job.ends[name] = death
