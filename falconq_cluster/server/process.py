@@ -173,6 +173,7 @@ class _Process:
         self._metrics = Metrics(CollectorRegistry(), shard=settings.shard)
         self._disk = ThreadDiskWorker(loop, name="falconq-sync", observe=self._metrics.journal_sync_latency.observe)
         self._background = ThreadDiskWorker(loop, name="falconq-flush")
+        self._merge_checks = ThreadDiskWorker(loop, name="falconq-merges")
         self._transport: PeerTransport | None = None
         self._history = History(settings.node_id, self._clock, log.info, self._last_entry)
         await self._convert_legacy_data()
@@ -328,7 +329,7 @@ class _Process:
             interval_ms=self._settings.full_gc_interval_ms,
         )
         disk_bytes = space_of(str(self._settings.data_dir)).size
-        merges = MergeWatch(lambda: self._node.store, self._background, self._clock, log.warning, disk_bytes)
+        merges = MergeWatch(lambda: self._node.store, self._merge_checks, self._clock, log.warning, disk_bytes)
         merges.start()
         leaks.start()
         readiness.start()
@@ -364,6 +365,7 @@ class _Process:
             await asyncio.to_thread(self._tracing.stop, TRACES_TIMEOUT_S)
         self._disk.stop()
         self._background.stop()
+        self._merge_checks.stop()
         log.info("node_stopped")
 
     async def _store_closed(self, closed: asyncio.Future[BaseException | None]) -> None:

@@ -17,7 +17,7 @@ import errno
 import os
 import re
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -51,13 +51,14 @@ _KEY_SPACE_END = b"\xff" * 32
 _MARKER = b"\xff" * 31 + b"\xfe"
 """No stored key is as high as the keys with this prefix. `LevelStore.compact` says why they are deleted."""
 
+_LEVEL0_MERGE = 4
+"""With this many level-0 tables LevelDB starts to merge them."""
 _LEVEL0_SLOWDOWN = 8
 """With this many level-0 tables LevelDB delays each write by 1 ms, and with 12 it blocks them: on the event loop."""
 _LEVEL0_MARGIN = 2
-"""The store is nearly behind this many level-0 tables before the slowdown.
-
-LevelDB starts compacting at 4 tables, so it is already doing so by then.
-"""
+"""The store is nearly behind this many level-0 tables before the slowdown."""
+_LEVEL0_MIB = re.compile(rb"^ +0 +\d+ +(\d+)", re.MULTILINE)
+"""The size of level 0 in the property `leveldb.stats`."""
 
 _SLICE_KEY_BYTES = 32
 """A slice may end at a key that is this much longer than the end of its range, which may be a mere prefix."""
@@ -227,7 +228,14 @@ class LevelSnapshot(_LevelReader):
 class LevelStore(_LevelReader):
     """Implements `Store` on a directory that no other process has open."""
 
-    def __init__(self, path: str, open_database: Callable[[], Any], on_trouble: Callable[[Trouble], None]) -> None:
+    def __init__(
+        self,
+        path: str,
+        open_database: Callable[[], Any],
+        on_trouble: Callable[[Trouble], None],
+        write_buffer_bytes: int,
+    ) -> None:
+        self._write_buffer_bytes = write_buffer_bytes
         self._open_database = open_database
         self._database = open_database()
         super().__init__(path, self._database, on_trouble)
@@ -235,7 +243,9 @@ class LevelStore(_LevelReader):
         """The size of `LOG` and `MANIFEST` when LevelDB was last opened."""
         self._snapshots: WeakSet[LevelSnapshot] = WeakSet()
         self._working = threading.Lock()
-        """Held by every blocking call, so that a close waits for them."""
+        """Held by the blocking calls, so that a close waits for them."""
+        self._watching = threading.Lock()
+        """Held by `watch_merges` instead, which must not wait for those calls. A close waits for both."""
         self._is_compacting = False
         self._marker_numbers = count(2**64 - 1, -1)
         self._held = HeldTables(path)
@@ -278,7 +288,7 @@ class LevelStore(_LevelReader):
             block_size=block_bytes,
             compression="snappy" if is_compressed else None,
         )
-        store = cls(path, open_database, on_trouble)
+        store = cls(path, open_database, on_trouble, write_buffer_bytes)
         try:
             store._release_all(store._tables())  # A crash may have come between a merge and its check.
         except CorruptionError, OSError:
@@ -289,20 +299,18 @@ class LevelStore(_LevelReader):
     def watch_merges(self) -> None:
         """Checks and frees the tables that LevelDB has merged, and hard-links the new ones (see held.py).
 
-        It blocks, and must run in the same thread as `compact` and `close`.
+        It blocks, but does not wait for a flush or a compaction, during which LevelDB goes on merging.
         Raises: StoreDamageError, which `on_trouble` gets too; OSError, for example without hard links.
         """
-        if isinstance(self._source, _Retired):
-            return
-        changed_ns = Path(self._path).stat().st_mtime_ns
-        if self._watched_ns == (changed_ns, changed_ns):
-            return
-        self._release_merged()
-        with self._working:
-            self._check_open()
-            tables = self._tables()
-        self._held.add(tables)
-        self._watched_ns = (self._watched_ns[1], changed_ns)
+        with self._watching:
+            if isinstance(self._source, _Retired):
+                return
+            changed_ns = Path(self._path).stat().st_mtime_ns
+            if self._watched_ns == (changed_ns, changed_ns):
+                return
+            self._release_merged()
+            self._held.add(self._tables())
+            self._watched_ns = (self._watched_ns[1], changed_ns)
 
     def _release_merged(self) -> None:
         for link, size in self._held.merged().items():
@@ -323,9 +331,13 @@ class LevelStore(_LevelReader):
         This blocks while LevelDB writes its buffer to a table, so call it after a compaction, which has emptied that.
         Raises: OSError, CorruptionError. The store is closed then.
         """
-        if self._iterators or self.has_snapshots or not self._working.acquire(blocking=False):
+        if self._iterators or self.has_snapshots:
             return
-        try:
+        with ExitStack() as acquired:
+            for lock in (self._working, self._watching):
+                if not lock.acquire(blocking=False):
+                    return
+                acquired.callback(lock.release)
             if isinstance(self._source, _Retired) or _history_bytes(self._path) - self._history_bytes < bytes_min:
                 return
             self.retire()
@@ -333,8 +345,6 @@ class LevelStore(_LevelReader):
             self._source = self._database = self._open_database()
             Path(self._path, "LOG.old").unlink(missing_ok=True)
             self._history_bytes = _history_bytes(self._path)
-        finally:
-            self._working.release()
 
     def write(self, changes: Sequence[Change]) -> None:
         if self._is_compacting:
@@ -444,7 +454,7 @@ class LevelStore(_LevelReader):
                 self._database.compact_range(start=start, stop=rest or stop)
             finally:
                 self._is_compacting = False
-            with suppress(OSError):  # `watch_merges` tries again, and reports it.
+            with self._watching, suppress(OSError):  # `watch_merges` tries again, and reports it.
                 self._release_merged()
             return rest
 
@@ -454,12 +464,25 @@ class LevelStore(_LevelReader):
         return 0 if self._database.closed else int(self._database.get_property(b"leveldb.num-files-at-level0"))
 
     @property
+    def _level0_load(self) -> int:
+        """The number of unmerged tables, or of the write buffers that they would fill if that is more.
+
+        A write that exceeds the buffer becomes one large table, and the merge of eight such tables would not fit on a
+        small disk. Their size counts only while LevelDB is merging, because nothing else would end the pause.
+        """
+        table_count = self.level0_file_count
+        if table_count < _LEVEL0_MERGE:
+            return table_count
+        size_mib = sum(map(int, _LEVEL0_MIB.findall(self._database.get_property(b"leveldb.stats"))))
+        return max(table_count, (size_mib << 20) // self._write_buffer_bytes)
+
+    @property
     def is_behind(self) -> bool:
-        return self.level0_file_count >= _LEVEL0_SLOWDOWN
+        return self._level0_load >= _LEVEL0_SLOWDOWN
 
     @property
     def is_nearly_behind(self) -> bool:
-        return self.level0_file_count >= _LEVEL0_SLOWDOWN - _LEVEL0_MARGIN
+        return self._level0_load >= _LEVEL0_SLOWDOWN - _LEVEL0_MARGIN
 
     @property
     def disk_bytes(self) -> int:
@@ -495,7 +518,7 @@ class LevelStore(_LevelReader):
         self._shut(lambda: self._database.compact_range(start=_KEY_SPACE_END, stop=_KEY_SPACE_END))
 
     def _shut(self, finish: Callable[[], None]) -> None:
-        with self._working:
+        with self._working, self._watching:
             if self._database.closed:
                 return
             self.retire()

@@ -2,6 +2,9 @@
 
 Each round makes a hard link to every new table file, so that the file survives when LevelDB merges and deletes it. It
 then checks the files that have been merged, and removes their links (storage/held.py).
+
+The rounds need a worker of their own. Behind a flush, which can last for several merges, the merged files would fill
+a disk that is low.
 """
 
 from collections.abc import Callable
@@ -25,7 +28,7 @@ class MergeWatch:
     def __init__(
         self,
         store: Callable[[], Store],
-        background: DiskWorker,
+        worker: DiskWorker,
         clock: Clock,
         log: EventLog,
         disk_bytes: int = ROOMY_DISK_BYTES,
@@ -33,7 +36,7 @@ class MergeWatch:
         """`disk_bytes` is the size of the store's disk, or 0 if that is unknown."""
         self._disk_bytes = min(disk_bytes, ROOMY_DISK_BYTES) or ROOMY_DISK_BYTES
         self._store = store
-        self._background = background
+        self._worker = worker
         self._clock = clock
         self._log = log
         self._took_ms = 0
@@ -48,7 +51,7 @@ class MergeWatch:
 
     def _begin(self) -> None:
         if not self._is_stopped and isinstance(store := self._store(), LevelStore):
-            self._background.submit([lambda: self._run(store)], self._ended)
+            self._worker.submit([lambda: self._run(store)], self._ended)
         elif not self._is_stopped:
             self.start()
 

@@ -3,6 +3,7 @@
 import errno
 import os
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from random import Random
 
@@ -173,6 +174,16 @@ def test_held_tables_take_no_space_after_their_check_or_a_stop_or_in_a_copy(tmp_
         assert [link.stat().st_nlink for link in path.glob("held/*")] == [2]
     with closing(LevelStore.open(str(copy))):
         assert not [*path.glob("held"), *copy.glob("held")]
+
+
+def test_merged_tables_are_freed_while_a_flush_waits_for_leveldb(tmp_path):
+    with closing(LevelStore.open(str(tmp_path))) as store, ThreadPoolExecutor() as watch:
+        fill(store, 100)
+        store.watch_merges()
+        merge(store)
+        with store._working:
+            watch.submit(store.watch_merges).result(timeout=30)
+        assert [link.stat().st_nlink for link in tmp_path.glob("held/*")] == [2]
 
 
 def test_a_store_works_on_a_file_system_without_hard_links(tmp_path, monkeypatch):

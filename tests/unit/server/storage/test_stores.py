@@ -282,6 +282,19 @@ def test_a_store_counts_the_tables_that_are_not_merged_yet_and_is_behind_from_ei
     store.close()
 
 
+def test_tables_that_exceed_the_write_buffer_count_as_several_once_leveldb_merges(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = LevelStore.open(str(tmp_path), write_buffer_bytes=1 << 20)
+    for _ in range(4):
+        store.write([(b"a", bytes(4 << 20)), (b"z", b"1")])
+        store.flush()
+    assert (store.level0_file_count, store.is_nearly_behind) == (2, False)
+    monkeypatch.setattr("falconq_cluster.server.storage.leveldb._LEVEL0_MERGE", 2)
+    assert store.is_behind
+    store.close()
+
+
 def test_a_compaction_does_not_go_on_as_long_as_tables_arrive(tmp_path: Path) -> None:
     store = LevelStore.open(str(tmp_path), write_buffer_bytes=1 << 18)
 
