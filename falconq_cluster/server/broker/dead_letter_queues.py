@@ -17,7 +17,7 @@ from falconq_cluster.server.machine.operations.dead_letters.dead_letters import 
 from falconq_cluster.server.machine.state.sqs_queues import is_fifo, queue_name
 from falconq_cluster.server.machine.state.state import State, TopicState
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
-from falconq_cluster.server.machine.views.jobs import ENDED
+from falconq_cluster.server.machine.views.job_states import ENDED
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.sqs_queues import QueueViews
 from falconq_cluster.server.machine.views.topics import Views

@@ -40,7 +40,7 @@ from falconq_cluster.server.machine.format.records import pack_record
 from falconq_cluster.server.machine.machine import Applied, Machine
 from falconq_cluster.server.machine.operations.dedupe import digest_of
 from falconq_cluster.server.machine.stored_settings import Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.views.jobs import JobState
+from falconq_cluster.server.machine.views.job_states import JobState
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.storage.store import Reader

@@ -47,7 +47,7 @@ from falconq_cluster.server.machine.format.records import iter_records, pack_rec
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.server.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
 from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION, WHOLE_FLOWS_VERSION
-from falconq_cluster.server.machine.views.jobs import ENDED
+from falconq_cluster.server.machine.views.job_states import ENDED
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
 from tests.sim.clients.workers import settlements

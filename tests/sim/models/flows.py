@@ -24,7 +24,7 @@ from falconq_cluster.server.machine.commands.topics import Purge
 from falconq_cluster.server.machine.delivery.flows import task_key
 from falconq_cluster.server.machine.format.records import iter_records
 from falconq_cluster.server.machine.machine import Applied
-from falconq_cluster.server.machine.views.jobs import ENDED, JobView
+from falconq_cluster.server.machine.views.job_states import ENDED, JobView
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.time import Violation
 

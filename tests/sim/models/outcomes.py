@@ -37,7 +37,7 @@ from falconq_cluster.server.machine.format.records import batch_records, read_ba
 from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.machine import Applied
 from falconq_cluster.server.machine.operations.dead_letters.dead_letters import CONSUMER, ID
-from falconq_cluster.server.machine.views.jobs import ENDED, JobState
+from falconq_cluster.server.machine.views.job_states import ENDED, JobState
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.world.time import Violation
 

@@ -27,7 +27,7 @@ from falconq_cluster.server.machine.commands.deliver import (
 )
 from falconq_cluster.server.machine.commands.topics import Purge
 from falconq_cluster.server.machine.machine import Applied
-from falconq_cluster.server.machine.views.jobs import JobView
+from falconq_cluster.server.machine.views.job_states import JobView
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.room.plan import FAMILY, JOB_BYTES, RESULT, Job, Plan, Queue

@@ -6,7 +6,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from falconq_cluster.server.broker.api.message import Asked, JobReport, LookupRequest, MessageId
-from falconq_cluster.server.machine.views.jobs import Status
+from falconq_cluster.server.machine.views.job_states import Status
 from falconq_cluster.server.machine.views.steps import OpenQuestion, Path
 
 FIRST_PAGE: Path = ((0, 1),)

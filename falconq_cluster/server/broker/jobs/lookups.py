@@ -29,7 +29,8 @@ from falconq_cluster.server.broker.jobs.waits import JobWait, JobWaits
 from falconq_cluster.server.machine.format.job_rows import PAGE_BITS
 from falconq_cluster.server.machine.operations.homes import FAMILY_MOVING, misplaced
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
-from falconq_cluster.server.machine.views.jobs import ENDED, JobView, JobViews
+from falconq_cluster.server.machine.views.job_states import ENDED, JobView
+from falconq_cluster.server.machine.views.jobs import JobViews
 from falconq_cluster.server.machine.views.reading import DeliveredMessage
 from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
 

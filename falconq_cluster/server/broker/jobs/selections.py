@@ -41,7 +41,7 @@ from falconq_cluster.server.machine.operations.leases.job_actions import WRONG_S
 from falconq_cluster.server.machine.operations.topics import dead_letter_count
 from falconq_cluster.server.machine.stored_settings import dead_letter_topic
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
-from falconq_cluster.server.machine.views.jobs import ENDED, JobState, JobView
+from falconq_cluster.server.machine.views.job_states import ENDED, JobState, JobView
 from falconq_cluster.server.machine.views.waiting_steps import BLOCKED
 
 EDITS_AT_ONCE = 50

@@ -41,7 +41,7 @@ from falconq_cluster.server.machine.format.flow_rows import Awaited, QuestionRow
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.operations.questions import ENDED, too_late
 from falconq_cluster.server.machine.versions import WHOLE_FLOWS_VERSION
-from falconq_cluster.server.machine.views.jobs import JobView
+from falconq_cluster.server.machine.views.job_states import JobView
 from falconq_cluster.server.machine.views.steps import WORK_MAX, OpenQuestion, Path, Seen, StepViews, Walk
 from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
 

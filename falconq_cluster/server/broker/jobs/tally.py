@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from falconq_cluster.server.broker.api.steps import StepCounts
-from falconq_cluster.server.machine.views.jobs import ENDED, Status
+from falconq_cluster.server.machine.views.job_states import ENDED, Status
 from falconq_cluster.server.machine.views.steps import Branch, Seen, Stack, StepViews
 
 _NO_STEPS = StepCounts()

@@ -5,7 +5,8 @@ from falconq_cluster.server.machine.commands.schedules import RunOutcome
 from falconq_cluster.server.machine.format.topic_rows import ScheduleRow
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.views.delivery_state import MessagePosition
-from falconq_cluster.server.machine.views.jobs import JobViews, Status
+from falconq_cluster.server.machine.views.job_states import Status
+from falconq_cluster.server.machine.views.jobs import JobViews
 
 CONSUMERS_ASKED_MAX = 50
 _REASONS: dict[Status, AwaitedReason] = {

@@ -10,7 +10,7 @@ from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.steps import Cancellation, FlowProgress, FlowStatus, JobStep, StepCounts
 from falconq_cluster.server.gateway.declarations import describe
 from falconq_cluster.server.gateway.rendering.jobs import for_tracker
-from falconq_cluster.server.machine.views.jobs import ORDER
+from falconq_cluster.server.machine.views.job_states import ORDER
 from falconq_cluster.server.machine.views.steps import OpenQuestion
 
 WholeStatus = Annotated[

@@ -11,7 +11,7 @@ from falconq_cluster.server.broker.api.message import Asked, JobReport
 from falconq_cluster.server.gateway.declarations import describe
 from falconq_cluster.server.gateway.rendering.workers import WorkerAnswer, shown_worker
 from falconq_cluster.server.machine.operations.delayed.waiting import NEVER_MS
-from falconq_cluster.server.machine.views.jobs import ENDED, ORDER, Forwarded, JobState
+from falconq_cluster.server.machine.views.job_states import ENDED, ORDER, Forwarded, JobState
 from falconq_cluster.server.machine.views.pauses import PauseView
 from falconq_cluster.server.machine.views.waiting_steps import Awaits
 

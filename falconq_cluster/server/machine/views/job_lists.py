@@ -32,7 +32,8 @@ from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.server.machine.state.levels import Cursor, LevelState, PartitionState
 from falconq_cluster.server.machine.state.state import ConsumerState, TopicState
-from falconq_cluster.server.machine.views.jobs import JobFacts, JobState, JobViews
+from falconq_cluster.server.machine.views.job_states import JobFacts, JobState
+from falconq_cluster.server.machine.views.jobs import JobViews
 from falconq_cluster.server.machine.views.reading import GAP_MAX, DeliveredMessage, RecordSlice
 
 STEP_COST = 3000

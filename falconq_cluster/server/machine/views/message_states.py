@@ -11,7 +11,8 @@ import msgspec
 
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.views.delivery_state import Wait, Waits
-from falconq_cluster.server.machine.views.jobs import JobState, JobView, JobViews, Status
+from falconq_cluster.server.machine.views.job_states import JobState, JobView, Status
+from falconq_cluster.server.machine.views.jobs import JobViews
 from falconq_cluster.server.machine.views.messages import MessageView
 
 MessageState = Literal["delayed", "ready", "leased", "acked", "dead"]

@@ -46,7 +46,7 @@ from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, ch
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, wait_parameter
 from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job, live_flow
 from falconq_cluster.server.gateway.routes.jobs.selections import FailedJobAnswer, selection_of
-from falconq_cluster.server.machine.views.jobs import Forwarded
+from falconq_cluster.server.machine.views.job_states import Forwarded
 from falconq_cluster.server.machine.views.steps import Path
 
 RENDERED_AT_ONCE = 200

@@ -28,7 +28,7 @@ from falconq_cluster.server.machine.versions import (
     OUTCOME_ROOM_VERSION,
     OWN_TIMES_VERSION,
 )
-from falconq_cluster.server.machine.views.jobs import ENDED
+from falconq_cluster.server.machine.views.job_states import ENDED
 from tests.unit.server.machine.edits import position_of
 from tests.unit.server.machine.mixed.flows import first_of
 
