@@ -213,7 +213,7 @@ from tests.stored.opened import archive_of, without_owner
 from tests.unit.server.machine.helpers import Node
 from tests.unit.server.machine.scans import remove_settled_now, trim_now
 
-RELEASED_VERSION = 14
+RELEASED_VERSION = 15
 """The cluster version of the latest release."""
 START_MS = 1_700_000_000_000
 SEGMENT_BYTES = 4096
