@@ -24,6 +24,7 @@ RELEASES = {
     "0.7.0": "c466950a",
     "0.8.0": "ae60be52",
     "0.9.0": "3d039763",
+    "0.10.0": "b27c340b",
 }
 """The commit of each release, the oldest first. A clone may lack the tags."""
 PYTHON_PACKAGES = (".", "clients/python")

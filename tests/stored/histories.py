@@ -1,6 +1,6 @@
 """Records random histories with the hashes that a release computes for them, up to that release's cluster version.
 
-    python -m tests.stored.histories 14
+    python -m tests.stored.histories 15
 
 The command writes the file of one version in `RECORDED`, once. It runs this module within that release's tree, so the
 operations come from that release's mixed model. Never record them again with later code.
@@ -23,7 +23,7 @@ from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.operations import topics
 from tests.memory_store import MemoryStore
 
-RECORDED = {13: "0.8.0", 14: "0.9.0"}
+RECORDED = {13: "0.8.0", 14: "0.9.0", 15: "0.10.0"}
 """By cluster version, the release that has recorded its histories."""
 SEEDS = range(1, 37)
 HASH_BYTES = 4
@@ -57,12 +57,13 @@ def read(version: int) -> list[History]:
 
 
 def record() -> Iterator[History]:
-    from tests.unit.server.machine.mixed import limited, run  # noqa: PLC0415
+    from tests.unit.server.machine.mixed import limited, retried, run, timed, whole_flows  # noqa: PLC0415
 
     run.SMALL_CONSTANTS = ()  # A node has the real sizes of pages.
     special = run.ExpiringRun, run.FlowRun, run.UniqueRun, run.StragglerRun, run.ScheduleRun, run.OutcomeRun
     upgraded = run.KeepingRun, run.UpgradedFlowRun, limited.UpgradedKeyLimitRun
-    kinds = *special, *upgraded, limited.KeyLimitRun, run.Run, run.Run
+    latest = whole_flows.WholeFlowRun, whole_flows.UpgradedWholeFlowRun, retried.RetriedRun, timed.TimedRun
+    kinds = *special, *upgraded, *latest, limited.KeyLimitRun, run.Run, run.Run
     for seed in SEEDS:
         each = kinds[seed % len(kinds)](seed)
         each.run()
