@@ -11,7 +11,7 @@ from tests.unit.server.machine.mixed.whole_flows import MovedWholeFlowRun
 
 MOVED_SEEDS = range(10, 301, 10)
 """These are the seeds with moves that `.ci/run whole-model` runs."""
-WHOLE_FLOWS_SEED = 36
+WHOLE_FLOWS_SEED = 76
 """Only the runs of whole flows have notices of failures."""
 
 
