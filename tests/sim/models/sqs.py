@@ -297,7 +297,9 @@ class SqsModel:
         if not queue.is_fifo and message.may_be_dead and held is None and receipt.offset in deleted:
             # A later receipt has removed the row that would tell whether it was dead.
             return ["gone", "too_long" if is_too_long else None]
-        if is_too_long:
+        # The lease of a move task, which this model does not see, begins the message's hidden time anew.
+        is_restarted = message.may_be_taken and held is not None and held.row.until_ms == now_ms + receipt.visibility_ms
+        if is_too_long and not is_restarted:
             return ["too_long"]
         if message.until_ms != now_ms + receipt.visibility_ms:
             message.until_ms, message.attempt = now_ms + receipt.visibility_ms, ""
