@@ -47,7 +47,7 @@ class End:
     """What a redrive has made of the dead letter."""
     progress: bytes = b""
     later_progress: set[bytes] = field(default_factory=set)
-    """What a run after a seek has reported, if that was abandoned. A job shows its last progress."""
+    """The progress of a run after a seek, if that was abandoned. A job shows what its last run has reported."""
     steps: tuple[str, int, int, int] | None = None
     """The topic, the first id and the number of the messages that it has forwarded."""
     later: list[Job] = field(default_factory=list, repr=False)
@@ -185,6 +185,7 @@ class Outcomes:
         tries.worker = worker or tries.worker
         if item.kind is SettleKind.NACK and item.reason:
             tries.error, tries.error_ends_ms = item.reason, math.inf
+            self.progressed(topic, name, message, topic.consumers[name].in_flight[message].progress)
         if item.kind is SettleKind.RELEASE and not topic.consumers[name].in_flight[message].is_cancelled:
             self.given_back(topic, name, message)
 

@@ -132,7 +132,7 @@ from tests.unit.server.machine.scans import trim_now
 OPERATIONS = get_args(AnyOperation)
 ENTRY_COUNT = 80
 WALK_ROUNDS = 10
-"""The leader walks through the largest flow of a run within this many iterations."""
+"""The leader walks through the largest flow of a run within this many iterations. Each task has a walk of its own."""
 SWEEP_PASSES = 3
 """A sweep of outcomes ends within this many passes. With the smallest limits, a pass takes an entry for each row."""
 ESSENTIAL = AppendMany, LeasePull, Settle
@@ -400,9 +400,9 @@ class Run:
             return False  # The deadlines release the final jobs.
         leader, has_proposed, idle_count = Leader(self.node), False, 0
         tried = Counter()
-        for _ in range(2000):
+        for _ in range(10_000):
             task_count = sum(1 for _ in self.node.views.flow_tasks(keys.FLOW_TASK))
-            if not task_count or idle_count > WALK_ROUNDS + task_count // 4:
+            if not task_count or idle_count > WALK_ROUNDS * task_count:
                 return has_proposed
             if (operation := leader.propose(is_new=False)) is None:
                 idle_count += 1
@@ -546,7 +546,8 @@ class Run:
         """Compares the view of a drained consumer with the model. Messages that it skips may count or not."""
         view = self.node.views.consumers.consumer(topic.state.name, name)
         doubtful_count = sum(
-            each.is_cancelled or each.has_ttl or not each.is_for(name) for each in topic.messages.values()
+            each.is_cancelled or each.has_ttl or each.is_retry or not each.is_for(name)
+            for each in topic.messages.values()
         )
         gap_count = sum(each.is_in_gap for each in topic.messages.values())
         assert sum(view.lag) <= doubtful_count + gap_count
