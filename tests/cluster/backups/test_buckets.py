@@ -57,6 +57,7 @@ def node(tmp_path_factory):
 def back_up(url, address, *options, token=""):
     done = cli("cluster", "backup", address, "--url", url, "--json", *options, token=token)
     assert done.returncode == 0, done.stderr
+    time.sleep(1 - time.time() % 1)  # Another backup within the same second would have the same name.
     return json.loads(done.stdout)
 
 
