@@ -210,7 +210,7 @@ spec:
           value: 0.0.0.0:7001
         - name: FALCONQ_ADMIN_TOKEN_FILE
           value: /run/secrets/falconq-admin/token
-        image: falconq-cluster:0.10.0
+        image: falconq-cluster:0.11.0.dev0
         imagePullPolicy: IfNotPresent
         lifecycle:
           preStop:

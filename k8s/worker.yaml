@@ -49,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: builder
-          image: falconq-cluster:0.10.0
+          image: falconq-cluster:0.11.0.dev0
           imagePullPolicy: IfNotPresent
           workingDir: /app
           command: [falconq, worker, "builder:handlers", --health-address, "0.0.0.0:8000"]

@@ -15,6 +15,7 @@ RELEASE_0_4_0 = RELEASES["0.4.0"]
 RELEASE_0_5_0 = RELEASES["0.5.0"]
 RELEASE_0_8_0 = RELEASES["0.8.0"]
 RELEASE_0_9_0 = RELEASES["0.9.0"]
+RELEASE_0_10_0 = RELEASES["0.10.0"]
 LAST_RELEASE = [commit for version, commit in RELEASES.items() if version != __version__][-1]
 """The release from which people upgrade to this version."""
 BEFORE_0_1_0 = "4286e8b"

@@ -1,6 +1,6 @@
 # Three nodes, Prometheus and Grafana on one machine, to try; see docs/start/install.md. One machine is one point of failure.
 x-node: &node
-  image: falconq-cluster:0.10.0
+  image: falconq-cluster:0.11.0.dev0
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile

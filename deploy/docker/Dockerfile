@@ -29,7 +29,7 @@ RUN /build/tools/bin/pip wheel --quiet --no-deps --no-build-isolation --no-index
         -o -path '*/falconq_cluster/outbox/*' -o -path '*/urllib3/contrib/*' \) -delete
 
 FROM python:3.14-slim-trixie
-ARG VERSION=0.10.0
+ARG VERSION=0.11.0.dev0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="FalconQ Cluster" \
       org.opencontainers.image.description="A replicated message broker behind plain HTTP, with priority levels on a Raft log" \

@@ -14,7 +14,7 @@ from falconq_cluster import __version__
 
 HEADER = "FalconQ-Min-Release"
 RELEASE = ".".join(__version__.split(".")[:2])
-"""This release without its patch number, such as "0.10", because a patch does not change the API."""
+"""This release without its patch number, such as "0.11", because a patch does not change the API."""
 TOO_OLD = (
     f"a node is older than this client, which needs release {RELEASE} or later; upgrade all nodes before their "
     "clients, and see their releases with 'falconq cluster status'"

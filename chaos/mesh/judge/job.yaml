@@ -31,7 +31,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: judge
-          image: falconq-cluster:0.10.0
+          image: falconq-cluster:0.11.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["python", "-m", "chaos"]
           args:

@@ -82,7 +82,7 @@ spec:
       initContainers:
         # Only this container sees the admin token.
         - name: token
-          image: falconq-cluster:0.10.0
+          image: falconq-cluster:0.11.0.dev0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -115,7 +115,7 @@ spec:
               mountPath: /run/labeller
       containers:
         - name: labeller
-          image: falconq-cluster:0.10.0
+          image: falconq-cluster:0.11.0.dev0
           imagePullPolicy: IfNotPresent
           command: ["python", "-m", "chaos"]
           args: ["label", "--service=falconq:8080", "--credentials=/run/labeller", "--ready-file=/run/labeller/ready"]

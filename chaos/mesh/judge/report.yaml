@@ -22,7 +22,7 @@ spec:
   imagePullSecrets: []
   containers:
     - name: report
-      image: falconq-cluster:0.10.0
+      image: falconq-cluster:0.11.0.dev0
       imagePullPolicy: IfNotPresent
       command: ["sleep", "3600"]
       resources:

@@ -112,7 +112,7 @@ function fieldsOf(thrown: object): string {
 }
 
 /** Each request names this client's release, and an older node refuses it. `common/min_release.py` says how. */
-export const MIN_RELEASE = { header: "FalconQ-Min-Release", value: "0.10" };
+export const MIN_RELEASE = { header: "FalconQ-Min-Release", value: "0.11" };
 
 export function errorOfProblem({ code, detail, status, retryable, details }: Problem): FalconQError {
   const refusesHeader = String(details?.field).toLowerCase() === MIN_RELEASE.header.toLowerCase();
