@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
+from billiard.common import human_status
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.exceptions import NotRegistered, Reject, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
@@ -56,7 +57,11 @@ class RequestMixin(Request):
         super().on_accepted(*args, **kwargs)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
+        was_ended = self._already_revoked or self._already_cancelled
         error = error_of(exc_info)
+        if isinstance(error, Terminated) and not was_ended:
+            exc_info = _without_revocation(error, is_raised_by_task=bool(kwargs.get("return_ok")))
+            error = error_of(exc_info)
         has_cause = isinstance(error, Reject) and isinstance(error.reason, BaseException)
         note_failure(self.message, error.reason if has_cause else error, exc_info.traceback)
         with handling(self.message):
@@ -68,7 +73,6 @@ class RequestMixin(Request):
                     self.acknowledge()
                 else:
                     self.reject(requeue=False)
-            was_ended = self._already_revoked or self._already_cancelled
             if is_exit(error):  # Billiard 4.3 reports an exit as the task's exception.
                 kind = Terminated if was_ended else WorkerLostError
                 exc_info = lost_worker(f"Worker exited prematurely: {error!r}.", kind)
@@ -116,6 +120,16 @@ class RequestMixin(Request):
             self._wants_requeue = True
         else:
             settle(self.message, partial(super().reject, requeue=requeue))
+
+
+def _without_revocation(error: Terminated, *, is_raised_by_task: bool) -> Any:
+    """Returns the true failure of a task that nobody has revoked, and that Celery would announce as revoked.
+
+    Billiard reports the death of a process as `Terminated` if it has ever survived the revocation of another task.
+    """
+    if is_raised_by_task:
+        return lost_worker(repr(error), RuntimeError)
+    return lost_worker(f"Worker exited prematurely: {human_status(-error.args[0])}.")
 
 
 def _requeue_or_end(request: Request, exc_info: Any, *, is_killed: bool) -> None:

@@ -40,6 +40,20 @@ def test_only_a_task_whose_process_is_killed_runs_again_and_its_last_kill_reache
         assert (name, reason.partition(":")[0]) == ("sigkill", "maxCrashes")
 
 
+def test_a_task_is_not_revoked_because_its_process_has_survived_the_revocation_of_another(node, tmp_path):
+    with on_falconq(node.url, tmp_path) as application, application.workers("-P prefork -c 1"):
+        control = application.app.control
+        application.signature("survives").delay()
+        application.until("it runs", lambda: "survives waits" in recorded(tmp_path))
+        application.until("it is active", lambda: any((control.inspect(limit=1).active() or {}).values()))
+        control.revoke("survives", terminate=True, signal="SIGUSR1")
+        application.settle()
+        application.run("sigkill_once")
+        application.run("passes_on_a_termination")
+        assert application.end_of("sigkill_once") == SUCCEEDS_AGAIN
+        assert application.end_of("passes_on_a_termination") == FAILS_AT_ONCE
+
+
 def test_a_task_that_kills_whole_workers_fails_and_the_tasks_that_they_held_succeed(node, tmp_path):
     with on_falconq(node.url, tmp_path) as application:
         send_chord(application, "worker_killed", "returns")

@@ -15,11 +15,12 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
 from celery import Celery
-from celery.exceptions import Ignore, Reject, WorkerLostError, WorkerShutdown
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded, Terminated, WorkerLostError, WorkerShutdown
 from celery.worker.consumer import Consumer
 from kombu.utils.imports import symbol_by_name
 
@@ -38,6 +39,12 @@ def throw(error):
 
 def hang():
     wait_for_file("never")
+
+
+def survive():
+    with suppress(SoftTimeLimitExceeded):
+        record("survives waits")
+        hang()
 
 
 def kill(pid, number):
@@ -67,6 +74,8 @@ ENDINGS = {
     "hard_limit": lambda _: hang(),
     "expires": lambda _: None,
     "terminated": lambda _: hang(),
+    "survives": lambda _: survive(),
+    "passes_on_a_termination": lambda _: throw(Terminated(9)),
     "sigterm": lambda _: kill(os.getpid(), signal.SIGTERM),
     "sigkill": lambda _: kill(os.getpid(), signal.SIGKILL),
     "worker_killed": lambda _: kill(worker_pid, signal.SIGKILL),
