@@ -65,7 +65,7 @@ class BatchError(ProblemError):
     """
 
     kind = BATCH_FAILED.code
-    results: Sequence[Published | ProblemError] = ()
+    results: "Sequence[Published | ProblemError]" = ()  # noqa: UP037 (the name is missing at run time)
     """The result of each message, in the order of the batch."""
 
     @property

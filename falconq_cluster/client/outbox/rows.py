@@ -12,7 +12,7 @@ SCHEMA = "falconq"
 TABLE = "falconq_outbox"
 
 
-def insert(topic: str, message: Any, *, schema: str | None = SCHEMA, **options: Unpack[Beside]) -> Insert:
+def insert(topic: str, message: Any, *, schema: str | None = SCHEMA, **options: Unpack[Beside]) -> "Insert":  # noqa: UP037
     """Returns the SQLAlchemy statement that adds a message, with the options of `Client.publish`.
 
     A session that executes it flushes its pending changes first, even if its `autoflush` is off. `schema` is that of

@@ -14,8 +14,9 @@ import msgspec
 import pydantic
 import pytest
 
-from falconq_cluster.client import AsyncClient, Client, LeasedMessage, NewMessage, Published, RetryLater, Spread
-from falconq_cluster.client.errors import Unreachable
+from falconq_cluster import outbox
+from falconq_cluster.client import AsyncClient, Client, LeasedMessage, NewMessage, Published, Queue, RetryLater, Spread
+from falconq_cluster.client.errors import BatchError, Unreachable
 from falconq_cluster.client.workers.engine import stopping
 from falconq_cluster.testing import make_job
 from tests.cluster.support.processes import free_ports
@@ -334,6 +335,12 @@ def test_signatures_are_those_that_callers_use(client):
         assert typing.get_type_hints(each.publish)["return"] is Published
         assert "exactly once" in each.publish.__doc__
     assert typing.get_type_hints(client.pull)["return"] == list[LeasedMessage]
+
+
+def test_the_annotations_of_public_names_can_be_read_without_optional_imports():
+    for each in (Queue.outbox_insert, Queue.outbox_cancel, outbox.insert):
+        assert inspect.signature(each).return_annotation == "Insert"
+    assert "results" in BatchError.__annotations__
 
 
 def test_a_client_from_the_environment_needs_the_url(client, monkeypatch):
