@@ -24,6 +24,7 @@ from falconq_cluster.client import Client, Handlers, HandlersStuck, ProblemError
 from falconq_cluster.client.connections.outages import KNOWN_ADDRESSES
 from falconq_cluster.client.log import UNNAMED_LOG
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
+from falconq_cluster.client.workers.handlers.event_loop import run_in
 from falconq_cluster.common import exit_codes
 from falconq_cluster.supervisor.console import SafeFormatter, log_to_console
 from falconq_cluster.supervisor.host import SupervisedHost, exit_code_of
@@ -50,7 +51,7 @@ def run(program: Program, descriptor: int, supervisor_id: int) -> int:
             names = {each: name for name in program.names for each in _load(name, make)}  # Each runs only once.
             workers = [worker for each, name in names.items() for worker in _workers_of(name, each)]
             _set_up_log(program.log_level)
-            runner.run(run_workers(workers, (signal.SIGINT, signal.SIGTERM), host=host), context=context)
+            run_in(runner, run_workers(workers, (signal.SIGINT, signal.SIGTERM), host=host), context)
     except NoWorker as error:
         sys.stderr.write(f"falconq: {error}\n")
         return exit_codes.USAGE

@@ -5,6 +5,7 @@
 | has succeeded | is acknowledged. |
 | has hung while an older job hung too, perhaps for that one's lock | is released, and runs alone next time. |
 | was given up by the child | gets the outcome that the child has reported. |
+| was the only one that ran when the child exited with code 0, as by `os._exit` | becomes a dead letter. |
 | was the only one that ran when the child crashed or froze | fails, and counts toward `maxCrashes`. |
 | was one of several that ran then | is released, and the job runs alone next time. |
 | is any other | is released. |
@@ -17,7 +18,7 @@ from typing import NamedTuple
 
 from falconq_cluster.client.tracebacks import Frame
 from falconq_cluster.client.workers.handlers.watch import CANCEL_S, time_limit_failure
-from falconq_cluster.client.workers.leasing.outcomes import Crashed, Failed
+from falconq_cluster.client.workers.leasing.outcomes import Crashed, Exited, Failed
 from falconq_cluster.common import exit_codes
 from falconq_cluster.supervisor.shared import RUNNING, SUCCEEDED, Entry, Report
 
@@ -25,7 +26,7 @@ FLUSH_FAILED = 120
 """Python exits with this code if it can't write its last output, as when the reader of a pipe has gone."""
 
 
-Outcomes = Mapping[str, Failed | None]
+Outcomes = Mapping[str, Failed | Exited | None]
 """The outcome of each job by lease id, with None for an acknowledgement. A lease that is not listed is released."""
 
 
@@ -54,14 +55,16 @@ def judge(report: Report | None, entries: Sequence[Entry], end: End) -> Verdict:
     if report is None:
         return Verdict({}, 0 if end.code == -signal.SIGTERM else code)
     crash = _fate(end.code) if end.code is not None and report.exit_code is None else ""
-    outcomes: dict[str, Failed | None] = {each.id: None for each in entries if each.state == SUCCEEDED}
+    outcomes: dict[str, Failed | Exited | None] = {each.id: None for each in entries if each.state == SUCCEEDED}
     running = [each for each in entries if each.state == RUNNING]
     hung = {each: failure for each in running if (failure := report.given_up.get(each.id))}
     for each, (error, traceback) in hung.items():
         failed = Failed(error, traceback=traceback)
         outcomes[each.id] = Crashed(failed, is_alone=False) if any(one.at < each.at for one in hung) else failed
     unjudged = [each for each in running if each.id not in report.given_up]
-    if (cause := _cause(report, unjudged, end, crash)) is not None:
+    if crash and end.code == 0 and len(running) == 1:
+        outcomes |= {each.id: Exited() for each in unjudged}
+    elif (cause := _cause(report, unjudged, end, crash)) is not None:
         outcomes |= {each.id: Crashed(cause, is_alone=len(running) == 1) for each in unjudged}
     code = (0 if code == FLUSH_FAILED and not crash else code) or report.exit_code or 0
     is_worn = not code and (end.is_at_limit or report.is_retiring or report.is_spent)

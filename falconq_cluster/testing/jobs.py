@@ -33,6 +33,7 @@ from falconq_cluster.client.workers.handlers.decoding import job_decoder
 from falconq_cluster.client.workers.job import CAUSE_HEADER, WorkerLink, job_of
 from falconq_cluster.client.workers.leasing.outcomes import RejectMessage
 from falconq_cluster.client.workers.options import LEASE_MS
+from falconq_cluster.common.only_consumer import DEFAULT
 
 _read_message = messages_reader(Message, None)
 
@@ -60,8 +61,8 @@ def make_job[Body = Any](
 
     The message is encoded as `publish` does it, and decoded as a worker of this `message_type` does it. Without one,
     a model, dataclass or struct is decoded into its own class, and any other value stays as it is. Bytes are in `data`.
-    With a `queue`, the job has that queue's message type, keys and headers. If that is a `Question`, the job has the
-    `answer`, and has timed out without one.
+    With a `queue`, the job has that queue's topic, message type, keys and headers. If that is a `Question`, the job
+    has the `answer`, and has timed out without one.
     `progress` stands for what an earlier try has reported, and `job.progress` later has the handler's last report.
     `step_results` are what a final job reads, or else the exception that it gets, such as a `JobFailed`. An
     exception among them stands for a step that has died of it.
@@ -95,9 +96,9 @@ def make_job[Body = Any](
         "lease": Lease(secrets.token_hex(8), str(rfc3339(now + timedelta(milliseconds=LEASE_MS)))),
     }
     delivery["progress"] = Progress("", progress).progress
-    job = job_of(
-        _read_message(msgspec.json.encode(delivery)), WorkerLink(lambda *_: None, partial(_read, step_results))
-    )
+    source = ("test" if queue is None else queue.name, DEFAULT)
+    worker = WorkerLink(lambda *_: None, partial(_read, step_results))
+    job = job_of(_read_message(msgspec.json.encode(delivery)), source, worker)
     if cancel_requested:
         job.__dict__["cancel_requested"] = True
     if is_cancelled or cancel_requested:

@@ -66,7 +66,6 @@ def enqueue_samples():
         "context": samples.look_at_itself.enqueue(),
         "query": samples.query.enqueue(),
         "async failure": samples.fail_later.enqueue(),
-        "no JSON": samples.return_a_set.enqueue(),
         **{kind: samples.fail.enqueue(kind) for kind in ("value", "own", "exit", "interrupt")},
     }
 
@@ -117,10 +116,6 @@ def comparison():
             if sent["result"]["status"] in ("RUNNING", "SUCCESSFUL"):
                 assert sent["sender"] == "instance"
                 sent["sender"] = "class"
-        if name == "no JSON":  # The two backends encode in different places.
-            for each in (expected, ours[name]):
-                for fields in (each["looked up"], each["signals"][-1]["result"]):
-                    assert "set" in fields["errors"][0].pop("traceback")[-1]
         assert ours[name] == expected, f"{name}:\n{ours[name]}\n{expected}"
 
 
@@ -140,10 +135,11 @@ def results_and_bad_input():
     ended = finished(from_a_fast_clock)
     assert ended.enqueued_at <= ended.started_at <= ended.finished_at, ended
 
-    large = finished(samples.return_much.enqueue())
-    assert large.status == "SUCCESSFUL"
-    with raises(NoResult, "has succeeded, but has no result"):
-        _ = large.return_value
+    for unstorable in (samples.return_much, samples.return_a_set):
+        result = finished(unstorable.enqueue())
+        assert result.status == "SUCCESSFUL"
+        with raises(NoResult, "has succeeded, but has no result"):
+            _ = result.return_value
 
     redriven = finished(samples.need_a_file.enqueue("needed"))
     assert redriven.errors[0].exception_class is FileNotFoundError

@@ -1,6 +1,5 @@
 """The worker for programs without asyncio."""
 
-import asyncio
 import signal
 import threading
 from collections.abc import Iterable
@@ -11,6 +10,7 @@ from falconq_cluster.client.connections.exchange import TIMEOUT_S
 from falconq_cluster.client.spread import Spread
 from falconq_cluster.client.workers.base import BaseWorker, run_workers
 from falconq_cluster.client.workers.engine.plan import Plan
+from falconq_cluster.client.workers.handlers.event_loop import run_in_new_loop
 from falconq_cluster.client.workers.handlers.middleware import Handling
 from falconq_cluster.client.workers.options import WorkerOptions
 
@@ -58,7 +58,7 @@ class Worker[Body = Any](BaseWorker[Body]):
         return self._work((), is_draining=True)
 
     def _work(self, signals: Iterable[signal.Signals], *, is_draining: bool) -> int:
-        return asyncio.run(run_workers([self], signals, is_draining=is_draining))
+        return run_in_new_loop(run_workers([self], signals, is_draining=is_draining))
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:

@@ -14,9 +14,17 @@ from typing import Any
 from django.db import close_old_connections
 from django.utils import timezone
 
-from falconq_cluster.client import Job, Postpone, RejectMessage, RetryLater, Worker
-from falconq_cluster.client.tracebacks import traceback_of
-from falconq_cluster.client.workers.leasing.outcomes import Failed, Rejected, refusal_for_room
+from falconq_cluster.client import Job, NoResult, Postpone, RejectMessage, RetryLater, Worker
+from falconq_cluster.client.tracebacks import describe, traceback_of
+from falconq_cluster.client.workers.handlers.returns import result_of
+from falconq_cluster.client.workers.job import lose_result
+from falconq_cluster.client.workers.leasing.outcomes import (
+    EXIT_REASON,
+    Failed,
+    Rejected,
+    is_clean_exit,
+    refusal_for_room,
+)
 from falconq_cluster.tasks.accepted import AcceptedTask, processing
 from falconq_cluster.tasks.django import results
 from falconq_cluster.tasks.django.api import base, signals, task_backends
@@ -67,6 +75,9 @@ def _handle(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Cal
     with processing(_RunningTask(job.job_id, time_limit_s)):
         value = _run(backend, queue_name, time_limit_s, job)
     job.set_progress(results.sealed(job.message))
+    if isinstance(value, NoResult):
+        lose_result(job, str(value))
+        return None
     return value
 
 
@@ -84,7 +95,7 @@ def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call])
         result = _started(job.message.load(queue_name, backend.alias), job)
         signals.task_started.send(type(backend), task_result=result)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-        value = results.as_json(result.task.call(*context, *result.args, **result.kwargs))
+        value = result_of(result.task.call(*context, *result.args, **result.kwargs))
     except Postpone, RetryLater:
         raise
     except _OutOfTime:
@@ -95,7 +106,9 @@ def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call])
             raise
         text, frames = results.error_text(error), traceback_of(error)
         attempt = job.delivery_count - (job.crashes.lost_count if job.crashes else 0)
-        is_final = attempt >= backend.config.max_attempts or isinstance(error, RejectMessage)
+        if has_exited := is_clean_exit(error):
+            text = f"{results.class_path(error)}: {EXIT_REASON}"
+        is_final = attempt >= backend.config.max_attempts or isinstance(error, RejectMessage) or has_exited
         if is_final and result is not None:
             whole = "".join(traceback.format_exception(error))
             errors = [base.TaskError(exception_class_path=results.class_path(error), traceback=whole)]
@@ -104,10 +117,19 @@ def _run(backend: Backend, queue_name: str, time_limit_s: float, job: Job[Call])
             log.exception("The task %s failed in attempt %d of job %s.", job.message.task, job.delivery_count, job.id)
         raise (Rejected(text, frames) if is_final else Failed(text, traceback=frames)) from None
     else:
+        value = _stored(value)
         finish(result, status=Status.SUCCESSFUL, _return_value=value)
         return value
     finally:
         close_old_connections()
+
+
+def _stored(value: object) -> Any:
+    """Returns a task's return value as it will arrive, or the `NoResult` that reading it will raise."""
+    try:
+        return results.as_json(value)
+    except Exception as error:  # noqa: BLE001 (the work is done, whatever the value's own code raises)
+        return NoResult(f"the result could not be sent: {describe(error)}")
 
 
 def _started(task: Any, job: Job[Call]) -> Result:

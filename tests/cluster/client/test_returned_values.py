@@ -201,3 +201,22 @@ def test_after_a_cancellation_only_a_list_finishes_the_other_jobs_of_a_batch(cli
 
     assert handlers.drain(client) == 1
     assert (seen, queue.job(client, first.id).status, client.consumer(queue.name).failed) == (calls, "cancelled", 0)
+
+
+def test_after_a_cancellation_a_batch_that_has_set_each_result_need_return_no_list(client, queue):
+    first, second = queue.publish_batch(client, ["a", "b"])
+    handlers = Handlers()
+    seen = []
+
+    @handlers.on(queue, batch=10)
+    def handle(jobs):
+        seen.extend(job.message for job in jobs)
+        if len(jobs) > 1:
+            cancel(client, queue, jobs[0])
+        for job in jobs:
+            if not job.is_cancelled:
+                job.set_result(1)
+
+    assert handlers.drain(client) == 1
+    assert (seen, queue.job(client, first.id).status) == (["a", "b"], "cancelled")
+    assert queue.job(client, second.id).result == 1

@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 import msgspec
 import pytest
 
-from falconq_cluster.client import AsyncClient, Cancelled, Client, NewMessage, RejectMessage
+from falconq_cluster.client import AsyncClient, Cancelled, Client, Handlers, NewMessage, Queue, RejectMessage
 from tests.cluster.support.relay import cut_at, relay
 from tests.cluster.support.single import single_node
 from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
@@ -185,9 +185,9 @@ def test_only_a_retry_with_the_same_id_gets_the_same_leases(node, client):
 
 def test_a_batch_that_ends_for_a_cancelled_job_costs_the_others_no_try_and_keeps_their_progress(client):
     topic, seen = topic_with(client, [NewMessage(each, keep_outcome_ms=LONG_MS) for each in "ab"]), []
-    worker = client.worker(topic, "c", batch=10)
+    handlers = Handlers(consumer="c")
 
-    @worker.handler
+    @handlers.on(Queue(topic, str, int), batch=10)
     def handle(jobs):
         seen.append([(job.message, job.progress, job.delivery_count) for job in jobs])
         if len(jobs) == 2:
@@ -196,6 +196,7 @@ def test_a_batch_that_ends_for_a_cancelled_job_costs_the_others_no_try_and_keeps
                 job.set_progress("half")
             wait_for("the job is cancelled", lambda: jobs[0].is_cancelled)
             raise Cancelled
+        return [1]
 
-    assert worker.drain() == 1
+    assert handlers.drain(client) == 1
     assert seen == [[("a", None, 1), ("b", None, 1)], [("b", "half", 1)]]

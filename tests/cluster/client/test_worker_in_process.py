@@ -14,6 +14,7 @@ import pytest
 from falconq_cluster.client import AsyncClient, Client
 from falconq_cluster.client.workers.handlers import runners
 from tests.cluster.support.single import single_node
+from tests.cluster.support.task_workers import becomes
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 
 
@@ -153,3 +154,42 @@ async def test_a_pool_that_ends_just_before_the_stop_fails_no_job(node, client, 
         worker.handler(handle_async if is_async else handle)
         await (worker.drain() if is_async else asyncio.to_thread(worker.drain))
     assert client.consumer(topic, "c").failed == (0 if stops else 1)
+
+
+def test_an_event_loop_that_ends_releases_its_running_jobs(node, client):
+    names = [str(number) for number in range(8)]  # The loop cancels its tasks in any order.
+    ids = [client.publish("ending", name, keep_outcome_ms="1h").id for name in names]
+    started = []
+
+    async def hang(job):
+        started.append(job.message)
+        await asyncio.Event().wait()
+
+    async def work():
+        async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as own:
+            worker = own.worker("ending")
+            worker.handler(hang)
+            await worker.run()
+
+    async def main():
+        running = asyncio.create_task(work())
+        await becomes("all jobs run", lambda: running.done() or len(started) == len(names))
+
+    asyncio.run(main())
+    jobs = [client.job("ending", each) for each in ids]
+    assert [(job.status, job.error) for job in jobs] == [("waiting", None)] * len(names)
+
+
+async def test_a_handler_that_cancels_itself_during_a_stop_has_failed(node, client):
+    published = client.publish("stopping", 1, keep_outcome_ms="1h")
+    async with AsyncClient(node.url, timeout_s=DEADLINE_SECONDS) as own:
+        worker = own.worker("stopping")
+
+        @worker.handler
+        async def time_out(_):
+            worker.stop()
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+        await worker.run()
+    assert "CancelledError" in client.job("stopping", published.id).error

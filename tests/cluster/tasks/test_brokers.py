@@ -13,7 +13,8 @@ from celery import Celery
 from dramatiq.errors import QueueJoinTimeout
 from kombu import Connection, pools
 from kombu.exceptions import OperationalError
-from taskiq import Context, TaskiqDepends, TaskiqMiddleware
+from taskiq import Context, SimpleRetryMiddleware, TaskiqDepends, TaskiqMiddleware
+from taskiq.api import run_receiver_task
 from taskiq.kicker import AsyncKicker
 
 from falconq_cluster.client import Client
@@ -388,3 +389,28 @@ def test_synchronous_code_sends_taskiq_tasks_without_startup(url, client, topic)
     asyncio.run(broker.shutdown())
     assert sorted(message.priority for message in client.peek(topic, count=9).messages) == ["0", "9"]
     assert client.topic(topic).settings["retention"]["acked"]
+
+
+def test_an_event_loop_that_ends_releases_its_taskiq_task_and_sends_no_retry(url, client, queue):
+    broker = TaskiqBroker(url, topic=queue, token=ADMIN)
+    started = []
+    broker.add_middlewares(SimpleRetryMiddleware(default_retry_label=True))
+
+    @broker.task(task_name="hangs")
+    async def hangs():
+        started.append(True)
+        await asyncio.Event().wait()
+
+    async def main():
+        await hangs.kiq()
+        receiving = asyncio.create_task(run_receiver_task(broker, max_async_tasks=1))
+        await becomes("the task runs", lambda: receiving.done() or started)
+
+    with asyncio.Runner() as runner:
+        runner.run(main())
+        for task in (tasks := asyncio.all_tasks(runner.get_loop())):
+            task.cancel()
+        runner.run(asyncio.wait(tasks))
+        runner.run(broker.shutdown())
+    [again] = client.pull(queue, "taskiq", count=2)
+    assert (again.offset, again.delivery_count, client.topic(queue).stored_count) == (0, 1, 1)

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from falconq_cluster.client.workers.leasing.outcomes import Crashed
+from falconq_cluster.client.workers.leasing.outcomes import Crashed, Exited
 from falconq_cluster.supervisor.shared import HELD, RUNNING, SUCCEEDED, Access, Entry, Queue, Report
 from falconq_cluster.supervisor.verdict import FLUSH_FAILED, End, judge
 
@@ -25,6 +25,8 @@ def fate(outcomes, name):
     outcome = outcomes.get(name, "released")
     if isinstance(outcome, Crashed):
         return "crashed" if outcome.is_alone else "suspected"
+    if isinstance(outcome, Exited):
+        return "rejected"
     return outcome if isinstance(outcome, str) else "acked" if outcome is None else "failed"
 
 
@@ -34,7 +36,9 @@ def fate(outcomes, name):
         ([SUCCEEDED, HELD, RUNNING], {}, KILLED, "acked released crashed"),
         ([RUNNING, RUNNING], {}, KILLED, "suspected suspected"),
         ([RUNNING], {}, KILLED._replace(must_stop=True), "crashed"),
-        ([RUNNING], {}, EXITED, "crashed"),
+        ([RUNNING], {}, EXITED, "rejected"),
+        ([RUNNING], {}, EXITED._replace(code=1), "crashed"),
+        ([RUNNING, RUNNING], {}, EXITED, "suspected suspected"),
         ([RUNNING], {}, AT_LIMIT, "crashed"),
         ([RUNNING, RUNNING], {}, AT_LIMIT, "suspected suspected"),
         ([RUNNING], {}, End(None, 10.0, frozen_s=9.0, must_stop=True), "crashed"),

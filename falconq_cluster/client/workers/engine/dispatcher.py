@@ -59,7 +59,7 @@ class Dispatcher:
         assignment = Assignment(state, handle, outcome_of, on_ended=partial(state.call_soon, self.collect))
         self.runner: Runner = Tasks(assignment) if is_async else Threads(assignment)
         self.watch = HandlerWatch(self.runner, state)
-        self.order = KeyOrder(settings.lease_ms)
+        self.order = KeyOrder(settings.lease_ms, is_spread=state.is_spread)
         self.forwards = Forwards(state, keeper, on_wait=self._forward_waits, on_ended=self._forward_ended)
         self._sweeper, self._refused = Sweeper(), RefusedJobs()
         self._unfinished: dict[str, float] = {}
@@ -201,7 +201,7 @@ class Dispatcher:
             self._batches.difference_update(id(work) for work, _ in ended)
             ended = [(job, error) for work, error in ended for job in jobs_of(work)]
         topic, by_topic = self._state.source.topic, self._keeper.leases
-        acks: defaultdict[str | None, list[str]] = defaultdict(list)
+        acks: defaultdict[str, list[str]] = defaultdict(list)
         following: list[Job] = []
         for job, raised in ended:
             state = job.__dict__  # Its properties would cost as much as the rest of this loop.
@@ -303,19 +303,27 @@ class Dispatcher:
     def _cancel(self, lease_ids: Collection[str]) -> None:
         """Tells each running handler once that its job is cancelled, and releases the cancelled jobs that still wait.
 
-        A batch handler is interrupted only if all of its jobs are cancelled.
+        A batch handler is interrupted only if all of its jobs are cancelled. It hears of single ones only if its queue
+        has results, because otherwise nothing would show whether it has skipped a job or has returned early.
         """
         self._keeper.release_now(self.order.take(lease_ids))
         self.forwards.give_up(lease_ids)
         self._drop_waiting(lease_ids)
+        has_results = self._state.plan.handling.results is not None
         for running in self.runner.running.copy().values():
             jobs = jobs_of(running[0])
-            # Reading the property `is_cancelled` would count as the handler's look.
-            told = [job for job in jobs if job.lease.id in lease_ids and "is_cancelled" not in job.__dict__]
+            for job in jobs:
+                if job.lease.id in lease_ids:
+                    job.__dict__["cancel_requested"] = True
+            # Reading the job's properties would count as the handler's look.
+            requested = [job for job in jobs if "cancel_requested" in job.__dict__]
+            if not has_results and len(requested) < len(jobs):
+                continue
+            told = [job for job in requested if "is_cancelled" not in job.__dict__]
             for job in told:
                 text = "Message %s of topic %s was cancelled, and its handler is told."
                 log.info(text, job.id, self._state.source.topic)
-                job.__dict__.update({"cancel_requested": True, "is_cancelled": True})
+                job.__dict__["is_cancelled"] = True
             if told and all("is_cancelled" in job.__dict__ for job in jobs):
                 self.runner.cancel(running)
 
@@ -333,9 +341,14 @@ class Dispatcher:
 
     def read_steps(self, job: Job, result_type: Any, consumer: str | None, after: str | None) -> Future[JobSteps]:
         """Begins to read one page of the steps before a final job, in its handler's thread."""
-        topic = self._state.source_of(job.topic).topic
         call = steps(
-            topic, job.id, consumer=consumer, result_type=result_type, count=RESULTS_PER_PAGE, after=after, awaited=True
+            job.topic,
+            job.id,
+            consumer=consumer,
+            result_type=result_type,
+            count=RESULTS_PER_PAGE,
+            after=after,
+            awaited=True,
         )
         assert self._state.loop is not None
         return asyncio.run_coroutine_threadsafe(self._state.ask(call, self._state.timeout_s), self._state.loop)

@@ -21,9 +21,8 @@ class Keeper:
     def __init__(self, state: RunState, lease_ms: int) -> None:
         self._state = state
         linger_s = 0.0 if state.is_spread else AHEAD_S  # The pulls of a spread carry no acks.
-        self.leases: dict[str | None, Leases] = {
-            each.topic if state.is_spread else None: Leases(lease_ms, linger_s=linger_s, on_settled=state.host.settled)
-            for each in state.sources
+        self.leases: dict[str, Leases] = {
+            each.topic: Leases(lease_ms, linger_s=linger_s, on_settled=state.host.settled) for each in state.sources
         }
         """The leases by the `topic` of their jobs."""
         self.has_outcomes = asyncio.Event()

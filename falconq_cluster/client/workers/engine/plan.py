@@ -75,9 +75,9 @@ class RunState:
         self._context = contextvars.copy_context()
         """The context of the callbacks that other threads schedule here, so that they don't see a job's variables."""
 
-    def source_of(self, topic: str | None) -> Source:
-        """Returns the source of a job with this `topic`. Only the jobs of a `Spread` have one."""
-        return self.source if topic is None else self.source._replace(topic=topic)
+    def source_of(self, topic: str) -> Source:
+        """Returns the source of a job with this `topic`."""
+        return Source(topic, self.source.consumer)
 
     def name_consumer(self, consumer: str) -> None:
         self.source = self.source._replace(consumer=consumer)

@@ -137,7 +137,7 @@ class Puller:
             return jobs
         taken, skipped = only.split(jobs)
         self._skipped_count = len(skipped)
-        self._keeper.leases[None].acknowledge(self._state.source, skipped)
+        self._keeper.leases[self._state.source.topic].acknowledge(self._state.source, skipped)
         return taken
 
     async def _recover(self, error: ProblemError, consumer: str) -> bool:
@@ -279,7 +279,7 @@ class Puller:
             self._recent.append((pulled.lease_ids, pulled.leases))
         for topic, jobs in self._by_topic(pulled.jobs).items():
             source = self._state.source_of(topic)
-            lease_ids = [job.lease.id for job in jobs] if topic else pulled.lease_ids
+            lease_ids = [job.lease.id for job in jobs] if self._state.is_spread else pulled.lease_ids
             host.received(self._engine, source, jobs, lease_ids)
             self._keeper.leases[topic].hold(source, lease_ids, since=sent_at)
         if host.pull_ended(pull_id):
@@ -304,10 +304,10 @@ class Puller:
         while self._standing:
             self._standing.pop().reschedule(0)
 
-    def _by_topic(self, jobs: Sequence[Job]) -> Mapping[str | None, Sequence[Job]]:
+    def _by_topic(self, jobs: Sequence[Job]) -> Mapping[str, Sequence[Job]]:
         if not self._state.is_spread:
-            return {None: jobs} if jobs else {}
-        groups: defaultdict[str | None, list[Job]] = defaultdict(list)
+            return {self._state.source.topic: jobs} if jobs else {}
+        groups: defaultdict[str, list[Job]] = defaultdict(list)
         for job in jobs:
             groups[job.topic].append(job)
         return groups

@@ -18,6 +18,7 @@ from falconq_cluster.client.workers.leasing.outcomes import (
     CHOSEN_OUTCOMES,
     REASON_CHARS_MAX,
     Cancelled,
+    Exited,
     Failed,
     Released,
     RetryLater,
@@ -80,6 +81,8 @@ def conclude(topic: str, settings: Settings, loan: Loan, work: Work, raised: Exc
             # The traceback shows any other error that the refusal has led to, or has hidden.
             is_plain = error is refusal and refusal.__context__ is None
             context.run(log.warning, text, topic, job.id, refusal, exc_info=None if is_plain else error)
+        elif isinstance(error, Exited) and not job.is_cancelled:
+            context.run(log.error, "Message %s of topic %s becomes a dead letter: %s", job.id, topic, error)
         elif isinstance(error, UnfitMessage):
             # The traceback is left out, because Pydantic's error quotes the message.
             reason = printable(str(error)[:REASON_CHARS_MAX])  # It may name the message's keys and values.

@@ -20,7 +20,6 @@ from types import CoroutineType
 from typing import Any
 
 from falconq_cluster.client.log import log
-from falconq_cluster.client.tracebacks import describe
 from falconq_cluster.client.typed.decoders import tag_of
 from falconq_cluster.client.typed.records import is_record, members, name_of
 from falconq_cluster.client.typed.round_trip import RoundTrip
@@ -41,8 +40,8 @@ from falconq_cluster.client.workers.handlers.returns import (
     judge,
     wait_for_futures,
 )
-from falconq_cluster.client.workers.job import SEEN, Job, Work, has_seen_cancellation
-from falconq_cluster.client.workers.leasing.outcomes import Cancelled
+from falconq_cluster.client.workers.job import SEEN, Job, Work, has_outcome, has_seen_cancellation
+from falconq_cluster.client.workers.leasing.outcomes import Cancelled, as_failure
 
 Handle = Callable[[Job], Any]
 Around = Callable[[Job, Handle], Any]
@@ -236,8 +235,8 @@ def _keep_result(job: Job, results: Sequence[object]) -> None:
 def _hand_out(jobs: list[Job], returned: object) -> None:
     """Gives each job of a batch its item of the list that the handler has returned."""
     if (items := _checked(returned, depth=0)) is None:
-        if any(map(has_seen_cancellation, jobs)):
-            raise Cancelled  # Nothing says that the handler has gone on with the other jobs.
+        if any(map(has_seen_cancellation, jobs)) and not all(map(has_outcome, jobs)):
+            raise Cancelled  # The handler may have returned before it came to the other jobs.
         items = [None] * len(jobs)
     expected = f"a batch handler must return None, or a list with a result or error for each of its {len(jobs)} jobs"
     if not isinstance(items, Sequence) or isinstance(items, str | bytes):
@@ -246,10 +245,8 @@ def _hand_out(jobs: list[Job], returned: object) -> None:
         raise TypeError(f"{expected}, but its list has {len(items)}")
     for job, item in zip(jobs, items, strict=True):
         outcome = Cancelled() if has_seen_cancellation(job) else judge(item)
-        if isinstance(outcome, Exception):
-            job.fail(outcome)
-        elif isinstance(outcome, BaseException):  # `asyncio.gather` returns a `CancelledError` too.
-            job.fail(RuntimeError(f"the handler returned {describe(outcome)}"))
+        if isinstance(outcome, BaseException):  # `asyncio.gather` returns a `CancelledError` too.
+            job.fail(as_failure(outcome))
         elif job.keeps_outcome and job.failure is None:
             _keep_result(job, [outcome])
 

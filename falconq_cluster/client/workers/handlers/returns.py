@@ -47,6 +47,16 @@ def judge(value: object, depth: int = DEPTH_MAX) -> object:
     return value if all(map(is_, items, value)) else items
 
 
+def result_of(value: object) -> object:
+    """Returns the result for which a plain handler's value stands, or raises the failure."""
+    wait_for_futures(value)
+    result = judge(value)
+    discard(value)
+    if isinstance(result, BaseException):
+        raise result
+    return result
+
+
 def wait_for_futures(value: object) -> None:
     """Waits for the futures of pools in the value. A future of asyncio can't be waited for in a handler's thread."""
     for each in _parts_of(value):

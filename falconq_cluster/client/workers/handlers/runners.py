@@ -33,13 +33,13 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from falconq_cluster.client.reserve import pass_reserve_on, reserve_headers
-from falconq_cluster.client.tracebacks import OWN_FOLDER, describe
+from falconq_cluster.client.tracebacks import OWN_FOLDER
 from falconq_cluster.client.workers.engine.plan import RunState
 from falconq_cluster.client.workers.engine.signals import StopSignals
 from falconq_cluster.client.workers.handlers import offloads
 from falconq_cluster.client.workers.handlers.offloads import Offloads
 from falconq_cluster.client.workers.job import Work, jobs_of, note_cancellation_seen
-from falconq_cluster.client.workers.leasing.outcomes import Failed, Released
+from falconq_cluster.client.workers.leasing.outcomes import Failed, Released, as_failure
 
 TASKS_S = 2.0
 """How long a failed job's outcome waits for tasks that its handler left running. A library's tasks may never end."""
@@ -206,7 +206,7 @@ class Runner(ABC):
             _exit_as_by(raised)
         if self.is_stopped and self._may_be_signal(raised):
             return Released()
-        return self._conclude(work, _as_outcome(raised))
+        return self._conclude(work, as_failure(raised))
 
     def _waits_for_offloads(self, work: Work, error: BaseException | None, own: Offloads) -> Generator[float]:
         """Yields the times to sleep until the work that an ended handler has started, as in a pool, has ended too.
@@ -356,6 +356,9 @@ class Tasks(Runner):
         self._context.run(offloads.current.set, self._common)
         self._context.run(reserve_headers.set, self._reserve_headers)
         self._thread_id = threading.get_ident()
+        self._owner = asyncio.current_task()
+        """The task that awaits the worker's run, and whose cancellation stops it."""
+        self._earlier_cancellations = 0 if self._owner is None else self._owner.cancelling()
         self._tasks: set[asyncio.Task[None]] = set()
         """The tasks that occupy one of the `concurrency` places. Only the handler's loop uses this."""
         self._abandoned: set[asyncio.Task[None]] = set()
@@ -449,10 +452,9 @@ class Tasks(Runner):
             await self._handle(work)
             if type(work) is list or "failure" in work.__dict__:
                 self._conclude(work, None)
-        except asyncio.CancelledError:
-            # A release would redeliver the message at once and forever, because it does not count as a failure.
-            stray = RuntimeError("the handler awaited something that was cancelled")
-            error = Released() if self.is_stopped or task.cancelling() else self._conclude(work, stray)
+        except asyncio.CancelledError as raised:
+            # A release has neither a back-off nor a limit, so the handler's own cancellation must not cause one.
+            error = Released() if self._has_interrupted(work) else self._conclude(work, as_failure(raised))
         except BaseException as raised:
             if isinstance(raised, KeyboardInterrupt) and _may_be_ctrl_c():
                 error = Released()
@@ -464,6 +466,11 @@ class Tasks(Runner):
                 await _pause(self._waits_for_offloads(work, error, own))
             if self._end(work, error):
                 self._leave(task)
+
+    def _has_interrupted(self, work: Work) -> bool:
+        """Returns whether the worker has cancelled this call, or is being cancelled together with all other tasks."""
+        is_run_cancelled = self._owner is not None and self._owner.cancelling() > self._earlier_cancellations
+        return is_run_cancelled or all("is_cancelled" in job.__dict__ for job in jobs_of(work))
 
     def _leave(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -486,15 +493,6 @@ async def _pause(pauses: Generator[float]) -> None:
     with closing(pauses), suppress(asyncio.CancelledError):
         for pause_s in pauses:
             await asyncio.sleep(pause_s)
-
-
-def _as_outcome(raised: BaseException) -> Exception:
-    """Turns `sys.exit` and its like into an ordinary failure, so that they end no other job."""
-    if isinstance(raised, Exception):
-        return raised
-    error = RuntimeError(f"the handler raised {describe(raised)}")
-    error.__cause__ = raised
-    return error
 
 
 def _exit_as_by(raised: BaseException) -> NoReturn:

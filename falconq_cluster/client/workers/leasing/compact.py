@@ -14,6 +14,7 @@ import msgspec
 from falconq_cluster.client.answers import Batch, Lease, Message
 from falconq_cluster.client.calls.reading import reader
 from falconq_cluster.client.workers.job import Job, WorkerLink
+from falconq_cluster.client.workers.leasing.leases import Source
 
 Headers = dict[str, str] | None
 
@@ -26,21 +27,26 @@ _decode_value = msgspec.json.Decoder().decode
 _decode_headers = msgspec.json.Decoder(dict[str, str]).decode
 
 
-def read_compact(body: bytes, worker: WorkerLink) -> Batch:
+def read_compact(body: bytes, source: Source, worker: WorkerLink) -> Batch:
     """Returns the jobs, and their leases as ids of ranges. Raises: ValueError if the body is not in compact form."""
     jobs: list[Message] = []
     ranges: list[tuple[int, int, int, str]] = []
     position = 0
     try:
         while position < len(body):
-            position = _read_group(body, position, jobs, ranges, worker)
+            position = _read_group(body, position, jobs, ranges, source, worker)
     except (struct.error, IndexError) as error:
         raise ValueError("the response ends within a record") from error
     return Batch(jobs, _lease_ids(ranges))
 
 
 def _read_group(
-    body: bytes, position: int, jobs: list[Message], ranges: list[tuple[int, int, int, str]], worker: WorkerLink
+    body: bytes,
+    position: int,
+    jobs: list[Message],
+    ranges: list[tuple[int, int, int, str]],
+    source: Source,
+    worker: WorkerLink,
 ) -> int:
     """Adds the group's jobs and its range of leases, and returns the position after it."""
     size, count, partition, first, index, first_id, time_ms, deliveries, expires_ms, secret, name_size = (
@@ -62,7 +68,8 @@ def _read_group(
     ids = [f"{id_start}{number}" for number in range(first_id, first_id + count)]
     leases = map(Lease, [f"{lease_start}{offset}{lease_end}" for offset in offsets], repeat(_time(expires_ms)))
     place = repeat(priority), offsets, repeat(partition), repeat(_time(time_ms))
-    group: list[Job] = list(map(Job, ids, values, *place, headers, keys, repeat(deliveries), leases))
+    delivery = repeat(deliveries), leases, repeat(source.topic), repeat(source.consumer)
+    group: list[Job] = list(map(Job, ids, values, *place, headers, keys, *delivery))
     for job, raw in zip(group, raws, strict=True):
         state = job.__dict__
         state["raw"], state["worker"] = raw, worker

@@ -15,7 +15,7 @@ from falconq_cluster.client.workers.job import Job
 from falconq_cluster.client.workers.leasing.leases import lease_of
 
 OrderingKey = tuple[str | None, str | int]
-"""The topic, if the pull had several, and the partition key or the partition."""
+"""The topic, and the partition key or the partition."""
 
 
 def ordering_key(message: Message) -> OrderingKey | None:
@@ -30,7 +30,8 @@ def ordering_key(message: Message) -> OrderingKey | None:
 class KeyOrder:
     """The ordered keys whose handlers are running, each with the messages that wait for that handler."""
 
-    def __init__(self, lease_ms: int) -> None:
+    def __init__(self, lease_ms: int, *, is_spread: bool) -> None:
+        self._is_spread = is_spread
         self.lease_s = lease_ms / 1000
         self._waiting: dict[OrderingKey, deque[Job]] = {}
         self._leased_until: dict[str, float] = {}
@@ -40,7 +41,7 @@ class KeyOrder:
 
     def admit(self, messages: Sequence[Job]) -> tuple[Sequence[Job], list[Job]]:
         """Takes the messages of one pull, and returns those to handle now and those to release."""
-        if not messages or (messages[0].ordering is None and messages[0].topic is None):
+        if not messages or (messages[0].ordering is None and not self._is_spread):
             return messages, []  # Fast path: they all have one consumer, and that has no order.
         ready: list[Job] = []
         outdated: list[Job] = []

@@ -42,6 +42,10 @@ _COUNTS_MAX = {
     "postpone": LEASES_MAX,
     "complete": LEASES_MAX,
 }
+EXIT_REASON = (
+    "the handler exited with code 0, so it is not known whether its work is done; let it return instead, for example "
+    "by catching SystemExit, or by calling a Click command with standalone_mode=False"
+)
 NO_HEADER_S = 10.0
 _HEADER_S_MIN = 1.0
 """The least delay taken from a `Retry-After` header. Its date may be past by our clock, which would mean no delay."""
@@ -138,6 +142,16 @@ class Rejected(RejectMessage):
         self.traceback = traceback
 
 
+class Exited(Rejected):
+    """The outcome of a handler that has exited with code 0.
+
+    A retry would repeat work that is probably done. It is no success either, because a library may exit half way.
+    """
+
+    def __init__(self, traceback: str | None = None) -> None:
+        super().__init__(EXIT_REASON, traceback)
+
+
 class Released(BaseException):
     """The outcome of a message that was not processed. Its redelivery does not count as a failure."""
 
@@ -147,6 +161,21 @@ class NoRoom(Postpone):
 
     def __init__(self) -> None:
         super().__init__(NO_ROOM_S)
+
+
+def is_clean_exit(error: BaseException | None) -> bool:
+    """Returns whether the error would end a process with code 0."""
+    return isinstance(error, SystemExit) and error.code in (None, 0)
+
+
+def as_failure(error: BaseException) -> Exception:
+    """Turns an exit, a cancellation and their like into an exception that ends only its own job."""
+    if isinstance(error, Exception):
+        return error
+    frames = traceback_of(error)
+    failure = Exited(frames) if is_clean_exit(error) else RuntimeError(f"the handler ended with {describe(error)}")
+    failure.__cause__ = error
+    return failure
 
 
 def refusal_for_room(error: BaseException, wrappers: tuple[int, ...] = ()) -> ProblemError | None:

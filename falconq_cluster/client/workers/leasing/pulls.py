@@ -93,16 +93,18 @@ class Pulls:
         return pulled
 
     def _reading(self, call: Call[Batch]) -> Call[Pulled]:
+        source = self._state.source
+
         def read(reply: Reply) -> Pulled:
             if not reply.is_success:
                 self._on_no_room()
                 raise problem_of(msgspec.json.decode(reply.body), status=reply.status)
             if reply.headers.get("content-type") == COMPACT["Content-Type"]:
-                batch = read_compact(reply.body, self._worker)
+                batch = read_compact(reply.body, source, self._worker)
                 jobs = cast("list[Job]", batch.deliveries)
             else:
                 batch = call.read(reply)
-                jobs = [job_of(each, self._worker) for each in batch.deliveries]
+                jobs = [job_of(each, source, self._worker) for each in batch.deliveries]
             is_limited = RATE_LIMITED in (reply.headers.get("falconq-reason"), *batch.reasons.values())
             return Pulled(
                 jobs, batch.leases, bool(batch.failed), is_limited, len(reply.body), [job.lease.id for job in jobs]
