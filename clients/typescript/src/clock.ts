@@ -14,6 +14,16 @@ const { process } = globalThis as Runtime;
 const timers = (process?.getBuiltinModule?.("node:timers") ?? globalThis) as typeof globalThis & Runtime;
 const clock = ((process?.getBuiltinModule?.("node:perf_hooks") ?? globalThis) as typeof globalThis).performance;
 
-export const { setTimeout, clearTimeout, setInterval, clearInterval } = timers;
-export const setImmediate = timers.setImmediate ?? setTimeout;
+const { setTimeout: setTimer } = timers;
+
+/** The longest delay of a timer. A longer one would fire at once. */
+export const DELAY_MS_MAX = 2 ** 31 - 1;
+
+export const { clearTimeout, setInterval, clearInterval } = timers;
+export const setImmediate = timers.setImmediate ?? setTimer;
 export const performance = { now: clock.now.bind(clock) };
+
+/** Takes any delay, such as the time left until a deadline that has passed. Node.js warns of one that is out of range. */
+export function setTimeout(callback: () => void, ms: number): ReturnType<typeof setTimer> {
+  return setTimer(callback, Math.min(Math.max(ms, 0), DELAY_MS_MAX));
+}

@@ -22,7 +22,7 @@
 import { clearTimeout, performance, setTimeout } from "./clock.js";
 import type { Head } from "./exchange.js";
 import { sendThroughPool } from "./pool.js";
-import { DELAY_MS_MAX, timeoutAt, waitAtMost } from "./waiting.js";
+import { timeoutAt, waitAtMost } from "./waiting.js";
 
 /** The silence after which a node is probed. It is longer if the request waits, or if there is only one address. */
 const QUIET_MS = { usual: 400, waiting: 600, sole: 1200 };
@@ -282,7 +282,7 @@ export class RequestWatch {
   }
 
   #lookAt(at: number): void {
-    const timer = setTimeout(() => this.#look(), Math.min(at - performance.now() + 1, DELAY_MS_MAX));
+    const timer = setTimeout(() => this.#look(), at - performance.now() + 1);
     this.#cancel = () => clearTimeout(timer);
   }
 

@@ -1,9 +1,7 @@
 /** Waits that leave no timer or listener behind, so that a program can exit as soon as its work is done. */
 
-import { clearTimeout, performance, setImmediate, setTimeout } from "./clock.js";
+import { clearTimeout, DELAY_MS_MAX, performance, setImmediate, setTimeout } from "./clock.js";
 
-/** The longest delay of `setTimeout`. A longer one would fire at once. */
-export const DELAY_MS_MAX = 2 ** 31 - 1;
 const LATE_MS = 20;
 const GRACE_MS = 250;
 const GRACE_COUNT_MAX = 8;
@@ -41,7 +39,7 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
       forget();
       resolve();
     };
-    const timer = setTimeout(end, Math.max(ms, 0));
+    const timer = setTimeout(end, ms);
     const forget = onAbort(signal, end);
     if (signal?.aborted) end();
   });
@@ -65,7 +63,7 @@ export function timeoutAt(at: number, expire: () => void): () => void {
     at = performance.now() + GRACE_MS;
     timer = setTimeout(check, GRACE_MS);
   };
-  let timer = setTimeout(check, Math.min(Math.max(at - performance.now(), 0) + 1, DELAY_MS_MAX));
+  let timer = setTimeout(check, at - performance.now() + 1);
   return () => clearTimeout(timer);
 }
 
