@@ -7,7 +7,7 @@ import { type Question, READ_OR_REOPEN } from "./question.js";
 import type { Queue } from "./queue.js";
 import { roundTrip } from "./round-trip.js";
 import { asMisfit, awaiting, Misfit, readStored, type StandardSchema } from "./schema.js";
-import { type Outcomes, outcomesOf } from "./worker/batches.js";
+import { JUDGED, type Outcomes, outcomesOf } from "./worker/batches.js";
 import { OF_QUEUE } from "./worker/naming.js";
 import { isDeliberate } from "./worker/outcomes.js";
 import { drainInRounds } from "./worker/rounds.js";
@@ -79,7 +79,7 @@ export class Handlers {
     if (!("messageSchema" in Object(queue)) || typeof handler !== "function") {
       throw new TypeError("handlers.on takes a Queue and a function, as in handlers.on(emails, async (job) => {})");
     }
-    const { name, isLog = false } = queue;
+    const { name, resultSchema, isLog = false } = queue;
     const options = { ...this.#options, ...given };
     const { consumer = DEFAULT_CONSUMER } = options;
     const key = `${name}/${consumer}`;
@@ -88,9 +88,9 @@ export class Handlers {
       throw new Error(`${text}, and a job has only one; give a further subscriber a consumer of its own`);
     }
     const prepare = preparation(queue.messageSchema, queue[READ_OR_REOPEN]?.bind(queue));
-    const checking = preparing(prepare, handler, options.batch !== undefined) as Handler;
-    const storedResult = async (value: unknown) => (await awaiting(roundTrip(value, queue.resultSchema))).stored;
-    this.#entries.set(key, { name, isLog, handler: checking, storedResult, options });
+    const checking = preparing(prepare, handler, options.batch !== undefined, resultSchema) as Handler;
+    const storedResult = async (value: unknown) => (await awaiting(roundTrip(value, resultSchema))).stored;
+    this.#entries.set(key, { name, isLog, handler: checking, storedResult, resultSchema, options });
     return handler;
   }
 
@@ -150,7 +150,8 @@ function preparing(
   prepare: Prepare | undefined,
   handler: Handler | BatchHandler,
   takesBatches: boolean,
-): Handler | BatchHandler {
+  resultSchema: StandardSchema | undefined,
+): Handler | ((jobs: Job[]) => unknown) {
   if (!prepare) return handler;
   if (!takesBatches) {
     return async (job: Job) => ((await prepare(job)) ? await (handler as Handler)(job) : undefined);
@@ -165,11 +166,11 @@ function preparing(
     const fitting = jobs.filter((job) => ready.has(job));
     let outcomes: Outcomes<unknown> = new Map();
     try {
-      if (fitting.length > 0) outcomes = await outcomesOf(handler as BatchHandler, fitting);
+      if (fitting.length > 0) outcomes = await outcomesOf(handler as BatchHandler, fitting, resultSchema);
     } catch (reason) {
       for (const job of fitting) outcomes.set(job, { status: "rejected", reason });
     }
-    return jobs.map((job, index) => outcomes.get(job) ?? prepared[index]);
+    return { [JUDGED]: new Map(jobs.map((job, index) => [job, outcomes.get(job) ?? prepared[index]])) };
   };
 }
 

@@ -12,10 +12,11 @@
  */
 
 import { performance } from "../clock.js";
+import type { StandardSchema } from "../schema.js";
 import type { Delivery } from "../types.js";
-import { kindOf } from "../values.js";
+import { isObject, kindOf } from "../values.js";
 import { Cancelled } from "./outcomes.js";
-import { isError, judgeOutcome } from "./returns.js";
+import { isError, judgeEach } from "./returns.js";
 import type { BatchHandler, Job, Pulled } from "./types.js";
 
 /** An idle worker pulls after each rest. If its rests are shorter than this, it uses long polls instead. */
@@ -24,6 +25,9 @@ const SHORT_KEYS_MAX = 1000;
 
 /** The outcome of a job whose handler has returned no array. All copies of this package share its value. */
 const NO_ITEM = { status: "fulfilled", value: Symbol.for("falconq-cluster.no-item") } as const;
+
+/** The key under which a handler of `Handlers` returns outcomes that are judged already. All copies share it too. */
+export const JUDGED = Symbol.for("falconq-cluster.judged");
 
 export type Outcomes<T> = Map<Job<T>, PromiseSettledResult<unknown>>;
 
@@ -40,14 +44,19 @@ export function batchMax({ deliveryCount, isLastTry }: Delivery, size: number): 
 }
 
 /** Calls the handler, and waits for the promises in its array too. It rejects if the call has failed as a whole. */
-export async function outcomesOf<T>(handler: BatchHandler<T>, jobs: Job<T>[]): Promise<Outcomes<T>> {
+export async function outcomesOf<T>(
+  handler: BatchHandler<T>,
+  jobs: Job<T>[],
+  schema: StandardSchema | undefined,
+): Promise<Outcomes<T>> {
   const given = [...jobs]; // The handler may sort its array, and its results then have that order.
   const returned: unknown = await handler(given);
   if (returned === undefined) return new Map(jobs.map((job) => [job, NO_ITEM]));
+  if (isObject(returned) && JUDGED in returned) return returned[JUDGED] as Outcomes<T>;
   if (isError(returned)) throw returned;
   const expected = `a batch handler must return nothing, or an array with a result or error for each of its ${given.length} jobs`;
   if (!Array.isArray(returned)) throw new TypeError(`${expected}, not a value of type ${kindOf(returned)}`);
-  const settled = await Promise.allSettled(Array.from(returned, judgeOutcome));
+  const settled = await judgeEach(returned, schema);
   if (settled.length !== given.length) throw new TypeError(`${expected}, but its array has ${settled.length}`);
   return new Map(settled.map((outcome, index) => [given[index] as Job<T>, outcome]));
 }

@@ -69,6 +69,7 @@ export class Worker<T = unknown> {
       batching: batchingOf(options),
       only: options.only === undefined ? undefined : headerFilter(options.only),
       storedResult: source.storedResult,
+      resultSchema: source.resultSchema,
       logger: neverThrowing(logger),
     };
   }
