@@ -62,11 +62,11 @@ export async function outcomesOf<T>(
 }
 
 /** Returns or throws what a handler for this one job would have. */
-export function outcomeOf<T>(outcomes: Outcomes<T>, job: Job<T>, hasSeenCancellation: boolean): unknown {
+export function outcomeOf<T>(outcomes: Outcomes<T>, job: Job<T>, hasSeenSignal: boolean): unknown {
   const outcome = outcomes.get(job);
   if (outcome?.status === "rejected") throw outcome.reason;
   if (outcome?.value !== NO_ITEM.value) return outcome?.value;
-  if (hasSeenCancellation) throw new Cancelled(); // Nothing says that the handler has gone on with the other jobs.
+  if (hasSeenSignal) throw new Cancelled(); // Nothing says that the handler has gone on with the other jobs.
   return undefined;
 }
 

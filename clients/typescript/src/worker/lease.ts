@@ -59,12 +59,15 @@ export class Lease {
   isCancelled = false;
   /** Whether the handler has read `job.signal`. One that never does so does all its work. */
   isWatched = false;
+  /** The leases, including this one, whose signals are aborted only once each of them has a reason for that. */
+  signalledWith: readonly Lease[] | undefined;
   /** The target and the JSON of the messages that are published with the acknowledgement. */
   forwarded: Forwarded | undefined;
   readonly #table: LeaseTable;
   readonly #index: number;
   /** This is made when it is first needed, because a signal costs more than the rest of a quick job. */
   #controller: AbortController | undefined;
+  #reason: Error | undefined;
 
   constructor(table: LeaseTable, index: number) {
     this.id = table.ids[index] as string;
@@ -85,8 +88,14 @@ export class Lease {
     return Atomics.load(this.#table.states, this.#index) < STATE.ended;
   }
 
-  get hasSeenCancellation(): boolean {
-    return this.isCancelled && this.isWatched;
+  /** Whether the signal is aborted. */
+  get isSignalled(): boolean {
+    return this.#controller?.signal.aborted ?? false;
+  }
+
+  /** Whether the handler may have ended early for its signal. */
+  get hasSeenSignal(): boolean {
+    return this.isSignalled && this.isWatched;
   }
 
   get isAckedByGuard(): boolean {
@@ -109,8 +118,13 @@ export class Lease {
   }
 
   #signal(reason: Error): void {
-    this.#controller ??= new AbortController();
-    this.#controller.abort(reason);
+    this.#reason ??= reason;
+    const leases = this.signalledWith ?? [this];
+    if (leases.some((lease) => !lease.#reason)) return;
+    for (const lease of leases) {
+      lease.#controller ??= new AbortController();
+      lease.#controller.abort(lease.#reason);
+    }
   }
 
   /** Changes the state of an open lease, and returns whether it was open. */
