@@ -8,7 +8,7 @@
 
 import { clearTimeout, setTimeout } from "../clock.js";
 import type { Logger } from "../types.js";
-import { builtin } from "./runtime.js";
+import { builtin, process } from "./runtime.js";
 import { queueOnStack } from "./stacks.js";
 
 /** A handler that has caused a call, and still runs after this time, may be waiting for it. */
@@ -21,13 +21,23 @@ export interface Caller {
   /** The worker's running jobs. */
   running: { size: number };
   hasEnded: boolean;
+  /** This is called if the handler ends the process with code 0. It is removed with the job, to which it refers. */
+  onExit: (() => void) | undefined;
 }
 
 const Storage = builtin("async_hooks")?.AsyncLocalStorage;
 const callers = Storage && new Storage<Caller>();
+let isWatchingExit = false;
 
 export function callAs<T>(caller: Caller, call: () => T): T {
+  if (!isWatchingExit) process?.on("exit", reportExit);
+  isWatchingExit = true;
   return callers ? callers.run(caller, call) : call();
+}
+
+/** The context alone would also blame a handler for a signal's listener that it has added, so the stack must show it. */
+function reportExit(code: number): void {
+  if (code === 0 && queueOnStack()) callers?.getStore()?.onExit?.();
 }
 
 /** Returns the topic and consumer of the handler for which the current function runs. */

@@ -4,19 +4,25 @@
  * The event loop writes a heartbeat. While that is recent, the thread does nothing. Otherwise it extends the leases of
  * running jobs, acknowledges those that have succeeded, releases those that have not started, and fails those that are
  * beyond their time limit. It sends their progress first. One thread serves all workers of a process, and does not keep it alive.
+ *
+ * It also rejects the job of a handler that calls `process.exit(0)`, because the event loop never runs again after that.
  */
 
 import { clearInterval, performance, setInterval } from "../clock.js";
-import { type LeaseTable, STATE, sharedMemory } from "./lease.js";
+import { type Lease, type LeaseTable, STATE, sharedMemory } from "./lease.js";
 import { PROGRESS_MS } from "./progress.js";
 import { builtin, process, type Thread } from "./runtime.js";
 import type { Options, Subscription } from "./types.js";
 
 const BEAT_MS = 100;
+/** How long the end of the process waits for the rejection of the job that has caused it. */
+const EXIT_WAIT_MS = 5000;
+const EXITED =
+  "the handler called process.exit(0), which ends its worker; return instead, or run the command in a child process";
 
 /** This is text, because a bundler would lose a file, and would make a function refer to helpers of its own. */
 const SOURCE = String.raw`
-const { parentPort, workerData: { STATE, BEAT_MS, PROGRESS_MS, origin } } = require("node:worker_threads");
+const { parentPort, workerData: { STATE, BEAT_MS, PROGRESS_MS, EXITED, origin } } = require("node:worker_threads");
 const now = () => process.uptime() * 1000 - origin;
 const workers = new Map();
 let isWriting = false;
@@ -58,7 +64,7 @@ async function standIn(worker, { ids, states, until, startedAt, lost }) {
   const { name, leaseMs, timeLimitMs, warnAfterMs } = worker;
   const at = now();
   const blockedMs = at - worker.beat[0];
-  const [succeeded, release, late, due] = [[], [], [], []];
+  const [succeeded, release, late, due, exited] = [[], [], [], [], []];
   for (const [index, id] of ids.entries()) {
     const state = Atomics.load(states, index);
     const take = (to) => Atomics.compareExchange(states, index, state, to) === state;
@@ -68,20 +74,28 @@ async function standIn(worker, { ids, states, until, startedAt, lost }) {
       if (take(STATE.timedOut)) late.push(id);
     } else if (state === STATE.succeeded) {
       if (take(STATE.acked)) succeeded.push(index);
+    } else if (state === STATE.exited) {
+      exited.push(index);
     } else if (state < STATE.done && !lost.has(id) && until[index] - at < leaseMs * 0.75) {
       due.push(index);
     }
   }
-  const isDue = at >= worker.reportAt || succeeded.length + late.length > 0;
+  const isDue = at >= worker.reportAt || succeeded.length + late.length + exited.length > 0;
   if (isDue && worker.progress.size > 0) await report(worker);
-  if (succeeded.length + release.length + late.length + due.length === 0) return;
+  if (succeeded.length + release.length + late.length + due.length + exited.length === 0) return;
   const error = late.length > 0 && "TimeoutError: the handler exceeded its time limit of " + timeLimitMs +
     " ms, and the event loop was blocked" + (await place());
   const extend = due.map((index) => ({ id: ids[index], leaseMs }));
   const ack = succeeded.map((index) => ids[index]);
-  const failed = await post(worker, JSON.stringify({ ack, release, extend, nack: late.map((id) => ({ id, error })) }));
+  const nack = late.map((id) => ({ id, error }));
+  const reject = exited.map((index) => ({ id: ids[index], reason: EXITED }));
+  const failed = await post(worker, JSON.stringify({ ack, release, extend, nack, reject }));
   if (!failed) return succeeded.forEach((index) => Atomics.compareExchange(states, index, STATE.acked, STATE.succeeded));
   for (const { id } of failed) lost.add(id);
+  for (const index of exited) {
+    Atomics.store(states, index, STATE.done);
+    Atomics.notify(states, index);
+  }
   for (const index of due) if (!lost.has(ids[index])) until[index] = at + leaseMs;
   if (error) await warn("A job of " + name + " has failed: " + error);
   else if (blockedMs > warnAfterMs) {
@@ -206,6 +220,15 @@ export class Guard {
     thread?.postMessage({ id: this.#id, progress: [leaseId, text] });
   }
 
+  /** Makes dead letters of these jobs while the process exits. Without the thread, their leases expire as in a crash. */
+  rejectAtExit(leases: readonly Lease[]): void {
+    this.#options.logger.error(`A job of ${this.#queue.name} has failed: ${EXITED}`);
+    if (!thread || this.#beating === undefined) return;
+    const deadline = performance.now() + EXIT_WAIT_MS;
+    for (const lease of leases) lease.become("exited");
+    for (const lease of leases) lease.blockUntilRejected(deadline);
+  }
+
   close(): void {
     clearInterval(this.#beating);
     thread?.postMessage({ id: this.#id });
@@ -224,6 +247,7 @@ export class Guard {
         STATE,
         BEAT_MS,
         PROGRESS_MS,
+        EXITED,
         origin: process.uptime() * 1000 - performance.now(), // Jest would replace `hrtime` by a fake.
       };
       const start = (execArgv: string[]) =>

@@ -7,6 +7,7 @@ import type { Forwarded } from "./types.js";
 /**
  * `waiting` has a handler or an earlier job of its key, and `ahead` has neither. `succeeded` has an ack that the
  * cluster may not know yet. `ended` has another such outcome, or a result, which the guard's ack would lose.
+ * `exited` has a handler that is ending the process, and waits for the guard to reject it.
  */
 export const STATE = {
   waiting: 0,
@@ -14,10 +15,11 @@ export const STATE = {
   running: 2,
   ended: 3,
   succeeded: 4,
-  done: 5,
-  released: 6,
-  timedOut: 7,
-  acked: 8,
+  exited: 5,
+  done: 6,
+  released: 7,
+  timedOut: 8,
+  acked: 9,
 } as const;
 
 /** The leases of one pull. Each array has an entry for each of them, and times are those of `performance.now`. */
@@ -128,11 +130,16 @@ export class Lease {
   }
 
   /** Changes the state of an open lease, and returns whether it was open. */
-  become(state: "waiting" | "ahead" | "running" | "ended" | "succeeded"): boolean {
+  become(state: "waiting" | "ahead" | "running" | "ended" | "succeeded" | "exited"): boolean {
     const { states, startedAt } = this.#table;
     if (state === "running") startedAt[this.#index] = performance.now();
     const from = Atomics.load(states, this.#index);
     return from < STATE.ended && Atomics.compareExchange(states, this.#index, from, STATE[state]) === from;
+  }
+
+  /** Blocks this thread while the lease is `exited`, but no longer than until that time. */
+  blockUntilRejected(deadline: number): void {
+    Atomics.wait(this.#table.states, this.#index, STATE.exited, deadline - performance.now());
   }
 
   /** Tells the guard that the handler has ended, although the lease stays open. */

@@ -7,6 +7,7 @@ interface Process {
   pid: number;
   uptime(): number;
   getBuiltinModule?(name: string): unknown;
+  on(event: "exit", listener: (code: number) => void): unknown;
   on(signal: string, listener: (signal: string) => void): unknown;
   off(signal: string, listener: (signal: string) => void): unknown;
   exit(code: number): never;
