@@ -31,7 +31,7 @@ def node(tmp_path_factory):
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     made = install(tmp_path_factory.mktemp("typed"))
-    for package in ("zod", "valibot", "@types"):
+    for package in ("zod", "valibot", "arktype", "@types"):
         (made / "node_modules" / package).symlink_to(modules_with(package) / package)
     shutil.copytree(PROGRAMS, made, dirs_exist_ok=True)
     return made
@@ -76,6 +76,16 @@ def test_in_typescript(project, case):
 @pytest.mark.parametrize("case", cases_of("round_trips.mjs"))
 def test_round_trips_in_typescript(project, node, case):
     run(project, "node", "round_trips.mjs", node.url, case)
+
+
+@pytest.mark.parametrize("case", cases_of("defaults.mjs"))
+def test_defaults_in_typescript(project, node, case):
+    run(project, "node", "defaults.mjs", node.url, case)
+
+
+@pytest.mark.parametrize("case", cases_of("endings.mjs"))
+def test_endings_in_typescript(project, node, case):
+    run(project, "node", "endings.mjs", node.url, case)
 
 
 @pytest.mark.parametrize("library", ["zod", "zod/v3"])

@@ -1,96 +1,192 @@
 /**
- * Stores the defaults that a schema has drawn, also if it renames its fields.
+ * Finds the defaults that a schema declares and a value leaves out, and adds them to that value.
  *
  * A default that is not stored is drawn again at each delivery. A comparison can't show that, because a default such as
- * today's date has not changed yet. A Standard Schema does not list its defaults either. So each field that only the
- * output has is offered to the schema under the names that it may have in the input, and is stored if the schema reads it.
+ * today's date has not changed yet. So the schema is asked: Zod and Valibot through their definitions, and any other
+ * library, such as ArkType, through its JSON Schema.
  */
 
+import { type Definition, definitionOf, partOf, wrappedFor } from "./definitions.js";
 import { fromJson, toJson } from "./json.js";
-import { type Fields, isObject, isTransparent, ownField } from "./values.js";
+import { describedDefaults } from "./json-schemas.js";
+import { type Checking, outputOf, readStored, type StandardSchema } from "./schema.js";
+import { copyOf, differences, isObject, isRecord, isTransparent, kindOf, ownField } from "./values.js";
 
-/** A field of the output that the input lacks. */
-export interface Added {
-  /** The place of the field's object in the input. */
+const WITH_DEFINITIONS = ["zod", "valibot"];
+/** The kinds of schema whose default also replaces `null`. Only Valibot's have one. */
+const NULLABLES: unknown[] = ["nullable", "nullish"];
+/** So many draws may be needed to see that a default is random, if it has only a few values. */
+const DRAWS_MAX = 16;
+const NESTING_MAX = 64;
+
+/** A default that applies to a value. */
+export interface Omitted {
   path: string[];
-  /** The names that the field may have in the input. */
-  names: string[];
-  value: unknown;
+  /** The input that stands for the default at that place. It is undefined if there is none that JSON can carry. */
+  input: unknown;
+  /** Whether the default is known to come from a function, whose next value may differ. */
+  isDrawn: boolean;
 }
 
-/** An added field that the schema has read. */
-export interface Default {
-  path: string[];
-  name: string;
-  json: string;
+/** Returns the defaults that the schema uses for a value or for its JSON. Each comes before those inside it. */
+export function* omittedDefaults(schema: StandardSchema, value: unknown): Checking<Omitted[]> {
+  if (WITH_DEFINITIONS.includes(schema["~standard"].vendor ?? "")) return yield* search(schema, value, []);
+  // A JSON Schema does not say which of its defaults are constants, but no constant of ArkType is an object.
+  return describedDefaults(schema, value).map(({ path, drawn }) => ({
+    path,
+    input: storable(drawn),
+    isDrawn: isObject(drawn) && !Array.isArray(drawn) && !isRecord(drawn) && !isEmpty(drawn),
+  }));
 }
 
-export function addedFields(input: unknown, output: unknown): Added[] {
-  const found: Added[] = [];
-  const path: string[] = [];
-  const ancestors = new Set<unknown>();
-  const knownSpellings = new Map<string, string[]>();
+/** Returns the input with its defaults, and the output for that. It returns nothing if they would change the meaning. */
+export function* withDefaults(
+  schema: StandardSchema,
+  input: unknown,
+  output: unknown,
+): Checking<{ input: unknown; output: unknown } | undefined> {
+  const omitted = (yield* omittedDefaults(schema, input)).filter((each) => each.input !== undefined);
+  if (omitted.length === 0) return undefined;
+  const root = { completed: copyOf(input) };
+  for (const { path, input } of omitted) {
+    const keys = ["completed", ...path];
+    const holder = keys.slice(0, -1).reduce<unknown>(ownField, root);
+    if (isObject(holder)) holder[keys.at(-1) as string] = copyOf(input);
+  }
+  const completedOutput = yield* outputOf(schema, copyOf(root.completed));
+  // With a further field, another member of a union may fit. So the output may differ only where draws differ anyway.
+  let changed = changedPlaces(output, completedOutput);
+  for (let count = 0; count < DRAWS_MAX && changed.size > 0; count++) {
+    changed = changed.difference(changedPlaces(output, yield* outputOf(schema, copyOf(input))));
+  }
+  return changed.size > 0 ? undefined : { input: root.completed, output: completedOutput };
+}
 
-  function search(given: unknown, made: unknown): void {
-    if (!isObject(given) || !isObject(made) || ancestors.has(made)) return;
-    ancestors.add(made);
-    for (const name of Object.keys(made)) {
-      const value = made[name];
-      if (ownField(given, name) !== undefined) {
-        searchField(given, name, value);
-      } else if (value !== undefined && !Array.isArray(given)) {
-        const names = knownSpellings.getOrInsertComputed(name, spellings);
-        const givenName = names.find((each) => ownField(given, each) !== undefined);
-        if (givenName !== undefined) searchField(given, givenName, value);
-        else if (isTransparent(value)) found.push({ path: [...path], names, value });
-      }
+function* search(schema: StandardSchema, value: unknown, path: string[]): Checking<Omitted[]> {
+  if (!mayHaveDefaults(schema)) return [];
+  const definition = definitionOf(schema);
+  const { kind, stages, members, fields, ofEachItem } = definition;
+  if (stages.length > 0) return yield* searchStages(stages, value, path);
+  const isMissing = value === undefined ? kind !== "nullable" : value === null && NULLABLES.includes(kind);
+  if (isMissing && declaresDefault(definition)) return yield* drawDefault(definition, path);
+  // The libraries differ in whether an optional schema passes a missing value on to the default inside it.
+  if (value == null && (yield* reading(schema, value))?.value === value) return [];
+
+  const found: Omitted[][] = [];
+  const chosen = members.length > 0 ? yield* chosenMember(definition, value) : [];
+  for (const inner of [...chosen, ...wrappedFor(definition, value)]) found.push(yield* search(inner, value, path));
+  if (!isObject(value)) return found.flat();
+  for (const name of new Set([...fields.keys(), ...Object.keys(value)])) {
+    const field = fields.get(name) ?? ofEachItem;
+    if (field) found.push(yield* search(field, ownField(value, name), [...path, name]));
+  }
+  return found.flat();
+}
+
+function* searchStages(stages: StandardSchema[], value: unknown, path: string[]): Checking<Omitted[]> {
+  const [first, ...later] = stages as [StandardSchema, ...StandardSchema[]];
+  const found = yield* search(first, value, path);
+  const passedOn = later.some((stage) => mayHaveDefaults(stage)) ? yield* reading(first, value) : undefined;
+  if (!passedOn) return found;
+  const foundLater = yield* searchStages(later, passedOn.value, path);
+  // Once a stage has changed the value, a place in it is no place of the input.
+  const isChanged = differences(value, passedOn.value).length > 0;
+  return [...found, ...(isChanged ? foundLater.map((each) => ({ ...each, input: undefined })) : foundLater)];
+}
+
+function* chosenMember({ members, discriminator }: Definition, value: unknown): Checking<StandardSchema[]> {
+  for (const member of members) {
+    // The tag rules a member out much faster than the whole value does.
+    const tag = definitionOf(member).fields.get(discriminator as string);
+    if (tag && !(yield* reading(tag, ownField(value, discriminator as string)))) continue;
+    if (yield* reading(member, value)) return [member];
+  }
+  return [];
+}
+
+function* drawDefault({ source, kind, wrapped }: Definition, path: string[]): Checking<Omitted[]> {
+  const [inner] = wrapped as [StandardSchema];
+  const getter = Object.getOwnPropertyDescriptor(source, "defaultValue")?.get;
+  const declared = getter ?? partOf(source, "defaultValue") ?? partOf(source, "default");
+  const drawn = yield* draw(declared);
+  if (drawn === undefined) return [];
+  let isFunction = typeof declared === "function";
+  // Both releases of Zod put a constant into a function too. Zod 4 marks the others, and Zod 3 returns the same object.
+  if (getter) isFunction = "~defaultFn" in getter;
+  else if (kind === "ZodDefault") isFunction = isObject(drawn) && drawn !== (yield* draw(declared));
+  // An empty collection needs a function only so that it is not shared.
+  const isDrawn = isFunction && !isEmpty(drawn);
+  // Zod 4's `default` is an output. All others pass through the schema inside, which may have defaults too.
+  if (kind === "default") return [{ path, input: yield* inputFor(inner, drawn), isDrawn }];
+  const input = storable(drawn);
+  const inside = yield* search(inner, drawn, path);
+  return [{ path, input, isDrawn }, ...inside.map((each) => (input === undefined ? { ...each, input } : each))];
+}
+
+function* draw(declared: unknown): Checking<unknown> {
+  const drawn: unknown = typeof declared === "function" ? declared() : declared;
+  if (!(drawn instanceof Promise)) return drawn;
+  return partOf(yield drawn.then((value) => ({ value })), "value");
+}
+
+/** Returns the output itself or its JSON, such as the text of a date, if the schema makes that output of it. */
+function* inputFor(schema: StandardSchema, output: unknown): Checking<unknown> {
+  for (const input of [storable(output), jsonOf(output)]) {
+    try {
+      if (differences(output, yield* outputOf(schema, copyOf(input))).length === 0) return input;
+    } catch {
+      // The schema refuses this form.
     }
-    ancestors.delete(made);
   }
-
-  function searchField(given: Fields, name: string, value: unknown): void {
-    path.push(name);
-    search(given[name], value);
-    path.pop();
-  }
-
-  search(input, output);
-  return found;
+  return undefined;
 }
 
-/** Lets a schema find the added fields in a JSON value. The returned list gets each one that the schema reads. */
-export function offer(added: Added[], stored: unknown): Default[] {
-  const defaults: Default[] = [];
-  for (const { path, names, value } of added) {
-    const holder = path.reduce(ownField, stored);
-    if (!isObject(holder)) continue;
-    for (const name of names) {
-      if (name in holder) continue;
-      const get = () => {
-        const json = toJson(value);
-        defaults.push({ path, name, json });
-        Object.defineProperty(holder, name, { value: fromJson(json), writable: true });
-        return holder[name];
-      };
-      // It is not enumerable, so a strict object does not refuse it, and a loose one does not keep it.
-      Object.defineProperty(holder, name, { get, configurable: true });
-    }
+/** Returns what the schema makes of a value or of its JSON, or nothing if it refuses that. */
+function* reading(schema: StandardSchema, value: unknown): Checking<{ value: unknown } | undefined> {
+  try {
+    return { value: yield* readStored(schema, copyOf(value)) };
+  } catch {
+    return undefined;
   }
-  return defaults;
 }
 
-/** Adds the defaults to a JSON value, and returns it. */
-export function withDefaults(stored: unknown, defaults: Default[]): unknown {
-  for (const { path, name, json } of defaults) {
-    const holder = path.reduce(ownField, stored) as Fields;
-    holder[name] = fromJson(json);
-  }
-  return stored;
+const knownToHaveDefaults = new WeakMap<StandardSchema, boolean>();
+
+/** This spares most schemas the search. One that is lazy or contains itself counts as having defaults. */
+function mayHaveDefaults(schema: StandardSchema, depth = NESTING_MAX): boolean {
+  const known = knownToHaveDefaults.get(schema);
+  if (known !== undefined || depth === 0) return known ?? true;
+  knownToHaveDefaults.set(schema, true);
+  const definition = definitionOf(schema);
+  const { stages, members, wrapped, getter, fields, ofEachItem } = definition;
+  const parts = [...stages, ...members, ...wrapped, ...fields.values(), ...(ofEachItem ? [ofEachItem] : [])];
+  const hasOwn = getter !== undefined || declaresDefault(definition);
+  const hasAny = hasOwn || parts.some((part) => mayHaveDefaults(part, depth - 1));
+  knownToHaveDefaults.set(schema, hasAny);
+  return hasAny;
 }
 
-/** Returns the name itself, in snake case, and in camel case. */
-function spellings(name: string): string[] {
-  const snake = name.replace(/(?<=[a-z\d])[A-Z]+/g, (letters) => `_${letters.toLowerCase()}`);
-  const camel = name.replace(/(?<=[a-z\d])_([a-z])/g, (_, letter: string) => letter.toUpperCase());
-  return [...new Set([name, snake, camel])];
+function declaresDefault({ source, wrapped }: Definition): boolean {
+  return wrapped.length === 1 && ("defaultValue" in Object(source) || partOf(source, "default") !== undefined);
+}
+
+function storable(value: unknown): unknown {
+  return isTransparent(value) && jsonOf(value) !== undefined ? value : undefined;
+}
+
+function jsonOf(value: unknown): unknown {
+  try {
+    return partOf(fromJson(toJson({ value })), "value");
+  } catch {
+    return undefined;
+  }
+}
+
+function isEmpty(value: unknown): boolean {
+  if (["Map", "Set"].includes(kindOf(value))) return partOf(value, "size") === 0;
+  return (Array.isArray(value) || isRecord(value)) && Object.keys(value).length === 0;
+}
+
+function changedPlaces(one: unknown, other: unknown): Set<string> {
+  return new Set(differences(one, other).map(({ path }) => JSON.stringify(path)));
 }

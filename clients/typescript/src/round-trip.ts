@@ -8,11 +8,14 @@
  * 2. The output's fields with the input's values, for a schema that converts a field, such as euros to cents.
  * 3. The fields of the input that the schema reads, for a schema that gives the whole another shape.
  *
- * Each form also gets the defaults that it lacks, as `defaults.ts` explains. If none arrives equal, the value is refused.
- * So is one of which a union has stripped a field that it declares.
+ * A form must also hold the defaults that the schema uses for it. If none does, the input gets them, as `defaults.ts`
+ * explains, and the forms are tried again. Only a default that is not known to be drawn by a function may stay out.
+ *
+ * If no form arrives equal, the value is refused. So is one of which a union has stripped a field that it declares.
  */
 
-import { type Added, addedFields, offer, withDefaults } from "./defaults.js";
+import { type Added, addedFields, offer, withFields } from "./added-fields.js";
+import { omittedDefaults, withDefaults } from "./defaults.js";
 import { fromJson, toJson } from "./json.js";
 import { type Checking, Misfit, outputOf, placeOf, readStored, type StandardSchema } from "./schema.js";
 import { checkUnions } from "./unions.js";
@@ -41,6 +44,8 @@ interface Goal {
   schema: StandardSchema | undefined;
   /** Whether the program gave `undefined`, as a handler that returns nothing does. */
   isNothing: boolean;
+  /** Whether a form may leave out a default that could be stored, unless that is drawn. */
+  mayOmitConstants?: boolean;
 }
 
 /** Throws a `Misfit` if the schema refuses the value, if JSON can't carry it, or if its reader would get another. */
@@ -53,7 +58,22 @@ export function* roundTrip(given: unknown, schema: StandardSchema | undefined): 
   yield* checkUnions(schema, input, output);
 
   const goal = { value: output, schema, isNothing };
-  const added = addedFields(input, output);
+  try {
+    return yield* formWithAddedFields(input, goal);
+  } catch {
+    // The schema renames or converts a default, or the value can't arrive.
+  }
+  try {
+    const completed = yield* withDefaults(schema, input, output);
+    if (completed) return yield* formWithAddedFields(completed.input, { ...goal, value: completed.output });
+  } catch {
+    // A default can't be stored, or the value can't arrive. The last try tells which.
+  }
+  return yield* formWithAddedFields(input, { ...goal, mayOmitConstants: true });
+}
+
+function* formWithAddedFields(input: unknown, goal: Goal & { schema: StandardSchema }): Checking<RoundTrip> {
+  const added = addedFields(input, goal.value);
   try {
     if (added.length > 0) return yield* firstEqualForm(input, goal, added);
   } catch {
@@ -87,12 +107,24 @@ function* compared(form: unknown, goal: Goal, added: Added[]): Checking<RoundTri
   const read = fromJson(text);
   const defaults = offer(added, read);
   const arrived = schema ? yield* readBack(schema, read) : read;
+  // The schema may make up an equal value for a missing field today, and another one tomorrow.
+  if (defaults.some(({ isGiven }) => isGiven)) throw new Misfit("a given field would not be stored");
   // A reader gets these defaults as plain fields, which a schema may treat differently.
-  if (defaults.length > 0) return yield* compared(withDefaults(fromJson(text), defaults), goal, []);
+  if (defaults.length > 0) return yield* compared(withFields(fromJson(text), defaults), goal, []);
+  if (schema) yield* checkDefaults(schema, isNothing ? (fromJson(text) ?? undefined) : fromJson(text), goal);
   // A handler that returns nothing has the result null, unless its schema wants `undefined`.
   const [difference] = isNothing ? differences(value ?? null, arrived ?? null) : differences(value, arrived);
   if (difference) throw new Misfit(differenceText(difference, schema !== undefined));
   return { stored: schema ? fromJson(text) : read, arrived }; // A schema may have changed what it has read.
+}
+
+/** Throws a `Misfit` if each reader of the JSON would draw a default for itself. */
+function* checkDefaults(schema: StandardSchema, stored: unknown, { mayOmitConstants }: Goal): Checking<void> {
+  for (const { path, input, isDrawn } of yield* omittedDefaults(schema, stored)) {
+    if (!isDrawn && (mayOmitConstants || input === undefined)) continue;
+    const what = `the default of ${placeOf(path) || "the value"} can't be stored, so each reader would draw it again`;
+    throw new Misfit(`${what}; pass the field yourself, or declare its default as a constant or before any transform`);
+  }
 }
 
 /** The wrapper gives the value a name in the errors of `toJson`. */

@@ -12,6 +12,7 @@ const UNPRINTABLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]+/gu;
 /** The part of the Standard Schema interface that a queue uses. A schema of Zod, Valibot or ArkType fits it. */
 export interface StandardSchema<Input = unknown, Output = Input> {
   readonly "~standard": {
+    readonly vendor?: string;
     readonly validate: (value: unknown) => Validation<Output> | Promise<Validation<Output>>;
     readonly types?: { readonly input: Input; readonly output: Output } | undefined;
   };

@@ -69,7 +69,8 @@ const BRANCHES = {
   },
   dated: (one) => {
     const fields = z.object({ a: one.schema, due_day: z.string().default(() => `day ${today}`) });
-    const schema = oneOf(fields, fields.transform(({ a, due_day }) => ({ a, dueDay: due_day })));
+    const renamed = oneOf(({ a, due_day }) => ({ a, dueDay: due_day }), ({ a, due_day }) => ({ a, billed: `on ${due_day}` }));
+    const schema = oneOf(fields, fields.transform(renamed));
     return type(schema, () => ({ a: one.make() }), one.mayChange);
   },
   renamed: (one) => {

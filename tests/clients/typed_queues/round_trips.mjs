@@ -131,12 +131,6 @@ const cases = {
     assert.deepEqual((await delivered(queue, {})).message, { createdAt: new Date(1) });
   },
 
-  async a_default_that_cannot_be_stored_is_refused_only_if_it_already_differs() {
-    const converted = (draw) => z.object({ price: Cents.prefault(draw) });
-    assert.deepEqual((await delivered(queueOf(converted(() => 3)), {})).message, { price: 300 });
-    await assert.rejects(queueOf(converted(Math.random)).publish(client, {}), /price would arrive with another value/);
-  },
-
   async steps_and_final_jobs_make_the_same_round_trip() {
     const Step = z.object({ id: z.bigint(), price: Cents });
     const [first, steps, final] = [queueOf({ keepOutcomeMs: "1h" }), queueOf(Step), queueOf(Step)];
