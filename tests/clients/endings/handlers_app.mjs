@@ -46,6 +46,7 @@ async function handle(job) {
   const timeOut = () => sleep(60_000, undefined, { signal: AbortSignal.timeout(1) });
   if (name === "cancels") await timeOut();
   if (name === "recovers") await timeOut().catch(() => {});
+  if (name === "exits_hard") process.exit(0);
   if (name === "error") return new Error("it has failed");
   return name === "unstorable" || name === "step" ? new Response("sent") : VERDICTS[name];
 }

@@ -20,7 +20,7 @@ TABLE = {
         "exits_in_task": End([1], "dead", REMEDY),
         "exits_with_1": End([1, 2], "dead"),
     },
-    "returns a `{status, …}` that its queue's result schema accepts, and that holds no error": {
+    "returns a `{status, …}` that its queue's result schema declares, and that holds no error": {
         name: End([1], "acked", verdict) for name, verdict in VERDICTS.items()
     },
     "returns any other value that can't be stored": {
@@ -52,11 +52,11 @@ def why_not(kind, name):
         return "Its tasks can't forward steps."
     if name == "error" and kind in {"dramatiq", "taskiq"}:
         return "The library takes every returned value for a result."
-    if name.startswith("exits") and "typescript" in kind:
-        return "`process.exit` ends the whole worker at once, which counts as a crash."
+    if name in {"exits", "exits_with_1"} and "typescript" in kind:
+        return "`process.exit` can't be caught, so it is a hard exit, and any code but 0 is a crash."
     if name == "exits_in_task" and "async" not in kind:
         return "Its handlers are not `async`, or its library runs the event loop, which such an exit ends."
-    if name == "exits_hard" and "processes" not in kind and kind != "django":
+    if name == "exits_hard" and not kind.endswith(("processes", "django")) and "typescript" not in kind:
         return "`os._exit` ends the whole worker, and no supervisor learns its code."
     return None
 
