@@ -42,7 +42,7 @@ from falconq_cluster.server.raft.membership.logged_disks import LoggedDisks, ask
 from falconq_cluster.server.raft.membership.membership import Membership
 from falconq_cluster.server.raft.membership.record import AppliedRecord
 from falconq_cluster.server.raft.membership.versions import Versions
-from falconq_cluster.server.raft.ports import DiskWorker, EventLog, Network, PeerEvents, SyncWorker
+from falconq_cluster.server.raft.ports import DiskWorker, EventLog, Network, PeerEvents
 from falconq_cluster.server.raft.repair.checkpoints import Checkpoints, checkpoint_of
 from falconq_cluster.server.raft.repair.damaged_store import DamagedStore
 from falconq_cluster.server.raft.repair.journal_repair import repair_journal
@@ -93,7 +93,7 @@ class NodeParts:
 
     clock: Clock
     files: FileSystem
-    disk: SyncWorker
+    disk: DiskWorker
     """The worker that syncs the journal. It does nothing else, so that no other work delays a sync."""
     background: DiskWorker
     """The worker for flushes, compactions and removals, which may take long."""

@@ -16,10 +16,6 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-SLOW_SYNC_MS = 2
-"""A sync of this length takes longer than the CPU work of a commit round."""
-FAST_SYNCS = 4
-"""A disk is fast once this many syncs in a row were shorter than `SLOW_SYNC_MS`."""
 HUNG_STALLS = 6
 """A sync is considered hung after this many times `stall_ms`.
 
@@ -42,7 +38,7 @@ class ThreadDiskWorker:
         name: str = "falconq-disk",
         observe: Callable[[float], None] | None = None,
     ) -> None:
-        """`observe` gets the duration of each job that succeeded, in seconds, in the thread that ran it."""
+        """`observe` gets the duration of each job that succeeded, in seconds, in the thread."""
         self._loop = loop
         self._observe = observe
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
@@ -62,18 +58,6 @@ class ThreadDiskWorker:
             raise RuntimeError("the disk worker is stopped")
         self._jobs.put(_Job(tuple(steps), done))
 
-    def run_now(self, steps: Sequence[Callable[[], None]]) -> BaseException | None:
-        """Run the steps in the caller's thread, and return the error that has ended them, if any."""
-        started = time.perf_counter()
-        try:
-            for step in steps:
-                step()
-            if self._observe is not None:
-                self._observe(time.perf_counter() - started)
-        except BaseException as error:  # noqa: BLE001 - also StopProcess: the caller decides what to do.
-            return error
-        return None
-
     def stop(self, timeout_ms: int = 5000) -> bool:
         """Refuse new jobs and wait for the submitted ones; False when they take longer than the timeout."""
         if not self._is_stopped:
@@ -84,7 +68,15 @@ class ThreadDiskWorker:
 
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
-            error = self.run_now(job.steps)
+            error: BaseException | None = None
+            started = time.perf_counter()
+            try:
+                for step in job.steps:
+                    step()
+                if self._observe is not None:
+                    self._observe(time.perf_counter() - started)
+            except BaseException as raised:  # noqa: BLE001 - also StopProcess: `done` decides what to do.
+                error = raised
             # A closed loop means that the process is ending: the bytes are on disk, and `done` is no longer needed.
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(job.done, error, context=self._context)
@@ -102,8 +94,6 @@ class DiskHealth:
         self._streak_ms = 0
         """The total duration of the latest consecutive slow syncs. A fast sync resets it to 0."""
         self.last_sync_ms = 0
-        self._fast_count = 0
-        """The number of the latest consecutive syncs that were shorter than `SLOW_SYNC_MS`."""
 
     def sync_started(self, steps: Sequence[Callable[[], None]]) -> list[Callable[[], None]]:
         """Start timing a sync. Of the returned steps, the last one also notes, in its thread, when the disk finished.
@@ -124,13 +114,7 @@ class DiskHealth:
         took_ms = self.last_sync_ms = self.waited_ms()
         self._started_ms = None
         self._streak_ms = self._streak_ms + took_ms if took_ms >= self._slow_ms else 0
-        self._fast_count = self._fast_count + 1 if took_ms < SLOW_SYNC_MS else 0
         return took_ms
-
-    @property
-    def is_fast(self) -> bool:
-        """Whether the latest syncs were so short that the next one can be expected to delay nothing."""
-        return self._fast_count >= FAST_SYNCS
 
     @property
     def is_suspect(self) -> bool:

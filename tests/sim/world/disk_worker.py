@@ -1,4 +1,4 @@
-"""A simulated disk thread, which implements `raft.ports.SyncWorker`.
+"""A simulated disk thread, which implements `raft.ports.DiskWorker`.
 
 Jobs run one at a time, in order. Each step of a job is a separate event whose delay depends on the disk's current
 speed. Other events run between the steps, so a crash can interrupt a job between any two of them.
@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from tests.sim.world.disk_speed import DiskSpeed
-from tests.sim.world.time import Process, Violation, World
+from tests.sim.world.time import Process, World
 
 HUNG_STEP_US = 20_000
 
@@ -31,20 +31,6 @@ class SimDiskWorker:
         self._jobs.append((list(steps), done))
         if not self._is_busy:
             self._start()
-
-    def run_now(self, steps: Steps) -> BaseException | None:
-        """Blocks the process for as long as the disk takes. An event can't be suspended, so the whole world waits."""
-        world = self._world
-        if self._is_busy:
-            raise Violation("a sync on the loop overtakes one in the disk's thread")
-        world.now_us += self._speed.job_us
-        for step in steps:
-            world.now_us = max(world.now_us + self._duration_us(), self._speed.hung_until_us)
-            try:
-                step()
-            except Exception as error:  # noqa: BLE001  # the worker returns any error
-                return error
-        return None
 
     def _start(self) -> None:
         if not self._jobs:

@@ -32,14 +32,12 @@ class SyncJob:
     """The disk work of one sync, which writes all pending records as one group."""
 
     steps: list[Action]
-    """Run in order, usually in a worker thread; after an OSError the process must stop."""
+    """Run in order, in a worker thread; after an OSError the process must stop."""
     last_index: int
     """The last index that the sync makes durable; lowered when the log is truncated meanwhile."""
     cleanup: list[Action]
     """Removes old segments. It runs after `steps` have succeeded, and later syncs need not wait for it."""
     is_rewrite: bool = False
-    is_small: bool = False
-    """Whether it only writes a few sectors into space that the segment already has."""
 
 
 class Journal(JournalInterface):
@@ -216,8 +214,7 @@ class Journal(JournalInterface):
         recycling, cleanup, removed = self._writer.remove_before(oldest, may_reuse=not is_rewrite)
         for number in removed:
             self._close_reader(number)
-        is_small = self._writer.is_group_small and not (is_rewrite or recycling)
-        self._job = SyncJob(steps + recycling, self.last_index, cleanup, is_rewrite, is_small)
+        self._job = SyncJob(steps + recycling, self.last_index, cleanup, is_rewrite)
         return self._job
 
     def end_sync(self, job: SyncJob) -> None:

@@ -67,7 +67,6 @@ Action = Callable[[], None]
 _PREFILLS_PER_SEGMENT = 16
 # No space is prefilled with zeros after a group of this size or more: that would double the bytes written and save no
 # time (docs/internals/design.md).
-_SMALL_GROUP_BYTES = 2048
 _LARGE_GROUP_BYTES = 64 * 1024
 
 
@@ -290,8 +289,6 @@ class JournalWriter:
         self._output: _Output | None = None
         self.group_bytes = 0
         """The size of the group that was appended last."""
-        self.is_group_small = False
-        """Whether that group has at most `_SMALL_GROUP_BYTES`, and needs neither a new segment nor new space."""
         self._spare_bytes = _file_bytes(files, f"{directory}/{SPARE_NAME}")
 
     @property
@@ -329,9 +326,7 @@ class JournalWriter:
         data, positions = encode_group(self._next_sequence, records, self._position, self.seed(current.number))
         end = self._position + len(data)
         zeros = SECTOR_BYTES
-        has_space = end + zeros <= current.bytes
-        self.is_group_small = size <= _SMALL_GROUP_BYTES and has_space and not steps
-        if not has_space:
+        if end + zeros > current.bytes:
             prefilled = min(current.bytes + self._segment_bytes // _PREFILLS_PER_SEGMENT, self._segment_bytes)
             zeros = max(align(prefilled) - end, zeros) if size < _LARGE_GROUP_BYTES else zeros
             self._segments[-1] = Segment(current.number, current.path, end + zeros)

@@ -62,10 +62,8 @@ class Bench:
         times: RaftTimes | None = None,
         is_on_record: bool = True,
         version: int = LATEST_VERSION,
-        segment_bytes: int = 8192,
     ) -> None:
         self.clock = clock
-        self.segment_bytes = segment_bytes
         self.members = tuple(f"n{number}" for number in range(1, member_count + 1))
         self.others = self.members[1:]
         self.times = times or RaftTimes()
@@ -122,7 +120,7 @@ class Bench:
                 members=self.members,
                 data_dir=DATA_DIR,
                 times=self.times,
-                journal_segment_bytes=self.segment_bytes,
+                journal_segment_bytes=8192,
                 reads_version=self.reads_version,
                 alone_wait_ms=self.alone_wait_ms,
             ),

@@ -1,7 +1,7 @@
 """Entries of an earlier sync are committed and applied while a slow sync runs, and no others (P2)."""
 
 from falconq_cluster.server.raft import frames as f
-from falconq_cluster.server.raft.disk_worker import SLOW_SYNC_MS
+from falconq_cluster.server.raft.driver import SLOW_SYNC_MS
 from tests.unit.server.raft.cluster_helpers import BASE, Bench, entries
 
 FIRST, TERM = BASE[0] + 1, BASE[1] + 1
