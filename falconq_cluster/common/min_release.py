@@ -27,7 +27,7 @@ _RELEASE = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
 
 
 @lru_cache(maxsize=16)
-def is_met(wanted: str) -> bool:
-    """Returns whether the header's value is this release or an earlier one."""
+def is_met(wanted: str, release: str = RELEASE) -> bool:
+    """Returns whether the header's value is `release` or an earlier one."""
     match = _RELEASE.fullmatch(wanted)
-    return match is not None and [*map(int, match.groups())] <= [*map(int, RELEASE.split("."))]
+    return match is not None and [*map(int, match.groups())] <= [*map(int, release.split("."))]

@@ -79,11 +79,17 @@ async def test_an_invalid_line_or_event_refuses_its_whole_batch(topic: Queue):
     assert await count_of(topic) == 0
 
 
-@pytest.mark.parametrize("headers", [LENIENT, {min_release.HEADER: "0.9"}])
+@pytest.mark.parametrize("headers", [LENIENT, {min_release.HEADER: "0.9"}, {min_release.HEADER: "0.10"}])
 async def test_a_sender_that_reads_the_results_gets_200_and_keeps_its_valid_messages(topic: Queue, headers):
     answer = await topic.send("POST", BATCH, [{"message": 1}, {"message": 2, "priority": "none"}], headers)
     assert (answer.status, [each.get("code") for each in answer.body["results"]]) == (200, [None, "unknown_priority"])
     assert await count_of(topic) == 1
+
+
+async def test_naming_a_later_release_does_not_make_a_batch_lenient(topic: Queue):
+    headers = {min_release.HEADER: min_release.RELEASE}
+    answer = await topic.send("POST", BATCH, [{"message": 1}, {"message": 2, "priority": "none"}], headers)
+    assert (answer.status, await count_of(topic)) == (400, 0)
 
 
 @pytest.mark.parametrize(

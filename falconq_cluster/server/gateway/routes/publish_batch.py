@@ -87,10 +87,13 @@ PREFER = Text(
 )
 MIN_RELEASE = Text(
     name=min_release.HEADER,
-    text="The earliest release that may serve the request. It also has the effect of `Prefer: handling=lenient`.",
+    text="The earliest release that may serve the request. A value up to `0.10` also has the effect of "
+    "`Prefer: handling=lenient`.",
 )
 MINIMAL = {"Preference-Applied": "return=minimal"}
 
+_LAST_RELEASE_WITHOUT_PREFER = "0.10"
+"""Our clients up to this release read each result, but only name their release instead of sending `Prefer`."""
 _LINES = (NDJSON, JSONL)
 _COMPACT_REFUSALS = ("unknown_priority", "topic_not_found")
 """These errors concern the whole of a compact batch, so they become the status of the response."""
@@ -236,8 +239,10 @@ class BatchRoutes(Routes):
 
 
 def _reads_results(request: Request) -> bool:
-    """Whether the sender has said that it looks at each message's result. Our clients do, and name their release."""
-    return prefers(request, "handling=lenient") or request.header(MIN_RELEASE.name) is not None
+    """Whether the sender has said that it looks at each message's result."""
+    if prefers(request, "handling=lenient"):
+        return True
+    return min_release.is_met(request.header(MIN_RELEASE.name) or "", _LAST_RELEASE_WITHOUT_PREFER)
 
 
 def _has_identities(batch: PublishBatch) -> bool:

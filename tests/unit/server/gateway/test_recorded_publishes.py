@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession
 
-from falconq_cluster.common import min_release
 from falconq_cluster.common.addresses import Address
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.gateway.declarations import COMPACT, NDJSON
@@ -27,6 +26,7 @@ from falconq_cluster.server.machine.format.row_codec import decode_row
 from falconq_cluster.server.machine.format.topic_rows import DedupeRow, DelayedRow
 from falconq_cluster.server.machine.stored_settings import TopicSettings
 from falconq_cluster.server.machine.versions import LATEST_VERSION, OLDEST_SERVED_VERSION
+from tests.publishing import LENIENT
 from tests.unit.server.broker.loopback import settled
 from tests.unit.server.gateway.node_status import SetStatus
 from tests.unit.server.gateway.rig import make_gateway
@@ -137,7 +137,8 @@ class Node:
     async def send(self, case: Case) -> dict[str, Any]:
         if case.path != FORWARD:
             # Like our clients, this sender reads the result of each message, as the first release demanded.
-            return await self.post(case.path, case.body, case.headers | {min_release.HEADER: min_release.RELEASE})
+            preferences = ", ".join(each["Prefer"] for each in (LENIENT, case.headers) if "Prefer" in each)
+            return await self.post(case.path, case.body, case.headers | {"Prefer": preferences})
         if not self.leases:
             await self.post("messages", ONE, {})
             pulled = await self.post("consumers/c/pull", {}, {})
