@@ -20,10 +20,10 @@ def ends_with(node, folder, **environment):
         return {name: application.end_of(name) for name in EXITS + OTHERS}
 
 
-def test_a_task_that_exits_runs_once_and_the_others_end_as_with_the_last_release(tmp_path):
+def test_all_tasks_end_as_with_the_last_release_and_one_that_exits_runs_once(tmp_path):
     last = earlier_release(LAST_RELEASE, tmp_path).environment
     last["PYTHONPATH"] += f":{ROOT}"  # The application is there.
     with single_node(tmp_path) as node:
         before, now = ends_with(node, tmp_path / "before", **last), ends_with(node, tmp_path / "now")
-    print(f"The last release: {before}")
-    assert now == before | dict.fromkeys(EXITS, End(1, "FAILURE", 1))
+    assert now == before
+    assert [now[name] for name in EXITS] == [End(1, "FAILURE", 1)] * len(EXITS)

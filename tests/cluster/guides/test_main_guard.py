@@ -1,4 +1,4 @@
-"""Scripts that follow the last release's manual, which had no main guard, run with the client of this source."""
+"""A script that starts a worker needs a main guard only if its handlers use a process pool, and is told so."""
 
 import os
 import signal
