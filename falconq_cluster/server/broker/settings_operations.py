@@ -6,14 +6,13 @@ already behaves that way. Any other value of such a setting leads to an operatio
 
 from collections.abc import Callable
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from falconq_cluster.server.machine.commands.consumers import ConfigureConsumer, SetConsumer
 from falconq_cluster.server.machine.commands.topics import ConfigureTopic, SetTopic
 from falconq_cluster.server.machine.later_settings import LaterConsumerSettings, LaterTopicSettings
 from falconq_cluster.server.machine.state.state import TopicState
 from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX, NEW_TOPIC, dead_letter_topic
-from falconq_cluster.server.machine.versions import LASTING_KEYS_VERSION
 
 
 def topic_operation(operation: SetTopic, later: LaterTopicSettings, version: int) -> SetTopic:
@@ -21,8 +20,6 @@ def topic_operation(operation: SetTopic, later: LaterTopicSettings, version: int
 
     `version` is the cluster's.
     """
-    if version < LASTING_KEYS_VERSION:
-        later = replace(later, has_default_window_by_choice=None)  # All keys have that window anyway.
     return ConfigureTopic(**asdict(operation), later=later.without_defaults(version))
 
 

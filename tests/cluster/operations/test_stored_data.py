@@ -16,7 +16,7 @@ from tests.cluster.support.waiting import until
 from tests.stored.legacy import HOUR_MS, KEYED, contents, first_half, second_half, send
 from tools.release import RELEASES
 
-WITHOUT_ROLLING_UPGRADE = [f"0.{minor}.0" for minor in range(1, 9)]
+WITHOUT_ROLLING_UPGRADE = [f"0.{minor}.0" for minor in range(1, 10)]
 FAIR_COUNT = 90
 FAIR_PULL = "fair/consumers/workers/pull"
 
@@ -90,7 +90,7 @@ async def test_a_killed_cluster_and_its_backup_open_with_all_that_was_answered(m
 
 
 @pytest.mark.parametrize("release", WITHOUT_ROLLING_UPGRADE)
-async def test_a_node_exits_beside_a_release_before_version_14_which_starts_again(make_cluster, tmp_path, release):
+async def test_a_node_exits_beside_a_release_before_version_15_which_starts_again(make_cluster, tmp_path, release):
     cluster, old = make_cluster(), earlier_release(RELEASES[release], tmp_path)
     first, second, third = cluster.nodes.values()
 

@@ -1,4 +1,4 @@
-"""A rolling upgrade under load from the real release 0.9.0, with a roll back before the point of no return.
+"""A rolling upgrade under load from the real release 0.10.0, with a roll back before the point of no return.
 
 No request of that release's client fails, and no message is lost or stored twice.
 """
@@ -25,11 +25,11 @@ from tests.cluster.support.numbered_load import PUBLISHERS
 from tests.cluster.support.processes import Node
 from tests.cluster.support.releases import Release, earlier_release
 from tests.cluster.support.waiting import until
-from tests.history import RELEASE_0_9_0
+from tests.history import RELEASE_0_10_0
 from tests.stored.legacy import KEYED, send
 
 TOPIC = "jobs"
-OLD, OLD_VERSION = "0.9.0", 14
+OLD, OLD_VERSION = "0.10.0", 15
 KEYED_COUNT = 8
 """The number of messages in `KEYED`."""
 
@@ -130,7 +130,7 @@ async def expect(cluster: Cluster, *, version: int, awaited: list[str], releases
 async def test_a_rolling_upgrade_and_a_roll_back_lose_nothing(
     make_cluster: Callable[..., Cluster], tmp_path: Path, ledger: Ledger
 ) -> None:
-    old = earlier_release(RELEASE_0_9_0, tmp_path)
+    old = earlier_release(RELEASE_0_10_0, tmp_path)
     cluster = make_cluster()
     nodes = first, second, third = [cluster[name] for name in cluster.members]
     for node in nodes:

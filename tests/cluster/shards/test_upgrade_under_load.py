@@ -178,7 +178,7 @@ async def check_work(client, application, family):
     )
 
 
-OLD, OLD_VERSION = "0.9.0", 14
+OLD, OLD_VERSION = "0.10.0", 15
 BEGINNINGS = begin_slow_work, begin_paused_key, begin_full_queue
 """This work stays unfinished during the upgrade, beside an open flow."""
 
@@ -212,13 +212,14 @@ async def begin_work(client, open_flow):
     return [await begin(client, family) for family in HOMES for begin in (*BEGINNINGS, open_flow)]
 
 
-@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
-async def test_shards_before_version_14_stop_all_nodes_and_then_get_all_their_work_done(tmp_path, release):
+@pytest.mark.parametrize(("release", "version"), [("0.7.0", 13), ("0.8.0", 13), ("0.9.0", 14)])
+async def test_shards_before_version_15_stop_all_nodes_and_then_get_all_their_work_done(tmp_path, release, version):
     async with (
-        old_shards(tmp_path, earlier_release(RELEASES[release], tmp_path), 13) as (cluster, urls),
+        old_shards(tmp_path, earlier_release(RELEASES[release], tmp_path), version) as (cluster, urls),
         AsyncClient(urls, timeout_s=DEADLINE_SECONDS) as client,
     ):
-        finishers = await begin_work(client, begin_open_flow)  # Their final jobs always ran despite failures.
+        # Before version 14, final jobs always ran despite failures.
+        finishers = await begin_work(client, partial(begin_open_flow, despite_failures=version >= 14))
         for shard in cluster:
             await shard.terminate_all()
         for shard in cluster:

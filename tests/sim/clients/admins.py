@@ -17,7 +17,6 @@ from falconq_cluster.server.machine.commands.topics import (
 )
 from falconq_cluster.server.machine.format.records import pack_record
 from falconq_cluster.server.machine.stored_settings import OVERFLOWS, Retention, TopicSettings
-from falconq_cluster.server.machine.versions import LEFT_BEHIND_VERSION
 from tests.sim.clients.publishers import Clients, Request
 from tests.sim.clients.workload import Workload
 from tests.sim.world.cluster import SimCluster
@@ -54,7 +53,7 @@ class TopicAdmin(Workload):
             return Append(0, topic, partition, level, count, records, may_create=random.random() < 0.5)
         seen = self._seen[topic][-SEEN_MAX:]
         if_version = random.choice(seen).version if seen and random.random() < 0.5 else ANY_VERSION
-        if kind < 0.62 and self._cluster.version >= LEFT_BEHIND_VERSION:
+        if kind < 0.62:
             return DeleteTopicWithLetters(0, topic, if_version, f"{topic}.dead")
         if kind < 0.66:
             return DeleteTopic(0, topic, if_version)

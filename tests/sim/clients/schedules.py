@@ -46,7 +46,7 @@ from falconq_cluster.server.machine.events import SchedulesRan
 from falconq_cluster.server.machine.format.records import iter_records, pack_record
 from falconq_cluster.server.machine.operations.leases.pull_and_settle import NONCE_BYTES
 from falconq_cluster.server.machine.stored_settings import Quotas, Rate, Retention, Retry, TopicSettings
-from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION, WHOLE_FLOWS_VERSION
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
 from falconq_cluster.server.machine.views.job_states import ENDED
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.clients.ordered import RETURNED_AS
@@ -257,8 +257,7 @@ class Schedules(Workload):
         last_id = row.last_id
         if last_id and last_id[0] == applied.index + views.state.imports.id_shift:
             job = views.jobs(applied.elapsed_ms).follow(TOPIC, *last_id, None)
-            waits_for_flow = row.options.skips_while_unsettled and views.version >= WHOLE_FLOWS_VERSION
-            keep_ms = self._keeps_ms[name] or (DAY_MS if waits_for_flow else 0)
+            keep_ms = self._keeps_ms[name] or (DAY_MS if row.options.skips_while_unsettled else 0)
             if (0 if job is None else job.keep_ms) != keep_ms:
                 raise Violation(f"{name} keeps outcomes for {keep_ms} ms, and its run is {job}")
 

@@ -47,7 +47,6 @@ from falconq_cluster.server.machine.stored_settings import (
     Retry,
     TopicSettings,
 )
-from falconq_cluster.server.machine.versions import PARTITION_SEEKS_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.brokers import BrokerCall, BrokerClients, BrokerNode
@@ -254,7 +253,7 @@ class SharedTopics(BrokerClients):
         """Pulls for a consumer that comes and goes, or moves, pauses or deletes it."""
         name, random = topic.name, self._random
         to, is_paused = Start(StartKind.OFFSET, random.randrange(100)), random.random() < 0.5
-        if to.value % 2 and self._cluster.version >= PARTITION_SEEKS_VERSION:
+        if to.value % 2:
             to = {0: to.value}
         requests: list[BrokerCall] = [
             _pull(topic, VISITOR, count=5, lease_ms=500),

@@ -17,7 +17,6 @@ from falconq_cluster.server.machine.commands.access import (
 )
 from falconq_cluster.server.machine.machine import Machine
 from falconq_cluster.server.machine.stored_settings import Quotas
-from falconq_cluster.server.machine.versions import ROLE_CHANGES_VERSION, WITHDRAWN_SECRETS_VERSION
 from falconq_cluster.server.storage.store import Reader
 from tests.sim.clients.publishers import DONE, REFUSED, Clients, Request
 from tests.sim.clients.workload import Workload, ignore
@@ -59,7 +58,7 @@ class TokenAdmin(Workload):
             if request.state == DONE and self._random.random() < 0.6:
                 end = self._withdraw if isinstance(operation, DeclareToken) else self._revoke
                 self._soon(partial(end, operation), REVOKE_MS)
-            elif request.state == DONE and self._cluster.version >= ROLE_CHANGES_VERSION:
+            elif request.state == DONE:
                 self._submit(ChangeRoles(0, name, ("track",), ("metrics",)), changed)
             self._soon(self.start, CREATE_MS)
 
@@ -68,7 +67,7 @@ class TokenAdmin(Workload):
     def _withdraw(self, declaration: CreateToken) -> None:
         """Withdraws the token, and revokes it, sometimes after bringing it back as a rollback does."""
         name = declaration.name
-        is_revoked_next = self._cluster.version >= WITHDRAWN_SECRETS_VERSION and declaration.digest[0] % 2
+        is_revoked_next = declaration.digest[0] % 2
 
         def declared_again(request: Request) -> None:
             if request.code == "secret_revoked":

@@ -35,7 +35,6 @@ from falconq_cluster.server.machine.commands.topics import TopicSet
 from falconq_cluster.server.machine.machine import DEFAULT_LIMITS, Applied
 from falconq_cluster.server.machine.operations.dead_letters import dead_letters as dead_letter_headers
 from falconq_cluster.server.machine.stored_settings import AGED, WEIGHTED, TopicConfig
-from falconq_cluster.server.machine.versions import HISTORY_VERSION
 from falconq_cluster.server.machine.views.topics import Views
 from tests.sim.models.dead_letters import RedrivePace, buried_of
 from tests.sim.models.retries import drawing_position, drawn_wait_ms
@@ -180,8 +179,7 @@ class QueueModel:
                 back = [message for message in found if message.offset < end]
                 for message in back:
                     topic.queues.setdefault((partition, message.level), []).append((message.offset, self._now.log))
-                if views.state.cluster.version >= HISTORY_VERSION:
-                    topic.retries.update((partition, message.offset) for message in back)
+                topic.retries.update((partition, message.offset) for message in back)
                 if back:
                     topic.redrive.came_back(len(back), self._now.elapsed)
 

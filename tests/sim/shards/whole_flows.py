@@ -17,7 +17,7 @@ from itertools import combinations, count
 from random import Random
 from typing import Any, NamedTuple
 
-from falconq_cluster.server.machine.versions import WHOLE_FLOWS_VERSION
+from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION
 from tests.sim.clients.publishers import Clients
 from tests.sim.clients.workload import Workload
 from tests.sim.shards.groups import Group, Groups, Reply, begin
@@ -86,7 +86,7 @@ class WholeFlows(Workload):
         return self._task.done()
 
     async def _play(self) -> None:
-        while not (self._cluster.live_hosts() and self._cluster.state().cluster.version >= WHOLE_FLOWS_VERSION):
+        while not (self._cluster.live_hosts() and self._cluster.state().cluster.version >= OLDEST_SERVED_VERSION):
             if self._is_over:
                 return
             await asyncio.sleep(RETRY_PAUSE_S)

@@ -40,7 +40,6 @@ from falconq_cluster.server.machine.delivery.flows import is_job_id
 from falconq_cluster.server.machine.format.flow_rows import Awaited, QuestionRow, Steps
 from falconq_cluster.server.machine.operations.homes import misplaced
 from falconq_cluster.server.machine.operations.questions import ENDED, too_late
-from falconq_cluster.server.machine.versions import WHOLE_FLOWS_VERSION
 from falconq_cluster.server.machine.views.job_states import JobView
 from falconq_cluster.server.machine.views.steps import WORK_MAX, OpenQuestion, Path, Seen, StepViews, Walk
 from falconq_cluster.server.machine.views.unique_keys import UniqueKeyViews
@@ -194,7 +193,7 @@ class StepLookups:
     def _cancelling(self, request: StepsRequest, topic_number: int) -> CancelFlow:
         asked, key = request.job, request.key
         named = NO_DEADLINE, asked.topic, topic_number, asked.id.log_index, asked.id.number
-        if key is None or self._engine.views().version < WHOLE_FLOWS_VERSION:
+        if key is None:
             return CancelFlow(*named)
         return CancelKeyFlow(*named, key.unique_key, key.partition_key)
 

@@ -121,10 +121,10 @@ def test_a_release_that_cannot_read_the_clusters_version_is_refused_by_the_other
 
 @pytest.mark.rule("P18")
 def test_a_node_with_old_data_stops_only_beside_a_release_that_cannot_reach_a_served_version():
-    hand = Hand(record=MembersRecord("c", FORMED, 5), version=13)
-    assert refusal(hand, msgspec.structs.replace(hand.hello("n2", "d2"), reads_version=14)) == ""
-    old = msgspec.structs.replace(hand.hello("n2", "d2"), release="0.8.0", reads_version=13)
-    assert "n2 runs release 0.8.0, from which there is no rolling upgrade: stop all nodes" in stop(hand, old)
+    hand = Hand(record=MembersRecord("c", FORMED, 5), version=14)
+    assert refusal(hand, msgspec.structs.replace(hand.hello("n2", "d2"), reads_version=15)) == ""
+    old = msgspec.structs.replace(hand.hello("n2", "d2"), release="0.9.0", reads_version=14)
+    assert "n2 runs release 0.9.0, from which there is no rolling upgrade: stop all nodes" in stop(hand, old)
 
 
 def test_the_version_rises_only_while_every_member_is_connected_and_reads_the_next_one():
