@@ -20,7 +20,8 @@ async def test_a_single_node_whose_disk_stalls_answers_its_probes_and_repeats_no
     cluster.start()
     await cluster.wait_ready()
     [node] = cluster.running
-    runs, may_end = [], asyncio.Event()
+    runs = []
+    may_end = asyncio.Event()
     handlers = Handlers(concurrency=2 * JOB_COUNT, lease_ms=LEASE_MS)
 
     @handlers.on(JOBS)

@@ -68,7 +68,8 @@ def test_the_programs_of_the_last_manual_work_unchanged_with_the_clients_of_this
 
 
 def test_the_last_command_takes_a_backup_of_a_new_node_and_names_the_release_that_checks_it(tmp_path):
-    last, backup = earlier_release(LAST_RELEASE, tmp_path).environment, tmp_path / "backup"
+    last = earlier_release(LAST_RELEASE, tmp_path).environment
+    backup = tmp_path / "backup"
 
     def falconq(*arguments, **variables):
         command = [sys.executable, "-m", "falconq_cluster", *arguments]

@@ -29,7 +29,8 @@ from tests.history import RELEASE_0_10_0
 from tests.stored.legacy import KEYED, send
 
 TOPIC = "jobs"
-OLD, OLD_VERSION = "0.10.0", 15
+OLD = "0.10.0"
+OLD_VERSION = 15
 KEYED_COUNT = 8
 """The number of messages in `KEYED`."""
 

@@ -178,7 +178,8 @@ async def check_work(client, application, family):
     )
 
 
-OLD, OLD_VERSION = "0.10.0", 15
+OLD = "0.10.0"
+OLD_VERSION = 15
 BEGINNINGS = begin_slow_work, begin_paused_key, begin_full_queue
 """This work stays unfinished during the upgrade, beside an open flow."""
 
