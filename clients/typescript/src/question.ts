@@ -33,7 +33,7 @@ export interface AskOptions extends ForwardOptions {
  * A kind of step that runs once somebody has answered it, or else after its timeout. It holds no worker meanwhile.
  *
  * Register its handler with `Handlers.on`, as for a `Queue`. An answer that does not fit its schema never reaches the
- * handler, and reopens the question.
+ * handler. It counts as none, and reopens the question.
  */
 export class Question<
   in out Message,

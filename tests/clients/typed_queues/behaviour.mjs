@@ -256,15 +256,14 @@ const cases = {
     assert.equal((await UPLOADS.flowProgress(client, { uniqueKey: "bad" })).openQuestions.length, 1);
   },
 
-  async a_question_that_times_out_with_an_answer_that_does_not_fit_is_dead() {
+  async a_question_times_out_without_an_answer_that_does_not_fit() {
+    const seen = [];
     handlers.on(UPLOADS, (job) => REVIEWS.ask(job, job.message, { timeoutMs: 300 }));
-    handlers.on(REVIEWS, () => assert.fail("the handler has run"));
+    handlers.on(REVIEWS, async (job) => void seen.push(await REVIEWS.answerOf(job)));
     const { id } = await UPLOADS.publish(client, "doc");
     await client.answerFlow("docs", id, REVIEWS.name, "yes");
     await until(async () => (await handlers.drain(client), (await UPLOADS.flowProgress(client, id)).ended));
-    const { cause } = await UPLOADS.flowProgress(client, id);
-    assert.equal(cause.status, "dead");
-    assert.match(cause.failure, /^the question has timed out with an answer that can't be read/);
+    assert.deepEqual([(await UPLOADS.flowProgress(client, id)).flowStatus, seen], ["succeeded", [null]]);
   },
 
   async a_question_needs_a_timeout() {

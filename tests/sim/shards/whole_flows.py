@@ -7,6 +7,7 @@ Some steps are rejected, and an operator retries a flow whenever its notice come
 - Two flows of one key never run at the same time.
 - A publish is merged only into a job that still waits, or into a flow with the same body. A flow follows each publish.
 - Each failure gets exactly one notice.
+- An answer that can't be read never keeps its question from timing out.
 - A job that forwards itself needs bounded room.
 """
 
@@ -202,9 +203,12 @@ class WholeFlows(Workload):
         await self._pause(WORK_PAUSE_S)
         if (job.get("headers") or {}).get("falconq-answer") == '"unreadable"':
             body = {"lease": lease, "error": "it is no verdict", "timeoutMs": TIMEOUT_MS}
-            if (await self._request("POST", f"/v1/topics/{STEPS}/consumers/worker/reopen", body)).is_done:
+            reply = await self._request("POST", f"/v1/topics/{STEPS}/consumers/worker/reopen", body)
+            if reply.is_done:
                 self.totals["reopened questions"] += 1
                 return
+            if reply.status == 412 and "timed out" in reply.body["detail"]:
+                raise Violation(f"an answer that can't be read has kept {job['id']} from its timeout: {reply.body}")
         began_us = self._world.now_us
         if self._random.random() < 0.25 and not self._is_over:
             flow.doubtful_count += 1

@@ -1,10 +1,12 @@
 """A question is a step that its answer or its timeout makes due. These tests use plain HTTP."""
 
+import time
+
 import pytest
 
 from falconq_cluster.client.errors import PreconditionFailed
-from falconq_cluster.server.broker.api.publish import Options
-from falconq_cluster.server.broker.delivery import reopening
+from falconq_cluster.server.broker import broker
+from falconq_cluster.server.broker.delivery.reopening import reopening
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN, is_forgotten
 
@@ -228,23 +230,49 @@ def test_an_answer_that_cannot_be_read_reopens_its_question_with_the_same_deadli
     assert answers_seen(album) == [("", "true")]
 
 
-def test_a_reopened_question_times_out_with_its_old_answer_and_a_retry_reopens_it(album, first):
+@pytest.mark.usefixtures("first")
+def test_a_reopened_question_times_out_without_an_answer(album):
     ask(album, "")
     answer(album, "mistyped")
     reopen(album)
     album.client.change_message(album.photos, open_questions(album)[0]["id"], delay_ms=0)
+    assert answer(album, True) == "timed_out"
+    [step] = album.take(album.photos)
+    assert "falconq-answer" not in (step.headers or {})
+    step.release()
     assert reopen(album) == "precondition_failed"
-    album.client.retry_flow(album.albums, first)
-    assert (reopen(album), answer(album, True)) == (None, "ok")
-    assert answers_seen(album) == [("", "true")]
 
 
 @pytest.mark.usefixtures("first")
-def test_a_question_that_times_out_while_its_reopening_is_on_the_way_has_timed_out(album, monkeypatch):
-    ask(album, "")
+@pytest.mark.parametrize("is_read_late", [False, True])
+def test_an_answer_that_cannot_be_read_counts_as_none_at_the_deadline(album, is_read_late):
     answer(album, "mistyped")
-    monkeypatch.setattr(reopening, "_timeout", lambda _request, _row, now_ms, **_: Options(due_ms=now_ms))
-    assert reopen(album) == "precondition_failed"
+    ask(album, "", timeout_ms=1 if is_read_late else 1000)
+    assert reopen(album) is None
+    assert answers_seen(album) == [("", None)]
+
+
+@pytest.mark.usefixtures("first")
+def test_a_question_that_times_out_while_its_reopening_is_on_the_way_runs_without_an_answer(album, monkeypatch):
+    def slowly(*arguments):
+        request = reopening(*arguments)
+        time.sleep(0.5)
+        return request
+
+    monkeypatch.setattr(broker, "reopening", slowly)
+    answer(album, "mistyped")
+    ask(album, "", timeout_ms=500)
+    assert reopen(album) is None
+    assert answers_seen(album) == [("", None)]
+
+
+def test_a_dead_step_that_is_retried_after_its_deadline_can_ask_again(album, first):
+    answer(album, "mistyped")
+    ask(album, "", timeout_ms=1)
+    album.take(album.photos)[0].reject("it is broken")
+    album.client.retry_flow(album.albums, first)
+    assert (reopen(album), answer(album, True)) == (None, "ok")
+    assert answers_seen(album) == [("", "true")]
 
 
 @pytest.mark.usefixtures("first")

@@ -4,7 +4,7 @@ A flow has one row for each question, which takes its step and its answer. They 
 decides every race. The rows are forgotten with the flow's first job.
 
 Only a step that can't read its answer replaces either. It *reopens* its question by forwarding a new step, which takes
-another answer. Until then the old answer stays, so that a worker with other code can still read it at the timeout.
+another answer, or else times out without one.
 """
 
 from collections.abc import Iterator

@@ -96,8 +96,8 @@ REOPEN = HttpOperation(
     tag="Queues",
     role=Role.CONSUME,
     text="It acknowledges the question's step, and forwards a copy that waits for another answer until the question's "
-    "timeout. The copy then runs with the old answer. If that is still unreadable, this request gets "
-    "`precondition_failed`: reject the job. After a retry of that dead job, it succeeds again.",
+    "timeout. The answer that can't be read counts as none, so the copy then runs without one. If the timeout has "
+    "passed already, it does so at once.",
     headers=(MIN_INDEX,),
     body=Body(
         content={JSON: ReopenBody},
