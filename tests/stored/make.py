@@ -173,6 +173,7 @@ from falconq_cluster.server.machine.commands.topics import (
     SetTopicWithDefault,
 )
 from falconq_cluster.server.machine.format.consumer_rows import ConsumerRow
+from falconq_cluster.server.machine.format.job_rows import NO_RESULT
 from falconq_cluster.server.machine.format.keys import TABLES
 from falconq_cluster.server.machine.format.records import ON_FAILURE, UNIQUE_KEY, pack_record, write_headers
 from falconq_cluster.server.machine.format.row_codec import encode_row
@@ -592,6 +593,22 @@ def _version_15(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
         yield 0, operations
 
 
+def _version_16(machine: Machine) -> Iterator[tuple[int, list[AnyOperation]]]:
+    """Yields the commands that need version 16, each with the time that passes before it."""
+    yield 0, [RaiseVersion(16)]
+    yield 0, [append("pausing", "1")]
+    pausing = SettleItem(SettleKind.PAUSE_CONSUMER, 0, 0, NONCE, 10)
+    for _ in range(2):
+        yield 10, [lease("pausing", "c", 1), SettleCrashes(0, "pausing", "c", [pausing], [b""], {}, True, Retry())]
+    parts = [Part(0, 0, 1, records("1"))]
+    yield 0, [AppendManyKept(0, "mailing", parts, may_create=True, keeps_ms=[10**9]), lease("mailing", "c", 1)]
+    step = AppendManyKept(0, "mailing", parts, False, (), DedupeId("step", 0, bytes(16)), keeps_ms=[0])
+    yield 0, [ForwardFlow(0, "mailing", "c", [(0, 0, NONCE)], step, {}), lease("mailing", "c", 1)]
+    ack = SettleItem(SettleKind.ACK, 0, 1, NONCE)
+    yield 0, [SettleJobs(0, "mailing", "c", [ack], [NO_RESULT + b"it is no JSON"], {}, acks_lost_results=True)]
+    assert "mailing.dead" not in machine.state.topics
+
+
 def _whole_flows(machine: Machine) -> Iterator[list[AnyOperation]]:
     """Yields a flow that holds its key with a job behind it, a reopened question, a new start and a notice."""
 
@@ -664,8 +681,8 @@ def _erasure(machine: Machine) -> Iterator[bytes]:
         yield encode_entry(encode_command(command), machine.log_time_ms, machine.elapsed_ms)
     for operation in _version_11(machine):
         yield encode_entry(encode_command(Command("", 0, 0, [operation])), machine.log_time_ms, machine.elapsed_ms)
-    later_versions = _version_12(machine), _version_13(machine), _version_14(machine), _version_15(machine)
-    for passed_ms, operations in chain(*later_versions):
+    later_versions = _version_12, _version_13, _version_14, _version_15, _version_16
+    for passed_ms, operations in chain.from_iterable(each(machine) for each in later_versions):
         times = machine.stamp_ms + passed_ms, machine.elapsed_ms + passed_ms
         yield encode_entry(encode_command(Command("", 0, 0, operations)), *times)
     yield encode_entry(encode_command(Command("", 0, 0, [Tick()])), machine.stamp_ms + JUMP_MS_MIN, machine.elapsed_ms)

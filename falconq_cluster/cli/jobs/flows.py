@@ -41,6 +41,7 @@ def show_progress(found: FlowProgress, *, as_json: bool) -> None:
         "flow": found.flow_status,
         "cause": None if found.cause is None else cause_text(found.cause),
         "cancellation": found.cancellation,
+        "no result": found.result_error,
     }
     fields({name: value for name, value in summary.items() if value is not None})
     for question in found.open_questions:

@@ -16,6 +16,20 @@ def test_a_final_job_reads_the_results_of_its_steps_in_their_order(stage):
     assert worker.logged() == []
 
 
+@pytest.mark.parametrize("step", [["odd", 0], ["large", 100_000]])
+def test_a_step_succeeds_without_a_result_that_cannot_be_stored_and_reading_that_result_fails(stage, step):
+    client = stage.client
+    [first] = stage.publish(["join", [[["return", "fine"]], [step]]], is_kept=True)
+    worker = stage.start()
+    worker.wait_for("it has forwarded", lambda: client.job(stage.topic, first).final_job)
+    final_id = client.job(stage.topic, first).final_job.id
+    worker.wait_for("the final job has failed", lambda: client.job(stage.topic, final_id).error)
+    lost = client.job(stage.topic, client.job(stage.topic, first).forwarded.ids[1])
+    assert (lost.status, lost.tries, worker.events("gathered")) == ("acked", 1, [])
+    error = client.job(stage.topic, final_id).error
+    assert all(each in error for each in ("NoResult", lost.id, lost.result_error))
+
+
 def test_a_dead_step_holds_the_final_job_back(stage):
     [first] = stage.publish(["join", [[["reject"]], [["return", 1]]]], is_kept=True)
     worker = stage.start()

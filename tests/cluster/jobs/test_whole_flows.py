@@ -4,9 +4,10 @@ import json
 import re
 
 import pytest
+from urllib3 import HTTPResponse
 
 from falconq_cluster.cli.shell.output import EXIT_REFUSED
-from falconq_cluster.client import Client, Handlers, Queue, RejectMessage
+from falconq_cluster.client import Client, Handlers, NoResult, Queue, RejectMessage
 from falconq_cluster.client.errors import AmbiguousKey, Forbidden, PreconditionFailed, QuotaExceeded
 from falconq_cluster.testing import drain_flow, make_job
 from tests.cluster.jobs.documents import YES, Document, Service
@@ -111,18 +112,13 @@ def test_a_mistyped_answer_reopens_its_question(client, service, falconq):
     assert service.drain() == [("acme", "a", "approved")]
 
 
-def test_an_answer_that_stays_unreadable_fails_its_flow_and_never_counts_as_a_timeout(client, service):
+def test_after_an_answer_that_cannot_be_read_the_timeout_runs_the_handler_without_one(client, service):
     first = service.upload("acme", "7", "a")
     service.drain()
     client.answer_flow(service.uploads.name, first, question_topic=service.reviews.name, answer="yes")
     service.drain()
     client.change_message(service.reviews.name, service.progress("7").open_questions[0].id, delay_ms=0)
-    [(_, _, failure)] = service.drain()
-    assert "an answer that can't be read" in failure
-    service.uploads.retry_flow(client, first)
-    assert service.drain() == []
-    service.approve("7")
-    assert service.drain() == [("acme", "a", "approved")]
+    assert service.drain() == [("acme", "a", "timed out")]
 
 
 def test_the_commands_show_retry_and_cancel_a_whole_flow(client, service, falconq):
@@ -170,26 +166,27 @@ def test_a_final_job_behind_a_step_that_can_never_succeed_is_started_by_hand(cli
     assert invoices.job(client, final).result == "shipped, it is sold out"
 
 
-def test_a_step_whose_result_is_too_large_is_retried_with_its_flow(client):
-    texts, parts, totals = (
-        Queue("texts", int, keep_outcome_ms="1h"),
-        Queue("parts", int, str),
-        Queue("totals", int, int),
-    )
-    handlers, sizes = Handlers(), {1: 10, 2: 70_000}
+def test_a_step_that_returns_a_response_object_runs_once_and_its_flow_succeeds(client, falconq):
+    refunds, mails = Queue("signups.refunds", int), Queue("mails", int)
+    orders = Queue("signups", int, keep_outcome_ms="1h", on_failure=refunds)
+    handlers, sent = Handlers(), []
+    handlers.on(orders)(lambda job: mails.forward(job, [job.message]))
 
-    @handlers.on(texts)
-    def split(job):
-        parts.forward(job, [1, 2])
-        totals.set_final_job(job, job.message)
+    @handlers.on(mails)
+    def send(job):
+        sent.append(job.message)
+        return HTTPResponse(status=202)
 
-    handlers.on(parts)(lambda job: "x" * sizes[job.message])
-    handlers.on(totals)(lambda job: sum(map(len, job.step_results(str))))
-    first = texts.publish(client, 7).id
-    assert drain_flow(client, texts, first, handlers).cause.topic == parts.name
-    sizes[2] = 20
-    assert texts.retry_flow(client, first).count == 1
-    assert drain_flow(client, texts, first, handlers).result == 30
+    first = orders.publish(client, 7).id
+    flow = drain_flow(client, orders, first, handlers)
+    assert (flow.flow_status, sent, orders.retry_flow(client, first).count) == ("succeeded", [7], 0)
+    assert client.pull(refunds.name) == []
+    with pytest.raises(NoResult, match="HTTPResponse"):
+        _ = flow.result
+    with pytest.raises(NoResult, match="HTTPResponse"):
+        _ = client.wait_for_steps(orders.name, first).results
+    assert "HTTPResponse" in falconq("job", "show", orders.name, first)
+    assert "the result could not be sent" in falconq("job", "show", orders.name, first, "--steps")
 
 
 def test_a_schedule_of_a_topic_file_waits_for_its_steps_and_reports_its_failure(client, falconq, tmp_path):

@@ -1,9 +1,11 @@
 """Customers whose drafts are replaced while older ones fail, die and return, and whose keys are paused (P28, P34).
 
 A body names its customer and its edit, as in `b.7`. The committed log must show that no key gets a job during its
-pause, and that no edit is delivered after one that was stored later. In the last phase all jobs must end.
+pause, that a job which pauses again stays away for a second longer, and that no edit is delivered after one that was
+stored later. In the last phase all jobs must end.
 """
 
+from collections import Counter
 from functools import partial
 from itertools import count
 
@@ -26,7 +28,8 @@ from tests.sim.clients.workload import ignore
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
 TOPIC, CONSUMER, CUSTOMERS = "revisions", "workers", "abc"
-WITHIN_US = 120 * US_PER_S
+BACKOFF_MS_MIN, BACKOFF_S_MAX = 1000, 300
+WITHIN_US = (120 + BACKOFF_S_MAX) * US_PER_S
 OUTCOMES = (
     *[ActionKind.ACK] * 3,
     *(ActionKind.NACK, ActionKind.REJECT, ActionKind.RELEASE, ActionKind.PAUSE_KEY, ActionKind.PAUSE_CONSUMER),
@@ -118,6 +121,8 @@ class Pauses(BrokerClients):
         self._newest: dict[str, int] = {}
         self._keys: dict[tuple[int, int], str] = {}
         self._paused_until: dict[str | None, int] = {}
+        self._delivery_counts = Counter[tuple[int, int]]()
+        self._away_until: dict[tuple[int, int], int] = {}
         return super().watching_replay()
 
     def replayed(self, applied, operations, views) -> None:
@@ -132,6 +137,9 @@ class Pauses(BrokerClients):
                     if item.kind >= SettleKind.PAUSE_KEY and number not in failed:
                         key = self._keys[item.partition, item.offset] if item.kind is SettleKind.PAUSE_KEY else None
                         self._pause(key, applied.elapsed_ms, item.ms)
+                        position = item.partition, item.offset
+                        if operation.pause_backoff is not None and self._delivery_counts[position] > 1:
+                            self._away_until[position] = applied.elapsed_ms + item.ms + BACKOFF_MS_MIN
             for leased in result.results if isinstance(result, LeasedEach) else [result]:
                 if isinstance(leased, Leased) and leased.topic == TOPIC:
                     self._check_deliveries(leased, applied.elapsed_ms, views)
@@ -142,7 +150,11 @@ class Pauses(BrokerClients):
     def _check_deliveries(self, leased: Leased, now_ms: int, views: Views) -> None:
         for message in views.read_ranges(TOPIC, [each.messages for each in leased.ranges]):
             key, rank = message.key, self._ranks[message.message]
-            self._keys[message.partition, message.offset] = key
+            position = message.partition, message.offset
+            self._keys[position] = key
+            self._delivery_counts[position] += 1
+            if self._away_until.get(position, 0) > now_ms:
+                raise Violation(f"{message.message} has paused again, and returned without a back-off")
             if max(self._paused_until.get(key, 0), self._paused_until.get(None, 0)) > now_ms:
                 raise Violation(f"{message.message} was delivered during a pause")
             if rank < self._newest.get(key, 0):

@@ -5,7 +5,7 @@ import json
 import pytest
 import urllib3
 
-from falconq_cluster.client import Queue
+from falconq_cluster.client import NoResult, Queue
 from falconq_cluster.server.broker.upkeep.flows import FlowRunner
 from tests.cluster.support.waiting import wait_for
 from tests.unit.jobs.album import ADMIN
@@ -159,14 +159,22 @@ def test_a_held_final_job_can_be_started_by_hand_but_not_one_whose_steps_still_r
     assert progress(album, first)["flowStatus"] == "succeeded"
 
 
-def test_a_step_whose_result_is_too_large_is_dead_and_can_be_retried(album):
+@pytest.mark.parametrize("sent", [{"result": "x" * 70_000}, {"resultError": "it is no JSON"}])
+@pytest.mark.parametrize("has_auditor", [False, True])
+def test_a_step_whose_result_cannot_be_stored_succeeds_and_its_final_job_is_told(album, sent, has_auditor):
+    if has_auditor:
+        album.client.put_topic(album.photos, {"workQueue": False, "partitions": 4})
+        album.client.put_consumer(album.photos, "auditor")
     first = album.begin(["a"])
     [step] = album.take(album.photos)
-    album.post(f"{album.photos}/consumers/c/ack", {"complete": [{"id": step.lease.id, "result": "x" * 70_000}]})
-    assert "its result could not be stored" in progress(album, first)["cause"]["reason"]
-    album.client.retry_flow(album.albums, first)
-    album.complete(*album.take(album.photos))
-    assert album.run_final() == ["a"]
+    album.post(f"{album.photos}/consumers/c/ack", {"complete": [{"id": step.lease.id, **sent}]})
+    if has_auditor:
+        album.client.pull(album.photos, "auditor")[0].ack(result=None)
+    assert progress(album, first)["failed"] == 0
+    error = album.run_final()
+    assert isinstance(error, NoResult)
+    assert f"step {step.id} in topic {album.photos}" in str(error)
+    assert sent.get("resultError", "result_bytes_max") in str(error)
 
 
 def test_flows_are_listed_by_status_and_customer(album):

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections import Counter
+from datetime import datetime
 from email.utils import formatdate
 
 import pytest
@@ -53,6 +54,47 @@ def test_the_end_of_a_pause_wakes_a_waiting_pull_and_leaves_an_operators_pause(c
     assert client.pull("t", "c", wait_ms=500) == []
     assert client.resume("t").pause is None
     assert len(client.pull("t", "c", wait_ms=20_000)) == 1
+
+
+def waits_after_pauses_ms(client, scope, count):
+    """Lets one job pause again and again, and returns by how much its own wait has exceeded each pause."""
+    job_id, waits_ms = client.publish("t", 1, partition_key="acme").id, []
+    for _ in range(count):
+        [job] = pull(client)
+        job.postpone(HOUR, pause=scope)
+        pause = client.consumer("t", "c").pause or client.keys("t", "c").pauses[0]
+        due_at = client.job("t", job_id, consumer="c").next_try_at
+        waits_ms.append((datetime.fromisoformat(due_at) - datetime.fromisoformat(pause.until)).total_seconds() * 1000)
+        client.resume("t", partition_key=pause.partition_key)
+        client.retry_jobs("t", "c", [job_id])
+    return waits_ms
+
+
+@pytest.mark.rule("P34")
+@pytest.mark.parametrize(
+    ("scope", "ordering", "partitions"),
+    [("key", "none", 1), ("consumer", "none", 1), ("consumer", "key", 1), ("consumer", "partition", 2)],
+)
+def test_a_job_that_pauses_again_waits_from_a_second_to_five_minutes_longer(client, scope, ordering, partitions):
+    client.put_topic("t", {"fairness": "key", "partitions": partitions})
+    client.put_consumer("t", "c", {"ordering": ordering})
+    expected_ms = [0, *(min(1000 * 2**number, 300_000) for number in range(11))]
+    assert waits_after_pauses_ms(client, scope, 12) == pytest.approx(expected_ms, rel=0.25, abs=100)
+
+
+@pytest.mark.rule("P34")
+@pytest.mark.parametrize(("scope", "ordering"), [("key", "key"), ("consumer", "partition")])
+def test_a_job_that_no_paused_job_may_overtake_returns_when_its_pause_ends(client, scope, ordering):
+    client.put_consumer("t", "c", {"ordering": ordering})
+    assert waits_after_pauses_ms(client, scope, 3) == pytest.approx([0, 0, 0], abs=100)
+
+
+@pytest.mark.parametrize("scope", [None, "key"])
+def test_a_postponement_that_pauses_nothing_gets_no_backoff(client, scope):
+    client.publish("t", "without a key")
+    for _ in range(12):
+        [job] = client.pull("t", "c", wait_ms=20_000)
+        job.postpone("1ms", pause=scope)
 
 
 @pytest.mark.parametrize("scope", ["key", "consumer"])

@@ -27,6 +27,8 @@ from falconq_cluster.server.machine.commands.deliver import (
 )
 from falconq_cluster.server.machine.commands.sqs import DELETE, Receipt, SettleReceipts
 from falconq_cluster.server.machine.format.topic_rows import TopicRow
+from falconq_cluster.server.machine.stored_settings import Retry
+from falconq_cluster.server.machine.versions import LOST_RESULTS_VERSION, PAUSE_BACKOFF_VERSION
 
 Done = Callable[[Settled | FalconQError], None]
 DETAILED_COUNT_MAX = COUNT_MAX // 2
@@ -34,6 +36,8 @@ DETAILED_COUNT_MAX = COUNT_MAX // 2
 
 Each of those writes one more key in the store, and the keys of one command are limited (P12).
 """
+PAUSE_BACKOFF = Retry()
+"""The back-off of a job that pauses again. A topic's own `retry` is meant for failures, and may take hours."""
 
 
 class _SharedSettlement:
@@ -97,7 +101,16 @@ class Settler:
         details = details_of(settlement.actions, self._engine)
         nonces = (item.nonce for item in settlement.items)
         kind = SettleCrashes if request.has_later_kinds else SettleJobs
-        return kind(*fields, details, self._engine.workers.names(request.topic, request.consumer, nonces))
+        workers = self._engine.workers.names(request.topic, request.consumer, nonces)
+        version = self._engine.views().version
+        has_backoff = request.has_later_kinds and version >= PAUSE_BACKOFF_VERSION
+        return kind(
+            *fields,
+            details,
+            workers,
+            acks_lost_results=version >= LOST_RESULTS_VERSION,
+            pause_backoff=PAUSE_BACKOFF if has_backoff else None,
+        )
 
     def settle_receipts(
         self, topic: str, receipts: list[Receipt], deadline_ms: int, done: Callable[[ProposalResult], None]

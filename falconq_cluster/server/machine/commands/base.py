@@ -1,9 +1,9 @@
 """The base of all operations, and the results that any of them may have.
 
 Rules:
-- A released operation is frozen. An older member would silently drop a field that was added to it, and apply the
-  entry differently. To change one, add an operation with a new tag and `since`. A tag is never reused. Only the
-  settings in machine/later_settings.py can grow.
+- The fields of a released operation keep their order, defaults and meanings. A tag is never reused.
+- An operation grows by a field at its end, and not by a subclass. Old entries lack the field, so its default stands for
+  their behaviour. An older member silently drops it, so it is listed in `later_fields`.
 - An operation that clients ask for declares its size in bytes and how many keys it may write to the store (P12).
 """
 
@@ -25,6 +25,11 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
 
     since: ClassVar[int] = FIRST_VERSION
     """The first cluster version that has the operation; until then it is refused (machine/versions.py)."""
+    later_fields: ClassVar[Mapping[str, int]] = {}
+    """The first cluster version of each field that was added later. Its default must be None, False, 0 or empty.
+
+    The operation is refused if such a field has another value before that version.
+    """
     adds_messages: ClassVar[bool] = False
     """Whether the operation stores messages. If so, it is refused while the disks are nearly full."""
     travels_alone: ClassVar[bool] = False
@@ -41,8 +46,12 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False, tag_fiel
 
     @property
     def needed_version(self) -> int:
-        """The first cluster version that knows both the operation and all the settings that it carries."""
-        return self.since
+        """The first cluster version that knows the operation, and all the fields and settings that it uses."""
+        needed = self.since
+        for field, since in self.later_fields.items():
+            if getattr(self, field):
+                needed = max(needed, since)
+        return needed
 
 
 class PullReach(NamedTuple):

@@ -144,7 +144,7 @@ class ConfigureConsumer(SetConsumer, frozen=True, kw_only=True, tag=190):
 
     @property
     def needed_version(self) -> int:
-        return max(self.since, self.later.since)
+        return max(super().needed_version, self.later.since)
 
     def later_settings(self) -> LaterConsumerSettings:
         return self.later

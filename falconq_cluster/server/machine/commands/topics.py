@@ -102,7 +102,7 @@ class ConfigureTopic(SetTopic, frozen=True, kw_only=True, tag=189):
 
     @property
     def needed_version(self) -> int:
-        return max(self.since, self.later.since)
+        return max(super().needed_version, self.later.since)
 
     def later_settings(self) -> LaterTopicSettings:
         return self.later

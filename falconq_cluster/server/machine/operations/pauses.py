@@ -4,7 +4,11 @@ Rules:
 - If pauses overlap, the latest end applies, and only a resume shortens it. Jobs that are leased go on.
 - A partition key can be paused only if the consumer already serves its keys in turns. A pause does not switch turns on,
   because that would change the order of the consumer's messages.
+- A job that pauses on a later delivery waits longer than its pause. Otherwise it would be the first to run after each
+  pause, and could renew it for ever.
 """
+
+from msgspec.structs import replace
 
 from falconq_cluster.server.machine.commands.append import AppendedKeyed
 from falconq_cluster.server.machine.commands.base import NO_DEADLINE, Refused
@@ -23,6 +27,7 @@ from falconq_cluster.server.machine.room.paused_backlog import PAUSED_KEY
 from falconq_cluster.server.machine.room.rule import LATER_STAGE
 from falconq_cluster.server.machine.state.leases_in_flight import InFlightMessage
 from falconq_cluster.server.machine.state.state import ConsumerState, State, TopicState
+from falconq_cluster.server.machine.stored_settings import Retry
 from falconq_cluster.server.machine.transaction import Transaction
 
 FORWARD_PAUSE_MS = 5_000
@@ -62,6 +67,24 @@ def pause_with_job(
     duration_ms = min(max(item.ms, 1), return_ms_max(tx.state.cluster.version))
     _pause(tx, topic, consumer, key, duration_ms, item.reason[:PAUSE_REASON_CHARS_MAX])
     return True
+
+
+def with_backoff(
+    topic: TopicState, consumer: ConsumerState, held: InFlightMessage, item: SettleItem, backoff: Retry | None
+) -> SettleItem:
+    """Returns the settlement of a job that has paused, with the time for which the job itself waits."""
+    earlier_count = held.row.acquired_count - 1
+    if backoff is None or not earlier_count or _holds_back_all(topic, consumer, item):
+        return item
+    return replace(item, ms=item.ms + backoff.wait_ms(earlier_count, held.partition, held.offset))
+
+
+def _holds_back_all(topic: TopicState, consumer: ConsumerState, item: SettleItem) -> bool:
+    """Whether the ordering keeps all the paused jobs behind this one, so that a back-off would only delay them too."""
+    ordering = consumer.config.ordering
+    if item.kind is SettleKind.PAUSE_KEY:
+        return ordering is not Ordering.NONE
+    return ordering is Ordering.PARTITION and len(topic.partitions) == 1
 
 
 def momentary_pause(topic: str, consumer: str, key: str) -> PauseFor:

@@ -1,5 +1,7 @@
 """Operations of a later version: the leader appends none, their client is told, and nothing behind them waits."""
 
+from typing import get_args
+
 import msgspec
 import pytest
 
@@ -8,8 +10,10 @@ from falconq_cluster.server.broker.proposals import proposer
 from falconq_cluster.server.machine.commands.append import Append
 from falconq_cluster.server.machine.commands.base import Refused, Unsupported
 from falconq_cluster.server.machine.commands.cluster import Tick
-from falconq_cluster.server.machine.commands.codec import Command, Header, appendable, encode_command
+from falconq_cluster.server.machine.commands.codec import AnyOperation, Command, Header, appendable, encode_command
+from falconq_cluster.server.machine.commands.deliver import SettleCrashes
 from falconq_cluster.server.machine.commands.topics import Purge, Purged
+from falconq_cluster.server.machine.stored_settings import Retry
 from falconq_cluster.server.machine.versions import OLDEST_SERVED_VERSION as OLD
 from falconq_cluster.server.raft.frames import Forward
 from tests.unit.server.broker.loopback import Ask, Loopback, append, commands_of, settled, stored
@@ -76,6 +80,24 @@ def test_an_operation_of_a_later_version_waits_until_the_cluster_has_that_versio
     purge = cluster["n2"].submit(Purge(0, "t"))
     cluster.settle()
     assert isinstance(purge.outcome.result, Purged)
+
+
+@pytest.mark.parametrize("later", [{"acks_lost_results": True}, {"pause_backoff": Retry()}])
+def test_a_later_field_keeps_its_default_until_the_cluster_has_its_version(later: dict[str, object]) -> None:
+    cluster = settled("n1", "n2", leader="n1", version=15)
+    cluster["n2"].submit(SettleCrashes(0, "t", "c", [], [], {}))
+    with pytest.raises(FalconQError, match="needs version 16"):
+        cluster["n2"].submit(SettleCrashes(0, "t", "c", [], [], {}, **later))
+    cluster.raise_version(16)
+    cluster.settle()
+    cluster["n2"].submit(SettleCrashes(0, "t", "c", [], [], {}, **later))
+
+
+def test_later_fields_come_last_and_their_defaults_are_empty() -> None:
+    for kind in get_args(AnyOperation):
+        later = msgspec.structs.fields(kind)[len(kind.__struct_fields__) - len(kind.later_fields) :]
+        assert [each.name for each in later] == list(kind.later_fields), kind
+        assert not any(each.required or each.default for each in later), kind
 
 
 def test_all_that_is_in_the_log_is_readable_for_the_leader(cluster: Loopback) -> None:

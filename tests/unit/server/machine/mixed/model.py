@@ -239,7 +239,8 @@ class Delivery:
     is_cancelled: bool = False
     progress: bytes = b""
     backoff_ms: int = 0
-    """The most that the topic's retry policy may add to `until_ms`."""
+    """The most that the topic's retry policy, or the spread of a pause's back-off, may add to `until_ms`."""
+    delivery_count: int = 0
 
     @property
     def due_ms(self):
@@ -741,18 +742,19 @@ class Model:
         self.held_keys.cancel(self._tx, key, latest)
 
     def _as_settled(self, operation, failed):
-        """A step whose result can't be stored is rejected. Any other job succeeds without a result."""
+        """A job whose result can't be stored succeeds without one. Only a step of cluster version 15 is rejected."""
         applied, topic = self.settled_as.pop(id(operation), operation), self.topics[operation.topic]
         lost = [number for number, each in enumerate(getattr(operation, "details", ())) if each.startswith(NO_RESULT)]
         for number in (each for each in lost if each not in failed):
             item = applied.items[number]
             job = topic.jobs[topic.messages[item.partition, item.offset].id]
             is_step = first_of(job) not in (job, job.first) and self._tx.has_whole_flows
+            must_die = is_step and not getattr(operation, "acks_lost_results", False)
+            self.held_keys.counts["steps without a result"] += is_step
             if item.kind is SettleKind.REJECT:
-                assert is_step, f"{job.message} is no step, and has died for its result"
-                self.held_keys.counts["steps without a result"] += 1
+                assert must_die, f"{job.message} has died for its result"
             elif job.first is None and not job.removal:
-                assert not (is_step and self.flows.is_known(self._tx, job)), f"{job.message} has lost its result"
+                assert not (must_die and self.flows.is_known(self._tx, job)), f"{job.message} has lost its result"
         details = [b"" if each.startswith(NO_RESULT) else each for each in applied.details] if lost else None
         return replace_struct(applied, details=details) if lost else applied
 
@@ -1095,11 +1097,14 @@ class Model:
                 continue
             assert is_leased, f"{item} succeeded without a lease"
             detail = operation.details[number] if hasattr(operation, "details") else b""
+            least_ms = most_ms = 0
             if item.kind >= SettleKind.PAUSE_KEY:
                 key = message.key if item.kind is SettleKind.PAUSE_KEY else None
                 can_pause = key is not None and can_pause_keys(self._tx.state, topic.state, consumer.state)
                 if can_pause or item.kind is SettleKind.PAUSE_CONSUMER:
                     self._pause(consumer, key, item.ms)
+                    if operation.pause_backoff is not None and _may_be_overtaken(topic, consumer, key):
+                        least_ms, most_ms = _pause_backoff_ms(held.delivery_count)
                 item = replace_struct(item, kind=SettleKind.RELEASE)  # noqa: PLW2901 (the rest is a postponement)
             is_released = item.kind is SettleKind.CRASH and held.alone_nonce != item.nonce
             seen = SettleItem(SettleKind.RELEASE, item.partition, item.offset, item.nonce) if is_released else item
@@ -1128,8 +1133,8 @@ class Model:
                     SettleKind.REJECT: NEVER_MS,
                     SettleKind.CRASH: 0,
                 }
-                held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind]
-                held.backoff_ms = topic.state.config.retry.max_ms if item.ms < 0 else 0
+                held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind] + least_ms
+                held.backoff_ms = topic.state.config.retry.max_ms if item.ms < 0 else most_ms - least_ms
 
     def hold_as_cancelled(self, consumer, message):
         held = consumer.in_flight.setdefault(message, Delivery(b"", 0, consumer.is_ordered(message)))
@@ -1553,6 +1558,7 @@ class Model:
             self.outcomes.delivered(self._tx, topic, consumer.state.name, message, is_first=is_first)
             if is_leased:
                 held.nonce, held.until_ms, held.backoff_ms = result.nonce, until_ms, 0
+                held.delivery_count += 1
                 held.event_number = held.event_number or (result.first_number and result.first_number + index)
             else:
                 del consumer.in_flight[message]
@@ -1637,3 +1643,22 @@ def _ranges_of(result):
 def _may_be_passed(topic, job):
     """Whether a unique job that waits may have given up its key nevertheless."""
     return topic.with_id(job.message.id).has_expired or (job.keep_ms and job.was_delivered)
+
+
+def _may_be_overtaken(topic, consumer, key):
+    """Whether the consumer's ordering lets any job of the paused key, or of the consumer for None, pass another."""
+    ordering = consumer.state.config.ordering
+    if key is not None:
+        return ordering is Ordering.NONE
+    return ordering is not Ordering.PARTITION or topic.state.config.partitions > 1
+
+
+def _pause_backoff_ms(delivery_count):
+    """Returns the least and the most that a pausing job waits beyond its pause.
+
+    That is a second on its second delivery, and doubles up to five minutes. It is spread by a fifth.
+    """
+    if delivery_count == 1:
+        return 0, 0
+    wait_ms = min(1000 * 2 ** (delivery_count - 2), 300_000)
+    return max(wait_ms - wait_ms // 5, 1000), min(wait_ms + wait_ms // 5, 300_000)

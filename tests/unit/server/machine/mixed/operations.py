@@ -31,10 +31,12 @@ from falconq_cluster.server.machine.commands.consumers import Ordering, Start, S
 from falconq_cluster.server.machine.commands.deliver import SQS_CONSUMER, SettleKind, StreamKind
 from falconq_cluster.server.machine.commands.directory import FIRST, NOWHERE, Home, Layout, Shard, ShardState
 from falconq_cluster.server.machine.format.records import (
+    ANSWER,
     ON_FAILURE,
     UNIQUE_KEY,
     iter_records,
     pack_record,
+    read_headers,
     write_headers,
 )
 from falconq_cluster.server.machine.format.row_codec import encode_row
@@ -64,6 +66,8 @@ from falconq_cluster.server.machine.stored_settings import (
 from falconq_cluster.server.machine.versions import (
     KEY_LIMITS_VERSION,
     LATEST_VERSION,
+    LOST_RESULTS_VERSION,
+    PAUSE_BACKOFF_VERSION,
     SUPERSEDING_VERSION,
     WHOLE_FLOWS_VERSION,
 )
@@ -313,7 +317,14 @@ def settle_jobs(w, kind):
     reports = w.some(reports, w.pick(0, 1, 3))
     details = [b"%d" % w.serial() for _ in reports] + plain.details
     fields = {"items": reports + plain.items, "details": details}
-    return kind(**asdict(plain) | fields, workers=_workers(each.nonce for each in plain.items))
+    return kind(**asdict(plain) | fields, workers=_workers(each.nonce for each in plain.items), **later_settling(w))
+
+
+def later_settling(w):
+    """Returns the later fields of a settlement, as a node sets them in the present cluster version."""
+    version = w.node.machine.cluster.version
+    backoff = Retry() if version >= PAUSE_BACKOFF_VERSION else None
+    return {"acks_lost_results": version >= LOST_RESULTS_VERSION, "pause_backoff": backoff}
 
 
 @generates(deliver.SettleCrashes, weight=6)
@@ -325,7 +336,7 @@ def settle_crashes(w, kind):
         kind_of_pause = w.pick(SettleKind.PAUSE_KEY, SettleKind.PAUSE_KEY, SettleKind.PAUSE_CONSUMER)
         pausing = deliver.SettleItem(kind_of_pause, *lease, w.pick(1, 50, 300), reason=w.pick("", "429"))
         items += w.pick([pausing], [alone], [crash], [alone, crash], [alone, stopping], [alone, settle_item(w, lease)])
-    return kind(*w.head(), consumer, items, [b""] * len(items), {}) if items else None
+    return kind(*w.head(), consumer, items, [b""] * len(items), {}, **later_settling(w)) if items else None
 
 
 @generates(deliver.ReportRuns, weight=0)
@@ -448,7 +459,9 @@ def reopen_question(w, _kind):
 
 
 def reopening(w, consumer, message, lease):
-    record = pack_record(message.body, message.key, own_headers(message.headers))
+    headers = read_headers(own_headers(message.headers))
+    headers.pop(ANSWER, None)
+    record = pack_record(message.body, message.key, write_headers(headers))
     part = append.Part(message.partition, message.level, 1, record, w.pick(w.duration_ms(), 20_000))
     dedupe_id = append.DedupeId(f"key{w.serial()}", 0, digest_of((0, record)))
     step = append.AppendManyKept(*w.head(), [part], False, (), dedupe_id, keeps_ms=[0])

@@ -5,7 +5,7 @@ It requires this:
 - A question has one step and one answer. A repeat of that answer succeeds, and no other one does.
 - An accepted answer ends the wait of its step at once, also if it came first. Without one, the step waits for its time.
 - Every delivery of the step, even after a redrive, has exactly that answer, or none if none was accepted.
-- Only its answered step reopens a question. That takes one more answer, and keeps the old one until then.
+- Only its answered step reopens a question. That takes one more answer, and has none until then.
 - The reason for which an answer is refused is true.
 """
 
@@ -50,7 +50,7 @@ class Questions:
         assert question.step is (job.first or job), f"{job.message} has reopened the question of another step"
         assert question.answer is not None, f"{job.message} has reopened a question without an answer"
         question.step, question.is_reopened = step, True
-        self._names[step], self._answers[step] = name, question.answer
+        self._names[step], self._answers[step] = name, None
 
     def name_of(self, job):
         return self._names.get(job.first or job, "")

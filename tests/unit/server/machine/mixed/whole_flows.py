@@ -25,7 +25,7 @@ from falconq_cluster.server.machine.format.records import UNIQUE_KEY, read_heade
 from falconq_cluster.server.machine.versions import LATEST_VERSION, WHOLE_FLOWS_VERSION
 from tests.unit.server.machine.mixed.circle import Circle
 from tests.unit.server.machine.mixed.moved import MovedFlowRun
-from tests.unit.server.machine.mixed.operations import forward_of, reopening
+from tests.unit.server.machine.mixed.operations import forward_of, later_settling, reopening
 from tests.unit.server.machine.mixed.pipeline import RESERVE_PERCENT
 from tests.unit.server.machine.mixed.run import FlowRun, Run
 
@@ -80,7 +80,7 @@ class WholeFlowRun(FlowRun):
         item, result = SettleItem(SettleKind.ACK, *lease), w.pick(*[b"1"] * 15, NO_RESULT + b"it is too large")
         if w.random.random() < 0.2:
             item, result = replace(item, kind=SettleKind.REJECT), b""
-        return [SettleJobs(0, topic, consumer, [item], [result], {})]
+        return [SettleJobs(0, topic, consumer, [item], [result], {}, **later_settling(w))]
 
     def _delete_everything(self):
         for first in self.model.notices.blocked():

@@ -282,7 +282,11 @@ JOB_OPERATIONS = [
     (RedriveMessageToFailed(1000, "t", 7, 2, 1, 9), "97cc9dcd03e8a17407020109"),
     (
         SettleJobs(1000, "t", "c", [SettleItem(SettleKind.PROGRESS, 1, 2, b"n")], [b"7"], WORKERS),
-        "97ccb5cd03e8a174a1639197060102c4016e00ffa091c4013781c4017794a169a16805c0",
+        "99ccb5cd03e8a174a1639197060102c4016e00ffa091c4013781c4017794a169a16805c0c2c0",
+    ),
+    (
+        SettleJobs(1000, "t", "c", [], [], {}, acks_lost_results=True, pause_backoff=Retry(1, 2, 3)),
+        "99ccb5cd03e8a174a163909080c393010203",
     ),
     (
         WorkerPull(1000, "t", "c", 2, 300, 5000, 1, b"n", 0, may_create=False),
@@ -301,7 +305,7 @@ JOB_OPERATIONS = [
             [b"", b"7"],
             {},
         ),
-        "97ccc2cd03e8a174a1639297070102c4016e00ffa097080103c4016e00ffa17292c400c4013780",
+        "99ccc2cd03e8a174a1639297070102c4016e00ffa097080103c4016e00ffa17292c400c4013780c2c0",
     ),
     (CancelJobs(1000, "t", 9, "c", [(1, 2)], True), "97ccb6cd03e8a17409a16391920102c3"),
     (
@@ -375,6 +379,12 @@ def test_an_operation_on_jobs_has_its_golden_bytes_and_is_read_back(operation, g
     command, empty = Command("", 0, 0, [operation]), encode_command(Command("", 0, 0, []))
     assert encode_command(command) == empty[:-1] + b"\x91" + bytes.fromhex(golden)
     assert decode_command(encode_command(command)) == command
+
+
+def test_an_operation_from_before_a_field_was_added_is_read_with_its_default():
+    head = encode_command(Command("", 0, 0, []))[:-1]
+    [operation] = decode_command(head + bytes.fromhex("9197ccb5cd03e8a174a163909080")).operations
+    assert operation == SettleJobs(1000, "t", "c", [], [], {}, acks_lost_results=False, pause_backoff=None)
 
 
 def test_entry_is_kind_version_and_two_stamps_before_the_command():

@@ -1,11 +1,11 @@
-"""A step whose result can't be stored has not succeeded, because its final job or its caller needs that result.
+"""In cluster version 15, a step whose result can't be stored becomes a dead letter.
 
-Another try would most likely return the same, so the step becomes a dead letter at once.
+Only the journals of that version need this, and a cluster until all its nodes are upgraded.
 """
 
 from msgspec.structs import replace
 
-from falconq_cluster.server.machine.commands.deliver import SettleItem, SettleKind, SettleWithDetails
+from falconq_cluster.server.machine.commands.deliver import SettleItem, SettleJobs, SettleKind, SettleWithDetails
 from falconq_cluster.server.machine.delivery.facts import kept_at
 from falconq_cluster.server.machine.delivery.flows import flow_of_step
 from falconq_cluster.server.machine.format.job_rows import NO_RESULT, OVER_WORKERS_QUOTA
@@ -16,6 +16,8 @@ from falconq_cluster.server.machine.transaction import Transaction
 
 def failing_lost_results(tx: Transaction, topic: TopicState, operation: SettleWithDetails) -> SettleWithDetails:
     """Returns the operation with a reject in place of each step's acknowledgement that lacks its result."""
+    if not tx.has_whole_flows or (isinstance(operation, SettleJobs) and operation.acks_lost_results):
+        return operation
     lost = [at for at, detail in enumerate(operation.details) if detail.startswith(NO_RESULT)]
     if not lost:
         return operation
