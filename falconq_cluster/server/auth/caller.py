@@ -18,11 +18,12 @@ class Caller:
         "_allowed",
         "_roles",
         "expires_ms",
-        "is_consume_revoked",
-        "is_revoked",
+        "has_lost",
+        "has_lost_consume",
         "is_web_token",
         "name",
         "quotas",
+        "recheck_ms",
         "roles",
         "token_quota",
         "usage",
@@ -36,6 +37,8 @@ class Caller:
         self.name, self.roles = name, roles
         self.is_web_token = False
         self.expires_ms = expires_ms
+        self.recheck_ms = expires_ms
+        """From this time on, a new request can't use this caller from a cache. It is 0 for never."""
         self.quotas = quotas
         self._roles = [(role, pattern or "*") for role, _, pattern in (each.partition(":") for each in roles)]
         self._allowed: dict[tuple[str, bool], _Topics] = {}
@@ -47,13 +50,13 @@ class Caller:
         """What this node counts toward the token's quotas. It is None while access control is off."""
         self.token_quota: TokenQuota | None = None
         """A shortcut for `usage.token_quota`."""
-        self.is_revoked: Callable[[str, str], bool] | None = None
-        """Requests that wait call this with their role and topic, to learn whether their access was revoked.
+        self.has_lost: Callable[[str, str], bool] | None = None
+        """Tells whether the token has since expired, was revoked, or has lost a role that it had for a topic.
 
-        It is None without a token, and for a web token.
+        Requests that wait call it with the role and the topic. It is None without a token.
         """
-        self.is_consume_revoked: Callable[[str], bool] | None = None
-        """This is `is_revoked` for the role `consume`, so it takes only the topic."""
+        self.has_lost_consume: Callable[[str], bool] | None = None
+        """This is `has_lost` for the role `consume`, so it takes only the topic."""
 
     def may(self, role: str, topic: str) -> bool:
         """Whether the token has this role for the topic. An empty string means that no topic is involved."""

@@ -6,6 +6,7 @@ Rules:
 """
 
 import json
+import sys
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any
@@ -52,7 +53,7 @@ class WebTokens:
         return secret.startswith("eyJ") and secret.isascii() and secret.count(".") == 2  # noqa: PLR2004
 
     async def caller(self, token: str, now_ms: int) -> Caller:
-        """Returns the token's caller, which may be cached until its `expires_ms`.
+        """Returns the token's caller, which may be cached until its `recheck_ms`.
 
         Raises: unauthenticated, not_ready.
         """
@@ -74,9 +75,11 @@ class WebTokens:
         except (jwt.PyJWTError, RecursionError) as error:
             raise _refuse(f"can't be read: {type(error).__name__}") from error
         _check_kind(header, claims)
-        until_ms = _check_times(claims, now_ms)
+        expires_ms = _check_times(claims, now_ms)
         name = str(claims.get("sub", "web token"))[:NAME_CHARS_MAX]
-        return Caller(name, roles_of(claims, self._settings.rules), until_ms)
+        caller = Caller(name, roles_of(claims, self._settings.rules), expires_ms)
+        caller.recheck_ms = min(expires_ms, now_ms + KEEP_MS)
+        return caller
 
     def _verified(self, token: str, key: jwt.PyJWK) -> Mapping[str, Any]:
         audience, issuer = self._settings.audience, self._settings.issuer
@@ -135,7 +138,7 @@ def _check_kind(header: Mapping[str, Any], claims: Mapping[str, Any]) -> None:
 
 
 def _check_times(claims: Mapping[str, Any], now_ms: int) -> int:
-    """Returns the time until which the result may be cached. Raises: unauthenticated."""
+    """Returns the time at which the token expires. Raises: unauthenticated."""
     ends, begins = claims["exp"], claims.get("nbf", 0)
     if not isinstance(ends, int | float) or not isinstance(begins, int | float):
         raise _refuse("has times that are not numbers")
@@ -143,7 +146,7 @@ def _check_times(claims: Mapping[str, Any], now_ms: int) -> int:
         raise _refuse("has expired")
     if not begins * 1000 <= now_ms + EARLY_MS:
         raise _refuse("is not valid yet")
-    return int(min(ends * 1000, now_ms + KEEP_MS))
+    return int(min(ends * 1000, sys.maxsize))  # The parser also accepts Infinity.
 
 
 def _refuse(text: str) -> FalconQError:

@@ -69,7 +69,7 @@ class Receiving:
             may_create=False,
             waits_for_room=True,
             token_quota=context.caller.token_quota,
-            is_revoked=context.caller.is_consume_revoked,
+            has_lost_access=context.caller.has_lost_consume,
             deadline_ms=context.deadline_ms + wait_ms,
         )
         try:

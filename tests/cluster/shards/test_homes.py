@@ -5,6 +5,7 @@ import gzip
 import json
 from base64 import b64encode
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -306,6 +307,28 @@ async def test_the_topics_of_a_stream_are_placed_round_robin_however_full_the_sh
     await shards.place(**{f"full{number}{name}": name for number in range(9) for name in NAMES[:2]})
     answers = await asyncio.gather(*(publish(shards, f"clicks-{number}") for number in range(9)))
     assert sorted(answer.headers["FalconQ-Shard"] for answer in answers) == sorted(NAMES * 3)
+
+
+async def test_a_relayed_wait_ends_without_messages_when_its_token_expires(shards: Shards) -> None:
+    await shards.place(near="shard-1", far="shard-2")
+    node, wait = shards.node("shard-1"), {"waitMs": 20_000}
+    for topic in ("near", "far"):
+        await shards.call(node, "PUT", f"/v1/topics/{topic}", {})
+        await shards.call(node, "PUT", f"/v1/topics/{topic}/consumers/c", {})
+    created = await shards.call(node, "POST", "/v1/tokens", {"name": "brief", "roles": ["consume"], "ttlMs": 4000})
+    call = partial(shards.call, node, headers={"Authorization": f"Bearer {created.body['token']}"})
+    waits = asyncio.gather(
+        call("POST", "/v1/topics/far/consumers/c/pull", wait),
+        call("POST", "/v1/pull", wait | {"topics": ["near", "far"], "consumer": "c"}),
+    )
+
+    async def is_refused() -> bool:
+        return (await call("GET", "/v1/topics")).status == 401
+
+    await until("the token has expired", is_refused)
+    await publish(shards, "far")
+    single, several = await waits
+    assert (single.status, several.status, several.body["deliveries"]) == (204, 200, [])
 
 
 async def test_a_token_is_valid_in_every_shard_until_it_is_revoked(shards: Shards) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import secrets
+import threading
 
 import pytest
 
@@ -11,7 +12,8 @@ from falconq_cluster.client.calls.building import JSON, body, nothing
 from falconq_cluster.client.calls.jobs import publish_and_look_up
 from falconq_cluster.client.calls.messages import NewMessage
 from falconq_cluster.client.connections.exchange import Call
-from falconq_cluster.client.errors import Forbidden, UnknownPriority
+from falconq_cluster.client.errors import Forbidden, Unauthenticated, UnknownPriority
+from falconq_cluster.server.gateway.http.access import Access
 from tests.cluster.support.waiting import DEADLINE_SECONDS
 from tests.unit.jobs.memory_node import memory_node
 from tests.unit.jobs.test_bursts import proxy  # noqa: F401
@@ -119,6 +121,26 @@ async def test_the_caller_needs_a_role_that_reads_outcomes_and_sees_only_what_th
         async with AsyncClient(url, token=admin.create_token("web", ["publish:t", "track:t"]).token) as caller:
             job, _ = await asyncio.gather(DOUBLES.publish_and_wait(caller, 21), complete(url, token=ADMIN))
         assert (job.result, job.has_message) == (42, False)
+
+
+async def test_a_lookup_whose_token_loses_the_role_track_during_the_wait_gets_no_result(monkeypatch):
+    def noted(access, request, handler=None):
+        if request.operation.may_wait:
+            has_begun.set()
+        return handle(access, request, handler)
+
+    has_begun, handle = threading.Event(), Access.handle
+    monkeypatch.setattr(Access, "handle", noted)
+    with memory_node(admin_token=ADMIN) as url, Client(url, token=ADMIN) as admin:
+        job = admin.publish("t", 1, keep_outcome_ms="1h").id
+        admin.put_consumer("t", "c")
+        async with AsyncClient(url, token=admin.create_token("web", ["publish", "track"]).token) as caller:
+            calling = asyncio.create_task(caller.job("t", job, wait_ms=20_000))
+            await asyncio.to_thread(has_begun.wait, 20)
+            admin.change_token_roles("web", ungrant=["track"])
+            await complete(url, token=ADMIN)
+            with pytest.raises(Unauthenticated):
+                await calling
 
 
 async def test_a_token_that_is_revoked_during_the_wait_gets_no_result():

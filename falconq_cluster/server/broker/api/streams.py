@@ -1,5 +1,7 @@
 """The request that opens an event stream, and the parts that the broker then yields."""
 
+from collections.abc import Callable
+
 import msgspec
 
 from falconq_cluster.server.broker.api.deliveries import Deliveries
@@ -31,6 +33,8 @@ class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     level_min: str | int | None = None
     token_quota: TokenQuota | None = None
     """`level_min` is the least urgent priority to deliver, and `token_quota` has the quotas of the caller's token."""
+    has_lost_access: Callable[[str], bool] | None = None
+    """As in `PullRequest`."""
     worker_info: WorkerInfo | None = None
     deadline_ms: int
     """Deadline for opening the stream."""
@@ -44,7 +48,8 @@ class StreamEnd(msgspec.Struct, frozen=True, gc=False):
 
     With `draining`, the node is stopping, and the client should reconnect to another one. With `replaced`, another
     stream has taken over, or the consumer was deleted. With `deleted`, the topic was deleted. With `resume`, the client
-    should reconnect, which acknowledges what was delivered.
+    should reconnect, which acknowledges what was delivered. With `unauthenticated`, the token has ended, and the client
+    is told nothing.
     """
     last: SeenDelivery | None = None
     """For `replaced`, the last delivery, by which the node recognizes the client if it reconnects."""

@@ -155,8 +155,8 @@ class Poll(Pending[Deliveries | FalconQError]):
 
     def admit(self) -> None:
         """Checks the token just before the poll is proposed. Raises: quota_exceeded, unauthenticated."""
-        if self.request.is_revoked is not None and self.request.is_revoked(self.request.topic):
-            text = "the token was revoked, or lost its role, while the request waited; no message was taken"
+        if self.request.has_lost_access is not None and self.request.has_lost_access(self.request.topic):
+            text = "the token has expired, was revoked or lost its role during the wait; no message was taken"
             raise FalconQError("unauthenticated", text)
         if self.request.token_quota is not None:
             self._reserve_quota(self.request.token_quota)

@@ -45,7 +45,7 @@ EXTENSIONS_PER_LEASE = 3
 RETRY_PAUSE_MS = 500
 """The pause after a pull that failed because there is no leader or the node is overloaded."""
 DRAINING, REPLACED, RESUME = "draining", "replaced", "resume"
-ENDS = {"lease_lost": REPLACED, "topic_not_found": "deleted"}
+ENDS = {"lease_lost": REPLACED, "topic_not_found": "deleted", "unauthenticated": "unauthenticated"}
 """The error codes that end a stream, each with the reason that the client gets."""
 MAY_HAVE_DELIVERED = frozenset({"unknown_outcome", "internal"})
 """After these errors a pull may have leased messages that the client never got.
@@ -211,6 +211,7 @@ class Stream:
                 level_min=request.level_min,
                 stream=StreamTag(self._nonce, is_shared=request.is_shared),
                 token_quota=request.token_quota,
+                has_lost_access=request.has_lost_access,
                 worker_info=request.worker_info,
                 deadline_ms=now_ms + wait_ms + lease_ms,
             )

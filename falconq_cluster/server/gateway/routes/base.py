@@ -19,6 +19,7 @@ from falconq_cluster.server.broker.api.response import Response
 from falconq_cluster.server.broker.broker import Broker
 from falconq_cluster.server.clock import Clock
 from falconq_cluster.server.gateway.declarations import CONSISTENCY, LINEARIZABLE, MIN_INDEX, SHARD, Choice, Parameter
+from falconq_cluster.server.gateway.http.access import check_token
 from falconq_cluster.server.gateway.http.audit import acts_on
 from falconq_cluster.server.gateway.http.gate import LoadGate, units_of_read
 from falconq_cluster.server.gateway.http.routing import Request, Route, Router
@@ -131,7 +132,7 @@ class Routes(ABC):
 
         Raises: unauthenticated, no_leader.
         """
-        if request.caller.is_revoked is not None:
+        if request.caller.has_lost is not None:
             await self._service.confirm_read(request.deadline_ms)
             check_token(request)
 
@@ -192,12 +193,3 @@ def link_to(request: Request, parameters: Mapping[str, int | str]) -> dict[str, 
     if asked.has(SHARD):
         parameters = {**parameters, SHARD.name: asked.text(SHARD) or ""}
     return {"Link": f'<{path}?{urlencode(parameters, safe=":")}>; rel="next"'}
-
-
-def check_token(request: Request) -> None:
-    """Checks the token again after a wait, in which the node may have learned of its revocation.
-
-    Raises: unauthenticated.
-    """
-    if request.caller.is_revoked is not None and request.caller.is_revoked(request.role, request.topic):
-        raise FalconQError("unauthenticated", "the token was revoked, or has lost its role; nothing was done")

@@ -109,6 +109,7 @@ class EventRoutes(Routes):
             lease_ms=query.number(LEASE),
             level_min=level_of_text(query.text(MIN_LEVEL)),
             token_quota=request.caller.token_quota,
+            has_lost_access=request.caller.has_lost_consume,
             worker_info=read_worker(request.header(WORKER_INFO.name)),
             deadline_ms=request.deadline_ms,
         )
@@ -139,6 +140,8 @@ async def _written(parts: AsyncGenerator[StreamPart], retry: bytes) -> AsyncGene
     async with aclosing(parts):
         async for part in parts:
             if isinstance(part, StreamEnd):
+                if part.reason == "unauthenticated":
+                    return
                 yield RESUMING if part.reason == "resume" else _goodbye(part)
             elif isinstance(part, StreamFull):
                 yield _full(part)

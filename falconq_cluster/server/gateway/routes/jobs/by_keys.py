@@ -18,7 +18,7 @@ from falconq_cluster.server.gateway.declarations import (
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.shapes import Headers
-from falconq_cluster.server.gateway.routes.base import Routes, check_token
+from falconq_cluster.server.gateway.routes.base import Routes
 from falconq_cluster.server.gateway.routes.consuming.pull import check_wait
 from falconq_cluster.server.machine.commands.append import UNIQUE_KEY_CHARS_MAX
 
@@ -102,7 +102,6 @@ class UniqueKeysRoutes(Routes):
             token_quota=request.caller.token_quota,
         )
         found = await self._service.look_up_keys(asked)
-        check_token(request)
         return Response(encode(KeyMessagesAnswer([None if each is None else _shown(each) for each in found])))
 
 

@@ -24,7 +24,7 @@ from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.page_tokens import bad_token
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.flows import FlowSummaryAnswer, flow_fields
-from falconq_cluster.server.gateway.routes.base import READ, Routes, check_token, next_page
+from falconq_cluster.server.gateway.routes.base import READ, Routes, next_page
 from falconq_cluster.server.gateway.routes.jobs.by_id import read_message_id
 from falconq_cluster.server.gateway.routes.jobs.steps import reader_check
 
@@ -116,7 +116,6 @@ class FlowRoutes(Routes):
         await self._wait_min_index(request)
         await self._service.confirm_read(request.deadline_ms)
         page = await self._service.flows.page(asked)
-        check_token(request)
         following = None if page.following is None else str(page.following)
         shown = FlowPageAnswer([_shown(request, each) for each in page.flows], following)
         link = next_page(request, asked.limit, following, STATUS, KEY, UNIQUE_KEY, AWAITS)

@@ -98,8 +98,8 @@ class PublishAndWaitRoutes(PublishRoutes):
         self._access.leave_publish(request)
 
         job = await self._look_up(request, published, consumer, wait_ms)
-        is_revoked = caller.is_revoked is not None and caller.is_revoked(role, topic)
-        shown = None if job is None or is_revoked else shown_lookup(caller, job)
+        has_lost = caller.has_lost is not None and caller.has_lost(role, topic)
+        shown = None if job is None or has_lost else shown_lookup(caller, job)
         # The response names no log entry, or the metrics and the slow log would count the wait as a slow publish.
         return Response(encode(PublishedJobAnswer(shown_publish(published), shown)))
 

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from falconq_cluster.common.errors import FalconQError, bad_field, quoted
+from falconq_cluster.common.errors import bad_field, quoted
 from falconq_cluster.server.auth.caller import Caller
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.job_lists import SELECTION_MAX
@@ -27,7 +27,7 @@ from falconq_cluster.server.gateway.declarations import (
     Text,
     describe,
 )
-from falconq_cluster.server.gateway.http.access import forbidden
+from falconq_cluster.server.gateway.http.access import check_token, forbidden_elsewhere
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.flows import Ended, FlowProgressAnswer, WholeStatus, flow_fields
@@ -42,7 +42,7 @@ from falconq_cluster.server.gateway.rendering.jobs import (
     shown_time,
 )
 from falconq_cluster.server.gateway.rendering.unchanged import UNCHANGED, noting_unchanged
-from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, check_token, next_page, refuse_body
+from falconq_cluster.server.gateway.routes.base import READ, Backend, Routes, next_page, refuse_body
 from falconq_cluster.server.gateway.routes.jobs.by_id import PARTITION_KEY, wait_parameter
 from falconq_cluster.server.gateway.routes.jobs.flow_ids import FIRST_JOB, UNIQUE_KEY, first_job, live_flow
 from falconq_cluster.server.gateway.routes.jobs.selections import FailedJobAnswer, selection_of
@@ -277,8 +277,8 @@ class StepRoutes(Routes):
 
 def _check_topic(caller: Caller, roles: Sequence[Role], topic: str) -> None:
     if not any(caller.may(role, topic) for role in roles):
-        refusal = forbidden(caller, roles[0], topic, alternative=roles[1] if len(roles) > 1 else None)
-        raise FalconQError("forbidden", f"{refusal.message}, in which the job has a step", details=refusal.details)
+        alternative = roles[1] if len(roles) > 1 else None
+        raise forbidden_elsewhere(caller, roles[0], topic, "in which the job has a step", alternative=alternative)
 
 
 def _unless_tracking(request: Request, roles: Sequence[Role]) -> Callable[[str], None]:

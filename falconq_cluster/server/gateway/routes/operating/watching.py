@@ -19,6 +19,7 @@ from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.response import EVENT_STREAM, Response
 from falconq_cluster.server.broker.quotas.token_quotas import Usage
 from falconq_cluster.server.gateway.declarations import HttpOperation, HttpReply, Name, Number, Scope, Text, describe
+from falconq_cluster.server.gateway.http.access import has_lost_access
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.rendering.answers import encode
 from falconq_cluster.server.gateway.rendering.events import HEARTBEAT, RETRY
@@ -142,15 +143,15 @@ class WatchRoutes(Routes):
         if token is not None and self._streams[token] >= free_count:
             text = f"{token.whose} has {self._streams[token]} of this node's {self._streams_max} streams (watchers_max)"
             raise FalconQError("overloaded", f"{text}, and the rest is for others; request JSON, or use another node")
-        stream = self._parts(next_part, token)
+        stream = self._parts(request, next_part)
         # Start the generator now. Only a started one runs its `finally` when closed, which must happen even if the
         # client reads nothing.
         await anext(stream)
         return Response(b"", content_type=EVENT_STREAM, headers={"Cache-Control": "no-store"}, stream=stream)
 
-    async def _parts(self, next_part: NextPart, token: Usage | None) -> AsyncGenerator[bytes]:
+    async def _parts(self, request: Request, next_part: NextPart) -> AsyncGenerator[bytes]:
         """Yields one empty part, then the stream."""
-        now_ms = self._clock.monotonic_ms
+        now_ms, token = self._clock.monotonic_ms, request.caller.usage
         until_ms, shown = now_ms() + TOKEN_CHECK_MS, None
         self._streams[token] += 1
         try:
@@ -160,7 +161,11 @@ class WatchRoutes(Routes):
                 if (unfit := self._service.unfit) is not None and not unfit.serves_reads:
                     break
                 if shown != (shown := self._overviews.edition()):
-                    yield await next_part()
+                    part = await next_part()
+                    if has_lost_access(request):
+                        break
+                    yield part
+                    del part  # It must not stay in memory while the stream waits.
                 await asyncio.sleep((LOOK_MS - now_ms() % LOOK_MS + 1) / 1000)
         finally:
             self._streams -= Counter([token])  # Subtracting a Counter also removes a token whose count reaches 0.
