@@ -13,6 +13,8 @@ EXIT_DISK = 74
 """The disk failed or is full; starting again may help."""
 EXIT_CONFIGURATION = 78
 """The settings or the data directory are wrong, and an operator has to fix them."""
+TEXT_CHARS_MAX = 8000
+"""How many characters the text of an error keeps."""
 QUOTED_CHARS_MAX = 80
 """How many characters of a refused value an error repeats."""
 
@@ -406,9 +408,9 @@ class FalconQError(Exception):
     """An error with a code of `ERROR_CODES`, for one caller."""
 
     def __init__(self, code: str, message: str, *, details: dict[str, object] | None = None) -> None:
-        super().__init__(message)
+        self.message = abridged(message)
+        super().__init__(self.message)
         self.code = ERROR_CODES[code]
-        self.message = message
         self.details = details or {}
 
     def at_place(self, place: int) -> FalconQError:
@@ -447,6 +449,12 @@ def quoted(value: str) -> str:
     """Returns the value in quotes, safe to repeat in an error: printable, on one line, and of limited length."""
     text = value if len(value) <= QUOTED_CHARS_MAX else value[:QUOTED_CHARS_MAX] + "…"
     return "'" + "".join(char if char.isprintable() else "�" for char in text) + "'"
+
+
+def abridged(text: str) -> str:
+    """Returns an error's text without its middle if it is very long, as when it repeats a huge value of the request."""
+    half = TEXT_CHARS_MAX // 2
+    return text if len(text) <= TEXT_CHARS_MAX else f"{text[:half]}…{text[-half:]}"
 
 
 class ConfigurationError(FalconQError):

@@ -5,6 +5,7 @@ import os
 import re
 import stat
 from dataclasses import replace
+from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
@@ -163,8 +164,43 @@ def test_no_operation_shows_or_changes_what_belongs_to_other_topics(
             status, text = request.send(url, token)
             statuses.add(status)
             assert not [each for each in hidden if each in without_ids(text)], f"{example.id}: {text[:500]}"
+            assert not re.search(r"payroll|payments|topic 'start'", text), f"{example.id}: {text[:500]}"
     assert others(url) == before
     assert {200, 403} <= statuses
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("apply", {"documents": [{"content": {"topics": {"a" * 900_000: {}}}}]}),
+        ("topics/own.mails/messages", {"message": 1, "ifWaiting": "a " * 450_000}),
+    ],
+    ids=["name", "choice"],
+)
+@pytest.mark.usefixtures("admin")
+def test_an_error_repeats_only_a_part_of_a_huge_value(url, path, body):
+    status, refusal = send(url, ADMIN, "POST", path, body)
+    assert (status, len(json.dumps(refusal)) < 30_000) == (400, True)
+
+
+def test_the_audit_log_tells_whose_limit_or_pause_has_changed_without_showing_the_key(node, admin):
+    admin.put_topic("own.alerts", QUEUE | {"fairness": "key"})
+    admin.put_consumer("own.alerts", "c")
+    admin.limit_key("own.alerts", KEY, max_in_flight=2)
+    admin.pause("own.alerts", partition_key=KEY, for_ms="1h")
+    digest = sha256(KEY.encode()).hexdigest()
+
+    def requests():
+        return {json.loads(line)["request"] for line in node.log.read_text().splitlines() if digest in line}
+
+    wait_for("both are logged", lambda: requests() == {"limitKey", "pauseConsumer"})
+    assert KEY not in node.log.read_text()
+
+
+def test_the_openapi_document_lists_every_role(url):
+    schema = send(url, ADMIN, "GET", "openapi.json")[1]["components"]["schemas"]["TokenBody"]["properties"]["roles"]
+    listed = re.findall(r"`(\w+)`", schema["description"])
+    assert listed == ["publish", "consume", "track", "limit", "manage", "metrics", "admin"]
 
 
 def without_ids(text):
@@ -245,7 +281,16 @@ def test_a_token_that_may_publish_to_the_shared_topic_cannot_redrive_into_anothe
     roles = "manage:own.mails", "publish:own.mails", "manage:failures", "publish:failures"
     with Client(url, token=token_with(admin, *roles)) as client, pytest.raises(ProblemError) as refusal:
         client.redrive("own.mails")
-    assert refusal.value.details == {"role": "publish", "topic": "payments"}
+    assert refusal.value.details == {"role": "publish"}
+    assert "payments" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("sees_other", [False, True])
+def test_the_refusal_of_a_flows_steps_names_only_a_topic_that_the_token_sees(url, admin, flow, sees_other):
+    token = token_with(admin, "track:own.uploads", *["publish:payroll"] * sees_other)
+    status, refusal = send(url, token, "GET", f"topics/own.uploads/messages/{flow[0]}/steps")
+    assert (status, refusal["details"].get("topic")) == (403, "payroll" if sees_other else None)
+    assert ("payroll" in refusal["detail"]) == sees_other
 
 
 @pytest.mark.usefixtures("flow")
@@ -254,7 +299,7 @@ def test_a_refusal_has_the_figures_of_a_full_stage_only_for_a_token_that_sees_it
     token = token_with(admin, "publish:own.uploads", *further_roles)
     status, refusal = send(url, token, "POST", "topics/own.uploads/messages", {"message": 1})
     assert (status, refusal["code"]) == (429, "quota_exceeded")
-    assert refusal["details"] == {"storedBytes": quota, "laterStage": "payroll"}
+    assert refusal["details"] == {"storedBytes": quota, "laterStage": quota and "payroll"}
     assert (str(QUOTA) in refusal["detail"]) == (quota is not None)
 
 

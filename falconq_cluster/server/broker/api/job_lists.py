@@ -52,6 +52,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """
     may_manage: Callable[[str], bool] = lambda _: True
     """Tells whether the caller has the role `manage` for a topic."""
+    sees: Callable[[str], bool] = lambda _: True
+    """Whether an error may name a topic to the caller."""
 
 
 class FailedJob(msgspec.Struct, frozen=True):

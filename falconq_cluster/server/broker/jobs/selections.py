@@ -110,7 +110,7 @@ class Selections:
         held: dict[MessageId, MessagePosition] = {}
         for job, state in (await action.states(consumer, status)).items():
             if state.position is None or state.status in ENDED:
-                action.fail(job, WRONG_STATE, _has_ended(state))
+                action.fail(job, WRONG_STATE, _has_ended(state, selection))
             elif not state.is_held:
                 action.fail(job, WRONG_STATE, "the job has not been delivered yet; cancel it instead")
             else:
@@ -138,7 +138,7 @@ class Selections:
             is_alone &= topic.config.retention.acked
             for job, state in states.items():
                 if (at := state.position) is None or state.status in ENDED:
-                    action.fail(job, WRONG_STATE, _has_ended(state))
+                    action.fail(job, WRONG_STATE, _has_ended(state, selection))
                 elif at.offset < 0 or (is_alone and not state.is_held):
                     edits[job] = _cancellation(selection.topic, MessageId.of(state.id), at)
                 else:
@@ -348,7 +348,8 @@ class _Action:
                 and origin.name != self._selection.topic
                 and dead_letter_topic(origin.name, origin.config) == holder
             ):
-                self.fail(letter, WRONG_STATE, f"the dead letter is one of topic {origin.name!r}; delete it there")
+                whose = _named(origin.name, self._selection)
+                self.fail(letter, WRONG_STATE, f"the dead letter is one of {whose}; delete it there")
             elif not self._selection.may_manage(name) and not self._selection.may_manage(holder):
                 self._errors[letter] = _left_by_another_topic(holder)
             else:
@@ -499,14 +500,18 @@ def _listed_status(state: JobState) -> str:
     return "delayed" if state.reason is BLOCKED else state.status
 
 
-def _has_ended(state: JobState) -> str:
+def _named(topic: str, selection: Selection) -> str:
+    return f"topic {topic!r}" if selection.sees(topic) else "another topic"
+
+
+def _has_ended(state: JobState, selection: Selection) -> str:
     if state.reason is BLOCKED:
         return "the job is a blocked final job, which runs only after a retry; to end it for good, cancel its flow"
     text = f"the job has ended, and its status is {state.status}"
     if state.forwarded is None or (steps := state.forwarded.steps or state.forwarded.links.final) is None:
         return text
     advice = "name its steps there, or cancel the job together with its steps"
-    return f"{text}; it has forwarded its work to topic {steps.topic!r}, so {advice}"
+    return f"{text}; it has forwarded its work to {_named(steps.topic, selection)}, so {advice}"
 
 
 def _due_now(topic: str, state: JobState) -> ChangeMessage:

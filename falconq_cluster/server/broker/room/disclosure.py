@@ -14,15 +14,15 @@ _BEFORE_KEY = "; the partition key "
 
 
 def for_writer(error: FalconQError, sees: Callable[[str], bool]) -> FalconQError:
-    """Returns the error without the figures of a later stage, unless the writer `sees` that topic.
+    """Returns the error without the name and the figures of a later stage, unless the writer `sees` that topic.
 
     The names in `details` stay, because clients tell by them which kind of limit is reached.
     """
     stage = error.details.get(LATER_STAGE)
     if not isinstance(stage, str) or sees(stage):
         return error
-    text = f"these jobs lead to topic {stage!r}, which is full; retry later, or ask an operator to make room there"
-    return FalconQError(error.code.code, text, details=dict.fromkeys(error.details) | {LATER_STAGE: stage})
+    text = "these jobs lead to another topic, which is full; retry later, or ask an operator to make room there"
+    return FalconQError(error.code.code, text, details=dict.fromkeys(error.details))
 
 
 def without_key(text: str) -> str:

@@ -8,6 +8,7 @@ Rules:
 
 from collections.abc import Sequence
 from contextvars import ContextVar
+from hashlib import sha256
 
 import structlog
 
@@ -70,6 +71,12 @@ class RefusalLog:
 def acts_on(**fields: str | Sequence[str] | None) -> None:
     """Adds fields to the current request's audit line that say what it acts on. A field that is None is left out."""
     _object.get({}).update((name, value) for name, value in fields.items() if value is not None)
+
+
+def acts_on_key(key: str | None) -> None:
+    """Adds a partition key to the audit line. Only its digest is logged, because a key may be personal data."""
+    if key is not None:
+        acts_on(key_sha256=sha256(key.encode(errors="replace")).hexdigest())
 
 
 async def handle_audited(request: Request) -> Response:

@@ -7,7 +7,7 @@ to setting a topic's dead-letter topic or queue, to redrives, and to SQS move ta
 from falconq_cluster.common.errors import FalconQError
 from falconq_cluster.server.auth.caller import Caller
 from falconq_cluster.server.auth.roles import Role
-from falconq_cluster.server.gateway.http.access import forbidden
+from falconq_cluster.server.gateway.http.access import forbidden, forbidden_elsewhere
 from falconq_cluster.server.machine.stored_settings import DEAD_SUFFIX
 
 
@@ -40,7 +40,8 @@ def check_may_return(caller: Caller, dead_letters: str, origin: str) -> None:
 
     It needs no check of the role `consume`, because the origin's consumers have had these messages before.
     """
-    _require(caller, Role.PUBLISH, origin, because_of=dead_letters)
+    if caller.may(Role.PUBLISH, dead_letters) and not caller.may(Role.PUBLISH, origin):
+        raise forbidden_elsewhere(caller, Role.PUBLISH, origin, "to which dead letters would return")
 
 
 def check_may_redrive(caller: Caller, dead_letters: str, origin: str) -> None:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from falconq_cluster.common.errors import FalconQError
+from falconq_cluster.common.errors import FalconQError, abridged
 from falconq_cluster.server.auth.roles import Role
 from falconq_cluster.server.broker.api.response import JSON, Response
 from falconq_cluster.server.gateway.declarations import (
@@ -170,4 +170,4 @@ class ApplyRoutes(Routes):
 def _add_warning(warnings: list[str], text: str) -> None:
     """A full list loses its last warning and not the new one, which may say how far the changes came."""
     del warnings[WARNINGS_MAX - 1 :]
-    warnings.append(text)
+    warnings.append(abridged(text))

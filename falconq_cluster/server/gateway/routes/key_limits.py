@@ -23,6 +23,7 @@ from falconq_cluster.server.gateway.declarations import (
     describe,
     page_size,
 )
+from falconq_cluster.server.gateway.http.audit import acts_on_key
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.consumer_settings import RateBody, read_rate, shown_rate
 from falconq_cluster.server.gateway.parsing.page_tokens import bad_token
@@ -120,6 +121,7 @@ class KeyLimitRoutes(Routes):
 
     async def _set(self, request: Request) -> Response:
         body = await self._read_body(request, KeyLimitBody)
+        acts_on_key(body.partition_key)
         limit = KeyLimitRow(body.partition_key, body.max_in_flight or 0, read_rate(body.rate))
         await self._wait_min_index(request)
         unchanged = await self._why_unchanged(request, partial(self._service.key_limits.why_same, request.topic, limit))

@@ -260,8 +260,8 @@ def _delete_letters(tx: Transaction, topic: TopicState, expected_name: str) -> R
         return None
     if letters.name != expected_name:
         return Refused("precondition_failed", f"topic {topic.name!r} has just got another dead-letter topic; try again")
-    if (other := sharer_of(tx.state, topic, letters)) is not None:
-        text = f"topic {other!r} keeps its dead letters in {letters.name!r} too, so nothing was deleted"
+    if sharer_of(tx.state, topic, letters) is not None:
+        text = f"another topic keeps its dead letters in {letters.name!r} too, so nothing was deleted"
         return Refused("precondition_failed", f"{text}; delete dead letters by their ids, and then the topic alone")
     refusal = misplaced(tx.state, letters.name)
     if refusal is None:

@@ -29,6 +29,7 @@ from falconq_cluster.server.gateway.declarations import (
     describe,
     page_size,
 )
+from falconq_cluster.server.gateway.http.audit import acts_on_key
 from falconq_cluster.server.gateway.http.routing import Request, Route
 from falconq_cluster.server.gateway.parsing.conditions import IF_MATCH, IF_NONE_MATCH
 from falconq_cluster.server.gateway.parsing.consumer_settings import (
@@ -426,6 +427,7 @@ class ConsumerRoutes(Routes):
         self, request: Request, key: str | None, duration_ms: int | None, reason: str, *, is_paused: bool
     ) -> Response:
         topic, consumer, deadline_ms = request.topic, request.variable("consumer"), request.deadline_ms
+        acts_on_key(key)
         await self._wait_min_index(request)
         if is_paused and key is None and consumer == DEFAULT:
             await self._service.create_default_consumer(topic, deadline_ms)

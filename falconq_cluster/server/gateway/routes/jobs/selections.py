@@ -129,4 +129,5 @@ def selection_of(request: Request, queues: QueueManager, ids: Sequence[str], top
         check_queue=partial(queues.check_may_redrive, request.caller),
         check_origin=None if request.caller.may(Role.ADMIN, "") else partial(check_may_redrive, request.caller),
         may_manage=partial(request.caller.may, Role.MANAGE),
+        sees=request.caller.sees,
     )

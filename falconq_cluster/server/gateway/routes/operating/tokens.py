@@ -14,7 +14,6 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from falconq_cluster.common.addresses import NAME_PATTERN
 from falconq_cluster.common.errors import FalconQError, bad_field
 from falconq_cluster.common.times import rfc3339
 from falconq_cluster.server.auth.caller import ANYONE
@@ -55,10 +54,6 @@ SECRET_CHARS_MAX = 512
 SECRET_PATTERN = re.compile(rf"[A-Za-z0-9._~+/=-]{{{SECRET_CHARS_MIN},{SECRET_CHARS_MAX}}}")
 SECRET_RULE = f"{SECRET_CHARS_MIN} to {SECRET_CHARS_MAX} letters, digits and characters of ._~+/=-"
 TTL_MS_MAX = 316_224_000_000
-ROLE_SCHEMA = {
-    "type": "string",
-    "pattern": rf"^(publish|consume|track|manage)(:({NAME_PATTERN.pattern})?\*?)?$|^(metrics|admin)$",
-}
 REVOKED, WITHDRAWN = "token revoked", "token withdrawn"
 _EXAMPLE = {"name": "billing", "roles": ["consume:orders.*", "publish:invoices"]}
 _EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
@@ -66,9 +61,8 @@ _EXAMPLE_TEXT = msgspec.json.encode(_EXAMPLE).decode()
 Roles = Annotated[
     list[str],
     describe(
-        "`publish`, `consume`, `track` and `manage`, for all topics, one (`publish:orders`) or all with a prefix "
-        "(`publish:orders.*`); `metrics`; `admin`, which allows everything.",
-        items=ROLE_SCHEMA,
+        "`publish`, `consume`, `track`, `limit` and `manage`, for all topics, one (`publish:orders`) or all with a "
+        "prefix (`publish:orders.*`); `metrics`; `admin`, which allows everything.",
     ),
 ]
 
@@ -107,8 +101,8 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename=
 class RoleChangeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """A change of a token's roles."""
 
-    grant: Annotated[list[str], describe("Roles that the token gains.", items=ROLE_SCHEMA)] = []
-    ungrant: Annotated[list[str], describe("Roles that it loses, as they were granted.", items=ROLE_SCHEMA)] = []
+    grant: Annotated[list[str], describe("Roles that the token gains.")] = []
+    ungrant: Annotated[list[str], describe("Roles that it loses, as they were granted.")] = []
 
 
 class TokenAnswer(msgspec.Struct, frozen=True, rename="camel"):
