@@ -167,9 +167,11 @@ def test_a_final_job_behind_a_step_that_can_never_succeed_is_started_by_hand(cli
 
 
 def test_a_step_that_returns_a_response_object_runs_once_and_its_flow_succeeds(client, falconq):
-    refunds, mails = Queue("signups.refunds", int), Queue("mails", int)
+    refunds = Queue("signups.refunds", int)
+    mails = Queue("mails", int)
     orders = Queue("signups", int, keep_outcome_ms="1h", on_failure=refunds)
-    handlers, sent = Handlers(), []
+    handlers = Handlers()
+    sent = []
     handlers.on(orders)(lambda job: mails.forward(job, [job.message]))
 
     @handlers.on(mails)

@@ -16,7 +16,8 @@ from tests.issuer import ISSUER, Issuer
 
 ADMIN = "the-admin-token-of-these-tests"
 SECRET = "card-4242"
-LIFE_S, WAIT_MS = 3, 20_000
+LIFE_S = 3
+WAIT_MS = 20_000
 ROLES = ["publish", "consume"]
 NUMBERS = count()
 EVENTS = {"Accept": "text/event-stream"}
@@ -69,7 +70,8 @@ def brief_token(request, admin, issuer):
 
 
 def reads_of_messages(topic):
-    own, wait = f"/v1/topics/{topic}", {"waitMs": WAIT_MS}
+    own = f"/v1/topics/{topic}"
+    wait = {"waitMs": WAIT_MS}
     return {
         "pull": ("POST", f"{own}/consumers/c/pull", wait),
         "autoCommit": ("POST", f"{own}/consumers/c/pull", wait | {"autoCommit": True}),
@@ -102,7 +104,8 @@ def test_a_wait_for_messages_ends_without_an_error_when_its_token_expires(node, 
 
 def test_a_wait_for_a_job_ends_without_its_result_when_its_token_expires(node, admin, brief_token):
     topic = new_topic(admin)
-    own, job = f"/v1/topics/{topic}", admin.publish(topic, 1, unique_key="doc").id
+    own = f"/v1/topics/{topic}"
+    job = admin.publish(topic, 1, unique_key="doc").id
     paths = (f"messages/{job}?", f"messages/{job}/steps?", f"messages/{job}/steps/progress?", "unique?key=doc&")
     requests = [("GET", f"{own}/{path}waitMs={WAIT_MS}") for path in paths]
     requests.append(("POST", f"{own}/messages:wait", {"message": 2}))
@@ -133,8 +136,10 @@ def test_an_sqs_receive_ends_without_messages_when_its_token_expires(node, admin
 
 
 def test_the_event_stream_of_a_revoked_token_takes_no_message(node, admin):
-    topic, token = new_topic(admin), admin.create_token("reader", ROLES).token
-    url, headers = f"{node.url}/v1/topics/{topic}/consumers/c/events", {"Authorization": f"Bearer {token}"}
+    topic = new_topic(admin)
+    token = admin.create_token("reader", ROLES).token
+    url = f"{node.url}/v1/topics/{topic}/consumers/c/events"
+    headers = {"Authorization": f"Bearer {token}"}
     with urllib3.request("GET", url, headers=headers, preload_content=False, timeout=DEADLINE_SECONDS) as stream:
         stream.read1()
         admin.revoke_token("reader")
@@ -146,7 +151,8 @@ def test_the_event_stream_of_a_revoked_token_takes_no_message(node, admin):
 @pytest.mark.parametrize("path", ["events", "overview"])
 def test_a_stream_of_the_clusters_state_shows_nothing_to_a_revoked_token(node, admin, path):
     token = admin.create_token(f"watcher-{path}", ROLES).token
-    url, headers = f"{node.url}/v1/cluster/{path}", {"Authorization": f"Bearer {token}", **EVENTS}
+    url = f"{node.url}/v1/cluster/{path}"
+    headers = {"Authorization": f"Bearer {token}", **EVENTS}
     with urllib3.request("GET", url, headers=headers, preload_content=False, timeout=DEADLINE_SECONDS) as stream:
         stream.read1()
         admin.revoke_token(f"watcher-{path}")
@@ -164,7 +170,8 @@ def test_a_worker_and_a_wait_outlast_tokens_that_are_renewed_just_before_they_ex
             tokens.append(admin.create_token(f"renewed-{next(NUMBERS)}", ROLES, ttl_ms=LIFE_S * 1000))
         return tokens[-1].token
 
-    doubles, handlers = Queue("doubles", int, int), Handlers()
+    doubles = Queue("doubles", int, int)
+    handlers = Handlers()
     handlers.on(doubles)(lambda job: 2 * job.message)
     job = doubles.publish(admin, 21, delay_ms=(LIFE_S + 1) * 1000).id
     with Client(node.url, token=renewed, timeout_s=DEADLINE_SECONDS) as client, ThreadPoolExecutor() as threads:

@@ -311,7 +311,8 @@ async def test_the_topics_of_a_stream_are_placed_round_robin_however_full_the_sh
 
 async def test_a_relayed_wait_ends_without_messages_when_its_token_expires(shards: Shards) -> None:
     await shards.place(near="shard-1", far="shard-2")
-    node, wait = shards.node("shard-1"), {"waitMs": 20_000}
+    node = shards.node("shard-1")
+    wait = {"waitMs": 20_000}
     for topic in ("near", "far"):
         await shards.call(node, "PUT", f"/v1/topics/{topic}", {})
         await shards.call(node, "PUT", f"/v1/topics/{topic}/consumers/c", {})

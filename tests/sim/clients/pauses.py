@@ -28,7 +28,8 @@ from tests.sim.clients.workload import ignore
 from tests.sim.world.time import NOT_CONVERGED, US_PER_MS, US_PER_S, Violation
 
 TOPIC, CONSUMER, CUSTOMERS = "revisions", "workers", "abc"
-BACKOFF_MS_MIN, BACKOFF_S_MAX = 1000, 300
+BACKOFF_MS_MIN = 1000
+BACKOFF_S_MAX = 300
 WITHIN_US = (120 + BACKOFF_S_MAX) * US_PER_S
 OUTCOMES = (
     *[ActionKind.ACK] * 3,

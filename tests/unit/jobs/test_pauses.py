@@ -58,7 +58,8 @@ def test_the_end_of_a_pause_wakes_a_waiting_pull_and_leaves_an_operators_pause(c
 
 def waits_after_pauses_ms(client, scope, count):
     """Lets one job pause again and again, and returns by how much its own wait has exceeded each pause."""
-    job_id, waits_ms = client.publish("t", 1, partition_key="acme").id, []
+    job_id = client.publish("t", 1, partition_key="acme").id
+    waits_ms = []
     for _ in range(count):
         [job] = pull(client)
         job.postpone(HOUR, pause=scope)

@@ -129,7 +129,8 @@ async def test_a_lookup_whose_token_loses_the_role_track_during_the_wait_gets_no
             has_begun.set()
         return handle(access, request, handler)
 
-    has_begun, handle = threading.Event(), Access.handle
+    has_begun = threading.Event()
+    handle = Access.handle
     monkeypatch.setattr(Access, "handle", noted)
     with memory_node(admin_token=ADMIN) as url, Client(url, token=ADMIN) as admin:
         job = admin.publish("t", 1, keep_outcome_ms="1h").id

@@ -151,7 +151,8 @@ class WatchRoutes(Routes):
 
     async def _parts(self, request: Request, next_part: NextPart) -> AsyncGenerator[bytes]:
         """Yields one empty part, then the stream."""
-        now_ms, token = self._clock.monotonic_ms, request.caller.usage
+        now_ms = self._clock.monotonic_ms
+        token = request.caller.usage
         until_ms, shown = now_ms() + TOKEN_CHECK_MS, None
         self._streams[token] += 1
         try:

@@ -1133,7 +1133,8 @@ class Model:
                     SettleKind.REJECT: NEVER_MS,
                     SettleKind.CRASH: 0,
                 }
-                held.nonce, held.until_ms = b"", now_ms + waits_ms[item.kind] + least_ms
+                held.nonce = b""
+                held.until_ms = now_ms + waits_ms[item.kind] + least_ms
                 held.backoff_ms = topic.state.config.retry.max_ms if item.ms < 0 else most_ms - least_ms
 
     def hold_as_cancelled(self, consumer, message):

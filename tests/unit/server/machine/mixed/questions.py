@@ -50,7 +50,8 @@ class Questions:
         assert question.step is (job.first or job), f"{job.message} has reopened the question of another step"
         assert question.answer is not None, f"{job.message} has reopened a question without an answer"
         question.step, question.is_reopened = step, True
-        self._names[step], self._answers[step] = name, None
+        self._names[step] = name
+        self._answers[step] = None
 
     def name_of(self, job):
         return self._names.get(job.first or job, "")
