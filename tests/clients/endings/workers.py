@@ -19,7 +19,7 @@ from tests.cluster.support.waiting import DEADLINE_SECONDS, wait_for
 
 APPS = "tests.clients.endings"
 TWO_TRIES = {"maxDeliveries": 2, "retry": {"minMs": 10, "maxMs": 10}}
-REMEDY = "standalone_mode=False"
+REMEDY = "return instead"
 
 
 class End(NamedTuple):
