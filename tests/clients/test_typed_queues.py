@@ -31,7 +31,7 @@ def node(tmp_path_factory):
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     made = install(tmp_path_factory.mktemp("typed"))
-    for package in ("zod", "valibot", "arktype", "@types"):
+    for package in ("zod", "zod-4.1", "valibot", "arktype", "@types"):
         (made / "node_modules" / package).symlink_to(modules_with(package) / package)
     shutil.copytree(PROGRAMS, made, dirs_exist_ok=True)
     return made

@@ -111,8 +111,9 @@ function* drawDefault({ source, kind, wrapped }: Definition, path: string[]): Ch
   const drawn = yield* draw(declared);
   if (drawn === undefined) return [];
   let isFunction = typeof declared === "function";
-  // Both releases of Zod put a constant into a function too. Zod 4 marks the others, and Zod 3 returns the same object.
-  if (getter) isFunction = "~defaultFn" in getter;
+  // All releases of Zod put a constant into a function too. Recent ones mark the others, and all return the same
+  // object for a constant, except that Zod 4 copies arrays, plain objects, sets and maps.
+  if (getter) isFunction = "~defaultFn" in getter || (drawn instanceof Date && drawn !== (yield* draw(declared)));
   else if (kind === "ZodDefault") isFunction = isObject(drawn) && drawn !== (yield* draw(declared));
   // An empty collection needs a function only so that it is not shared.
   const isDrawn = isFunction && !isEmpty(drawn);

@@ -5,6 +5,7 @@ import { scope, type } from "arktype";
 import { Client, Handlers, Question, Queue } from "falconq-cluster";
 import * as v from "valibot";
 import { z } from "zod";
+import { z as z41 } from "zod-4.1";
 import * as mini from "zod/mini";
 import { z as z3 } from "zod/v3";
 
@@ -172,6 +173,7 @@ const cases = {
     const refused = [
       [z.object({ day: z.string().transform((day) => `on ${day}`).default(today) }), {}],
       [z.object({ day: z.union([z.date(), z.string()]).default(midnight) }), {}],
+      [z41.object({ day: z41.number().transform((ms) => new Date(ms)).default(midnight) }), {}],
       [z.string().transform(parsed).pipe(billOf(zod)), "{}"],
       [z.codec(z.string(), billOf(zod), { decode: parsed }), "{}"],
       [v.pipe(v.string(), v.parseJson(), billOf(valibot)), "{}"],

@@ -79,6 +79,14 @@ const cases = {
     }
   },
 
+  async a_rejection_with_a_text_fails_its_job_although_it_looks_like_a_declared_verdict() {
+    const Verdict = z.object({ status: z.string(), reason: z.string().optional() });
+    const down = () => Promise.reject("SMTP is down");
+    assert.deepEqual(await outcomes(z.array(Verdict), () => Promise.allSettled([down()])), [FAILED]);
+    assert.deepEqual(await outcomes(Verdict, () => Promise.allSettled([down(), down()]), 2), [FAILED, FAILED]);
+    assert.deepEqual(await outcomes(Verdict, () => [REJECTED, REJECTED], 2), [REJECTED, REJECTED]);
+  },
+
   async an_array_of_declared_verdicts_is_a_result() {
     const Verdicts = z.array(z.object({ status: z.string(), reason: z.string().optional(), value: z.number().optional() }));
     const both = [REJECTED, FULFILLED];

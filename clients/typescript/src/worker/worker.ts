@@ -18,6 +18,7 @@ import type {
   Source,
   WorkerOptions,
 } from "./types.js";
+import { noteWrappersFor } from "./wrappers.js";
 
 const WAIT_MS = 1000;
 const LEASE_MS_MAX = 43_200_000;
@@ -135,6 +136,7 @@ export class Worker<T = unknown> {
     const isUnnamed = source.consumer === undefined;
     const find = (wasMissing: boolean) => consumerOf(source, { isDrain, wasMissing, logger, signal });
     let succeededCount = 0;
+    if (source.resultSchema) await noteWrappersFor(source.resultSchema);
     let consumer = await find(false);
     while (consumer !== undefined && !signal.aborted) {
       const run = new Run(source.queueOf(consumer), this.#handler, { ...this.#options }, { isDrain, mayExit });
